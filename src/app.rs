@@ -213,7 +213,8 @@ fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
         (io::ErrorKind::ReadOnlyFilesystem, "its disk can only be read: repair or remount it first"),
         (
             io::ErrorKind::WouldBlock,
-            "the system gives this service no further threads or processes: raise TasksMax, the pids limit of its group, or ulimit -u",
+            "the system gives this service no further threads or processes: raise TasksMax, the pids limit of its \
+             group, or ulimit -u",
         ),
         (
             io::ErrorKind::PermissionDenied,

@@ -6,12 +6,11 @@ pub mod apps;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use ringfort_features::fleets::keys;
 use ringfort_features::watch::subscription::EventId;
-use ringfort_http::simple;
+use ringfort_http::{path, simple};
 use ringfort_proto::access::fleet::Pattern;
 use ringfort_proto::documents::routes::Table;
-use ringfort_proto::kv::index;
 use ringfort_proto::kv::map::{self, patch::Patch};
-use ringfort_proto::kv::pointer;
+use ringfort_proto::kv::{index, pointer};
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry;
 use ringfort_proto::presence;
@@ -34,7 +33,6 @@ use ringfort_control::{message, snapshot};
 use ringfort_features::import;
 use ringfort_features::import::rows::Format;
 use ringfort_http::framing::Framing;
-use ringfort_http::path;
 use ringfort_http::query::Query;
 use ringfort_net::wire;
 use ringfort_net::wire::decode::Decoder;
@@ -386,7 +384,7 @@ pub fn request(bytes: &[u8]) {
     if let Ok((_, key)) = path::bucket_and_key(uri.path()) {
         assert!(!key.as_bytes().is_empty() && key.as_bytes().len() <= limits::KEY_BYTES_MAX);
     }
-    let _names = (path::bucket(uri.path()), path::segment(uri.path(), 2));
+    let _names = (path::bucket(uri.path()), path::RESOURCE.of(&uri));
     if let Ok(query) = Query::parse(&uri, &["prefix", "after", "after_b64", "limit", "ttl", "w"]) {
         let _numbers = (query.number::<usize>("limit"), query.number::<u8>("w"));
         let ttl = query.ttl_ms("ttl");

@@ -12,21 +12,25 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_admin::access::TokenView;
 use ringfort_admin::access::users::UserView;
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX};
 use ringfort_base::redact::Redacted;
 use ringfort_base::{listen, schema, time};
+use ringfort_http::path::Param;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, cookie, host, path, query, routing};
+use ringfort_http::{body, cookie, host, query};
 use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_runtime::caller::Caller;
+
+const TOKEN_PARAM: Param = Param::at("/v1/tokens/{id}");
+const USER_PARAM: Param = Param::at("/v1/users/{name}");
 
 /// A bucket, a bucket with a prefix of keys, `document:NAME` or `sink:NAME`.
 const AREA: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
@@ -34,74 +38,48 @@ const AREA: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9.
 /// The longest that may be asked for.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/tokens", Need::Admin, "All tokens, without their secrets", || {
-                routing::get(list_tokens)
-            }),
-            || describe::ok::<Tokens>("All tokens, oldest first"),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/tokens", Need::Admin, "Make a token; its secret is shown once", || {
-                routing::post(add_token)
-            }),
-            || {
-                let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
-                describe::made::<TokenDocument, TokenMade>(request).without(&[200])
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", || {
-                routing::delete(remove_token)
-            }),
-            describe::removed,
-        ),
-        Endpoint::new(Route::new("GET", "/v1/users", Need::Admin, "All users", || routing::get(list_users)), || {
-            describe::ok::<Users>("All users by name")
-        }),
-        Endpoint::new(
-            Route::new("PUT", "/v1/users/{name}", Need::Admin, "Add a user or change its password", || {
-                routing::put(put_user)
-            }),
-            || {
-                describe::made::<UserDocument, UserMade>(
-                    json!({ "password": "correct horse battery", "scopes": ["admin"] }),
-                )
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/users/{name}", Need::Admin, "Remove a user", || routing::delete(remove_user)),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/tokens", Need::Admin, "All tokens, without their secrets", list_tokens)
+                .described(|| describe::ok::<Tokens>("All tokens, oldest first")),
+            Route::post("/v1/tokens", Need::Admin, "Make a token; its secret is shown once", add_token).described(
+                || {
+                    let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
+                    describe::made::<TokenDocument, TokenMade>(request).without(&[200])
+                },
+            ),
+            Route::delete("/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", remove_token)
+                .described(describe::removed),
+            Route::get("/v1/users", Need::Admin, "All users", list_users)
+                .described(|| describe::ok::<Users>("All users by name")),
+            Route::put("/v1/users/{name}", Need::Admin, "Add a user or change its password", put_user).described(
+                || {
+                    describe::made::<UserDocument, UserMade>(
+                        json!({ "password": "correct horse battery", "scopes": ["admin"] }),
+                    )
+                },
+            ),
+            Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user).described(describe::removed),
+            Route::post(
                 "/v1/users/me/password",
                 Need::SignedIn,
                 "Change one's own password; ends one's other sessions",
-                || routing::post(change_own_password),
+                change_own_password,
+            )
+            .described(describe_own_password),
+            Route::post("/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", make_link).described(
+                || describe::made::<LinkDocument, LinkMade>(json!({ "user": "ann", "ttl": "10m" })).without(&[200]),
             ),
-            describe_own_password,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", || {
-                routing::post(make_link)
-            }),
-            || describe::made::<LinkDocument, LinkMade>(json!({ "user": "ann", "ttl": "10m" })).without(&[200]),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/claim-code", Need::Owner, "The code that makes the first user, or null", || {
-                routing::get(claim_code)
-            }),
-            || describe::ok::<Claim>("The code; null once there is a user"),
-        ),
-    ],
-    in_path: &[
-        parameter::path("id", "The number or the name", Form::Text, "7"),
-        parameter::path("name", "The user", Form::NAME, "alice"),
-    ],
-};
+            Route::get("/v1/claim-code", Need::Owner, "The code that makes the first user, or null", claim_code)
+                .described(|| describe::ok::<Claim>("The code; null once there is a user")),
+        ],
+        in_path: vec![
+            parameter::path("id", "The number or the name", Form::Text, "7"),
+            parameter::path("name", "The user", Form::NAME, "alice"),
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Tokens {
@@ -252,7 +230,7 @@ pub async fn remove_token(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_token(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.access.remove_token(&caller, &TOKEN_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -268,7 +246,7 @@ pub async fn put_user(
     request: Request,
 ) -> Result<(StatusCode, Json<UserMade>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = path::segment(parts.uri.path(), 2)?;
+    let name = USER_PARAM.of(&parts.uri)?;
     let document: UserDocument = body::document(&node, &parts.headers, body).await?;
     let scopes = document.scopes.map(check_scopes).transpose()?;
     let made = match (document.password.map(Redacted::new), scopes) {
@@ -293,7 +271,7 @@ pub async fn remove_user(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_user(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.access.remove_user(&caller, &USER_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -7,85 +7,67 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
 use ringfort_apps::servers::Address;
 use ringfort_apps::status::AppStatus;
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_runtime::caller::Caller;
 
+const SERVER_PARAM: Param = Param::at(SERVER);
+
 pub(crate) mod calls;
 pub mod objects;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/app", Need::Observe, "The app's versions and health", || routing::get(status)),
-            || describe::ok::<AppStatus>("The app on every machine"),
-        ),
-        Endpoint::new(Route::new("PUT", "/v1/app", Need::Admin, "Apply a package", || routing::put(apply)), || {
-            describe_package("What was done. The same package again changes nothing").taking(APPLY_PARAMETERS)
-        }),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/app", Need::Admin, "Stop the app; its data stays", || routing::delete(remove)),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/app/plan", Need::Admin, "What applying a package would do", || routing::post(plan)),
-            || describe_package("The plan; nothing was changed"),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/app/rollback", Need::Admin, "Go back one version", || routing::post(roll_back)),
-            || {
-                describe::change().taking(&[REVISION]).with(&[
-                    (200, "The app afterwards", Content::json::<AppStatus>()),
-                    (404, "There is no app", Content::Problem),
-                    (409, "No earlier version is kept, or the revision has changed", Content::Problem),
-                    (422, "The earlier package is no longer trusted, or has an older format", Content::Problem),
-                ])
-            },
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/app/start", Need::Admin, "Start the app that a restore holds", || {
-                routing::post(start)
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/app", Need::Observe, "The app's versions and health", status)
+                .described(|| describe::ok::<AppStatus>("The app on every machine")),
+            Route::put("/v1/app", Need::Admin, "Apply a package", apply).described(|| {
+                describe_package("What was done. The same package again changes nothing").taking(APPLY_PARAMETERS)
             }),
-            || {
-                describe::change().with(&[
-                    (200, "The app afterwards", Content::json::<AppStatus>()),
-                    (404, "There is no app", Content::Problem),
-                ])
-            },
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("GET", "/v1/app/logs", Need::Data, "The app's log, which may quote devices", || {
-                routing::get(logs)
-            }),
-            || describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER]),
-        ),
-        Endpoint::new(
-            Route::new("PUT", SERVER, Need::Admin, "Give a server of the app its address", || routing::put(set_server)),
-            || {
+            Route::delete("/v1/app", Need::Admin, "Stop the app; its data stays", remove).described(describe::removed),
+            Route::post("/v1/app/plan", Need::Admin, "What applying a package would do", plan)
+                .described(|| describe_package("The plan; nothing was changed")),
+            Route::post("/v1/app/rollback", Need::Admin, "Go back one version", roll_back)
+                .described(|| {
+                    describe::change().taking(&[REVISION]).with(&[
+                        (200, "The app afterwards", Content::json::<AppStatus>()),
+                        (404, "There is no app", Content::Problem),
+                        (409, "No earlier version is kept, or the revision has changed", Content::Problem),
+                        (422, "The earlier package is no longer trusted, or has an older format", Content::Problem),
+                    ])
+                })
+                .without_body(),
+            Route::post("/v1/app/start", Need::Admin, "Start the app that a restore holds", start)
+                .described(|| {
+                    describe::change().with(&[
+                        (200, "The app afterwards", Content::json::<AppStatus>()),
+                        (404, "There is no app", Content::Problem),
+                    ])
+                })
+                .without_body(),
+            Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs)
+                .described(|| describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER])),
+            Route::put(SERVER, Need::Admin, "Give a server of the app its address", set_server).described(|| {
                 describe::named_change()
                     .with(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
                     .document::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", SERVER, Need::Admin, "Remove its address", || routing::delete(remove_server)),
-            describe::removed,
-        ),
-    ],
-    in_path: &[parameter::path("name", "As in app.toml", Form::NAME, "erp")],
-};
+            }),
+            Route::delete(SERVER, Need::Admin, "Remove its address", remove_server).described(describe::removed),
+        ],
+        in_path: vec![parameter::path("name", "As in app.toml", Form::NAME, "erp")],
+    }
+}
 
 const SERVER: &str = "/v1/app/servers/{name}";
 
@@ -160,7 +142,7 @@ async fn set_server(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let address = body::document(&node, &headers, body).await?;
-    node.app_servers.set(&caller, &path::segment(uri.path(), 3)?, Some(address)).await?;
+    node.app_servers.set(&caller, &SERVER_PARAM.of(&uri)?, Some(address)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -169,6 +151,6 @@ async fn remove_server(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.app_servers.set(&caller, &path::segment(uri.path(), 3)?, None).await?;
+    node.app_servers.set(&caller, &SERVER_PARAM.of(&uri)?, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -6,12 +6,11 @@ use axum::http::Uri;
 
 use crate::describe;
 use crate::describe::Described;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::access::scope::Need;
@@ -19,15 +18,15 @@ use ringfort_proto::access::scope::Need;
 /// Entries of one page of the audit.
 const AUDIT_PAGE_MAX: usize = 1000;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new("GET", "/v1/audit", Need::Admin, "Who changed what, oldest first, page by page", || {
-            routing::get(list)
-        }),
-        describe_audit,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/audit", Need::Admin, "Who changed what, oldest first, page by page", list)
+                .described(describe_audit),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;

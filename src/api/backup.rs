@@ -12,15 +12,16 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
 use ringfort_features::backup::BackupFile;
 use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_features::backup::view::MachineBackups;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, lines, path, routing};
+use ringfort_http::{body, lines};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::backup;
@@ -28,53 +29,38 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::disk::Pieces;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/backup", Need::Admin, "Everything in the cluster as one file", || {
-                routing::get(make)
-            }),
-            || {
+const BACKUP_PARAM: Param = Param::at("/v1/backups/{name}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/backup", Need::Admin, "Everything in the cluster as one file", make).described(|| {
                 describe::plain(&[
                     (
                         200,
-                        "Gzip over JSON lines, encrypted with age if `backup_key` is set; without its last line it is none",
+                        "Gzip over JSON lines, encrypted with age if `backup_key` is set; without its last line \
+                         it is none",
                         Content::File,
                     ),
                     (503, "The node is busy, or the cluster is being restored", Content::Problem),
                 ])
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/backups",
-                Need::Observe,
-                "The automatic backups of this machine and of all machines",
-                || routing::get(list),
-            ),
-            || describe::ok::<Backups>("The newest first; `backups` is null if this machine makes none"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/backups/{name}", Need::Admin, "One of this machine's backups", || {
-                routing::get(fetch)
             }),
-            || {
+            Route::get("/v1/backups", Need::Observe, "The automatic backups of this machine and of all machines", list)
+                .described(|| {
+                    describe::ok::<Backups>("The newest first; `backups` is null if this machine makes none")
+                }),
+            Route::get("/v1/backups/{name}", Need::Admin, "One of this machine's backups", fetch).described(|| {
                 describe::plain(&[
                     (200, "The file", Content::File),
                     (422, "There is none of this name", Content::Problem),
                 ])
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", || {
-                routing::post(restore)
             }),
-            describe_restore,
-        ),
-    ],
-    in_path: &[parameter::path("name", "The file, as the list of backups names it", Form::Text, "backup.gz")],
-};
+            Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
+                .described(describe_restore),
+        ],
+        in_path: vec![parameter::path("name", "The file, as the list of backups names it", Form::Text, "backup.gz")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Backups {
@@ -112,7 +98,7 @@ pub async fn fetch(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = BACKUP_PARAM.of(&uri)?;
     Ok(download(&name, node.backups.read(&caller, &name).await?))
 }
 

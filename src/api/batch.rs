@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use parking_lot::Mutex;
-use ringfort_http::{body, gate, query, routing};
+use ringfort_http::{activity, body, count, gate, query};
 use ringfort_runtime::join::join_all;
 use schemars::JsonSchema;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
@@ -26,11 +26,9 @@ use ringfort_features::fleets;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{activity, count};
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::DELETES;
-use ringfort_observe::outcomes::OK;
+use ringfort_observe::outcomes::{DELETES, OK};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -49,17 +47,17 @@ const BATCH_ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Operations of one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new("POST", "/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", || {
-            routing::post(batch)
-        })
-        .counted_as(Operation::Batch)
-        .touching(Touches::Each),
-        describe_batch,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post("/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", batch)
+                .counted_as(Operation::Batch)
+                .touching(Touches::Each)
+                .described(describe_batch),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

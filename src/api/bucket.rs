@@ -11,14 +11,15 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::Content;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::schema;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query, routing};
+use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
@@ -26,37 +27,32 @@ use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/buckets", Need::ReadData, "All buckets", || routing::get(list))
-                .touching(Touches::Each),
-            || describe::ok::<Buckets>("All buckets by name; for a limited token, those that it reaches"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/buckets/{name}", Need::ReadData, "One bucket's definition", || routing::get(show))
-                .touching(Touches::Definition),
-            || {
-                describe::plain(&[
-                    (200, "The bucket's definition", Content::json::<BucketView>()),
-                    (400, "The name is invalid", Content::Problem),
-                    (404, "There is no such bucket", Content::Problem),
-                ])
-            },
-        ),
-        Endpoint::new(
-            Route::new("PUT", "/v1/buckets/{name}", Need::Data, "Make or change a bucket", || routing::put(make)),
-            || describe::made::<BucketDocument, BucketView>(json!({ "kind": "lww", "n": 3, "ttl": "30d" })).optional(),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", || {
-                routing::delete(remove)
+const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/buckets", Need::ReadData, "All buckets", list).touching(Touches::Each).described(|| {
+                describe::ok::<Buckets>("All buckets by name; for a limited token, those that it reaches")
             }),
-            describe::removed,
-        ),
-    ],
-    in_path: &[parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
-};
+            Route::get("/v1/buckets/{name}", Need::ReadData, "One bucket's definition", show)
+                .touching(Touches::Definition)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "The bucket's definition", Content::json::<BucketView>()),
+                        (400, "The name is invalid", Content::Problem),
+                        (404, "There is no such bucket", Content::Problem),
+                    ])
+                }),
+            Route::put("/v1/buckets/{name}", Need::Data, "Make or change a bucket", make).described(|| {
+                describe::made::<BucketDocument, BucketView>(json!({ "kind": "lww", "n": 3, "ttl": "30d" })).optional()
+            }),
+            Route::delete("/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", remove)
+                .described(describe::removed),
+        ],
+        in_path: vec![parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Bucket")]
@@ -145,7 +141,7 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<BucketView>, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = BUCKET_PARAM.of(&uri)?;
     let bucket = node.control.bucket_view(&name).await?;
     Ok(Json(view(&node, &name, &bucket)))
 }
@@ -156,7 +152,7 @@ pub async fn make(
     request: Request,
 ) -> Result<(StatusCode, Json<BucketView>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = path::segment(parts.uri.path(), 2)?;
+    let name = BUCKET_PARAM.of(&parts.uri)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
     let made = node.control.put_bucket(&caller, &name, options).await?;
     let bucket = node.control.bucket_view(&name).await?;
@@ -220,6 +216,6 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.keys.remove_bucket(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.keys.remove_bucket(&caller, &BUCKET_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

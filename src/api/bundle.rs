@@ -10,17 +10,20 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::Content;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::bundle::history::Step;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_diagnostics::support::Destination;
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
+
+const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
 
 /// The report quotes logs, and has a script that searches them. The sandbox gives it an origin of its own, so it cannot use
 /// the visitor's session.
@@ -32,82 +35,53 @@ const FETCH_PARAMETERS: &[Parameter] =
 
 const SEND_PARAMETERS: &[Parameter] = &[parameter::query("part", "Mail only this part again", Form::UpTo(999), "1")];
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/debug/bundle",
-                Need::Observe,
-                "Put all that is known of the cluster into one file",
-                || routing::post(make),
-            ),
-            || {
-                let example = json!({ "small": false, "hide_names": true });
-                let responses = [
-                    (201, "It is kept in memory until two later ones are made", Content::json::<BundleView>()),
-                    (422, "A field is unknown, or a secret would be in it", Content::Problem),
-                ];
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post("/v1/debug/bundle", Need::Observe, "Put all that is known of the cluster into one file", make)
+                .described(|| {
+                    let example = json!({ "small": false, "hide_names": true });
+                    let responses = [
+                        (201, "It is kept in memory until two later ones are made", Content::json::<BundleView>()),
+                        (422, "A field is unknown, or a secret would be in it", Content::Problem),
+                    ];
 
-                describe::plain(&responses).document::<BundleOptions>(example).optional()
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/debug/bundles",
-                Need::Observe,
-                "Files of that kind that this node made lately",
-                || routing::get(list),
+                    describe::plain(&responses).document::<BundleOptions>(example).optional()
+                }),
+            Route::get("/v1/debug/bundles", Need::Observe, "Files of that kind that this node made lately", list)
+                .described(|| describe::ok::<Bundles>("The newest first")),
+            Route::get("/v1/debug/bundles/{id}", Need::Observe, "One of them, or a file in it", fetch).described(
+                || {
+                    let responses = [
+                        (200, "A ZIP file, or with `file` one file of it as text", Content::Stored),
+                        (404, "It is not kept any more", Content::Problem),
+                    ];
+                    describe::plain(&responses).taking(FETCH_PARAMETERS)
+                },
             ),
-            || describe::ok::<Bundles>("The newest first"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/debug/bundles/{id}", Need::Observe, "One of them, or a file in it", || {
-                routing::get(fetch)
-            }),
-            || {
-                let responses = [
-                    (200, "A ZIP file, or with `file` one file of it as text", Content::Stored),
-                    (404, "It is not kept any more", Content::Problem),
-                ];
-                describe::plain(&responses).taking(FETCH_PARAMETERS)
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/debug/bundles/{id}/send", Need::Operate, "Send one to the vendor", || {
-                routing::post(send)
-            }),
-            || {
-                let responses = [
-                    (204, "It arrived", Content::Nothing),
-                    (404, "It is not kept any more", Content::Problem),
-                    (422, "It may not be sent from here, or did not arrive", Content::Problem),
-                ];
-                describe::plain(&responses).taking(SEND_PARAMETERS)
-            },
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/mail/test",
-                Need::Operate,
-                "Send a mail, to see whether alarms would arrive",
-                || routing::post(test_mail),
-            ),
-            || {
-                let responses = [
-                    (204, "The relay took it", Content::Nothing),
-                    (422, "It did not, or there is none; says why", Content::Problem),
-                ];
-                describe::plain(&responses)
-            },
-        )
-        .without_body(),
-    ],
-    in_path: &[parameter::path("id", "The `id` of the bundle", Form::Text, "7")],
-};
+            Route::post("/v1/debug/bundles/{id}/send", Need::Operate, "Send one to the vendor", send)
+                .described(|| {
+                    let responses = [
+                        (204, "It arrived", Content::Nothing),
+                        (404, "It is not kept any more", Content::Problem),
+                        (422, "It may not be sent from here, or did not arrive", Content::Problem),
+                    ];
+                    describe::plain(&responses).taking(SEND_PARAMETERS)
+                })
+                .without_body(),
+            Route::post("/v1/mail/test", Need::Operate, "Send a mail, to see whether alarms would arrive", test_mail)
+                .described(|| {
+                    let responses = [
+                        (204, "The relay took it", Content::Nothing),
+                        (422, "It did not, or there is none; says why", Content::Problem),
+                    ];
+                    describe::plain(&responses)
+                })
+                .without_body(),
+        ],
+        in_path: vec![parameter::path("id", "The `id` of the bundle", Form::Text, "7")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Bundles {
@@ -139,7 +113,7 @@ pub async fn send(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let part = parameter::parse(&uri, SEND_PARAMETERS)?.number("part")?;
-    node.mailer.send_bundle(&caller, &path::segment(uri.path(), 3)?, part).await?;
+    node.mailer.send_bundle(&caller, &BUNDLE_PARAM.of(&uri)?, part).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -159,7 +133,7 @@ pub async fn fetch(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let id = path::segment(uri.path(), 3)?;
+    let id = BUNDLE_PARAM.of(&uri)?;
     let bundle = node.bundles.get(&id)?;
     // The answer comes first, so that only the name of a real file gets into the audit.
     let response = answer(&bundle, &uri)?;

@@ -10,7 +10,7 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use crate::{describe, kv};
 use ringfort_base::codec::Blob;
@@ -20,7 +20,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, long_poll, path, routing};
+use ringfort_http::{body, etag, long_poll, path};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -35,34 +35,22 @@ const ONE: &str = "/v1/cache/{bucket}/{*id}";
 /// Long enough to outlast a caller that died with its ticket.
 const WAIT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "GET",
-                ONE,
-                Need::ReadValues,
-                "A result of unchanged sources, or a ticket to compute it",
-                || routing::get(read),
-            )
-            .touching(Touches::Key),
-            describe_read,
-        ),
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::WriteValues, "Store the result of a ticket", || routing::put(write))
-                .touching(Touches::Key),
-            describe_write,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::WriteValues, "Give a ticket back; without one, drop the result", || {
-                routing::delete(remove)
-            })
-            .touching(Touches::Key),
-            || described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), UNKNOWN]),
-        ),
-    ],
-    in_path: &[parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(ONE, Need::ReadValues, "A result of unchanged sources, or a ticket to compute it", read)
+                .touching(Touches::Key)
+                .described(describe_read),
+            Route::put(ONE, Need::WriteValues, "Store the result of a ticket", write)
+                .touching(Touches::Key)
+                .described(describe_write),
+            Route::delete(ONE, Need::WriteValues, "Give a ticket back; without one, drop the result", remove)
+                .touching(Touches::Key)
+                .described(|| described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), UNKNOWN])),
+        ],
+        in_path: vec![parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
+    }
+}
 
 const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
 
@@ -97,7 +85,8 @@ fn answer(lookup: &Lookup, request: &HeaderMap) -> Response {
         Lookup::Miss(None) => miss("there is no current result, and this token may not store one").into_response(),
         Lookup::Miss(Some(ticket)) => {
             let mut problem = miss(
-                "there is no current result; read the sources now, compute it, and PUT it here with the header Ringfort-Ticket",
+                "there is no current result; read the sources now, compute it, and PUT it here with the header \
+                 Ringfort-Ticket",
             );
             problem.members.insert("ticket".to_owned(), ticket.as_str().into());
             ([(TICKET, ticket)], problem).into_response()
@@ -232,7 +221,8 @@ fn describe_read() -> Described {
         (304, "The result is still the one with this ETag", Content::Nothing),
         (
             404,
-            "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no such bucket",
+            "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no \
+             such bucket",
             Content::Problem,
         ),
         (503, "`still_computing`: the wait is over; or the node cannot answer now", Content::Problem),

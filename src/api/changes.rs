@@ -8,35 +8,39 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use crate::{describe, kv};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{change_stream, long_poll, path, routing};
+use ringfort_http::{change_stream, long_poll};
 use ringfort_kv::requests::Value;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "GET",
-            "/v1/changes/{bucket}",
-            Need::ReadValues,
-            "The changes of a bucket; server-sent events",
-            || routing::get(changes),
-        )
-        .touching(Touches::Keys),
-        describe_changes,
-    )],
-    in_path: &[],
-};
+const BUCKET_PARAM: Param = Param::at("/v1/changes/{bucket}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
+                "/v1/changes/{bucket}",
+                Need::ReadValues,
+                "The changes of a bucket; server-sent events",
+                changes,
+            )
+            .touching(Touches::Keys)
+            .described(describe_changes),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 async fn changes(
     State(node): State<Node>,
@@ -44,7 +48,7 @@ async fn changes(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let bucket = path::segment(uri.path(), 2)?;
+    let bucket = BUCKET_PARAM.of(&uri)?;
     let query = parameter::parse(&uri, CHANGES_PARAMETERS)?;
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();

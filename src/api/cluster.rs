@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::Content;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
@@ -21,33 +21,25 @@ use ringfort_cluster::join::Invitation;
 use ringfort_cluster::members::MemberView;
 use ringfort_cluster::plan::{PartView, Removal};
 use ringfort_diagnostics::blackbox::last_minutes::InsideView;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query, routing};
+use ringfort_http::{body, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
+const INVITE_PARAM: Param = Param::at("/v1/invites/{id}");
+const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
+
 /// How long an invite opens the cluster where nothing else is said: a working day and a night.
 const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/members", Need::Observe, "Every node, whether it is there and serves", || {
-                routing::get(members)
-            }),
-            || describe::ok::<Members>("Every node that is not removed"),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/members/find",
-                Need::Owner,
-                "Look for members at these addresses, where they got other ones and are not found",
-                || routing::post(find),
-            ),
-            || {
+pub(crate) fn routes() -> Routes {
+    Routes {
+    endpoints: vec![
+        Route::get("/v1/members", Need::Observe, "Every node, whether it is there and serves", members).described(|| describe::ok::<Members>("Every node that is not removed")),
+        Route::post("/v1/members/find", Need::Owner, "Look for members at these addresses, where they got other ones and are not found", find).described(|| {
                 let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
                 let responses = [
                     (
@@ -58,46 +50,13 @@ pub(crate) const ROUTES: Routes = Routes {
                     (422, "One of them is no address, or there are none or too many", Content::Problem),
                 ];
                 describe::plain(&responses).document::<SearchDocument>(example)
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/invites", Need::Admin, "An invite for one machine; shown once", || {
-                routing::post(invite)
             }),
-            || describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200]),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/invites", Need::Admin, "Open invites, without their secrets", || {
-                routing::get(list_invites)
-            }),
-            || describe::ok::<Invites>("Open invites, oldest first"),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/invites/{id}", Need::Admin, "Remove an invite by number", || {
-                routing::delete(remove_invite)
-            }),
-            || describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)]),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/members/{id}/leave",
-                Need::Operate,
-                "Let a node give away what it owns and go",
-                || routing::post(leave),
-            ),
-            || describe::ordered::<PartView>(200, "It gives away what it owns, or did so already"),
-        )
+        Route::post("/v1/invites", Need::Admin, "An invite for one machine; shown once", invite).described(|| describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200])),
+        Route::get("/v1/invites", Need::Admin, "Open invites, without their secrets", list_invites).described(|| describe::ok::<Invites>("Open invites, oldest first")),
+        Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(|| describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)])),
+        Route::post("/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", leave).described(|| describe::ordered::<PartView>(200, "It gives away what it owns, or did so already"))
         .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/members/{id}/remove",
-                Need::Operate,
-                "Strike off a node that is gone for ever",
-                || routing::post(remove),
-            ),
-            || {
+        Route::post("/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", remove).described(|| {
                 let example = json!({ "accept_loss": false, "gone_for_good": false });
                 let may_return = "It is up, restarts, or was there within the last hour and `gone_for_good` is not said; or acked \
                 writes would be lost, or too few voters left; nothing was changed";
@@ -105,52 +64,20 @@ pub(crate) const ROUTES: Routes = Routes {
                     .with(&[(409, may_return, Content::Problem)])
                     .document::<Removal>(example)
                     .optional()
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/members/{id}/replace",
-                Need::Operate,
-                "Put a new node in the places of another",
-                || routing::post(replace),
-            ),
-            || {
+            }),
+        Route::post("/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", replace).described(|| {
                 describe::ordered::<PartView>(200, "The new one takes its places")
                     .document::<ReplacementDocument>(json!({ "by": 4 }))
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/members/{id}/drain",
-                Need::Operate,
-                "Ask devices to use other nodes; the node keeps what it owns",
-                || routing::post(drain),
-            ),
-            || {
+            }),
+        Route::post("/v1/members/{id}/drain", Need::Operate, "Ask devices to use other nodes; the node keeps what it owns", drain).described(|| {
                 let example = json!({ "reason": "a new power supply", "for": "1h" });
                 describe::ordered::<PartView>(200, "Devices are asked to go elsewhere, or were so already")
                     .document::<DrainDocument>(example)
                     .optional()
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", || {
-                routing::post(undrain)
             }),
-            || describe::ordered::<PartView>(200, "Devices are not asked to go elsewhere, or were not"),
-        )
+        Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", undrain).described(|| describe::ordered::<PartView>(200, "Devices are not asked to go elsewhere, or were not"))
         .without_body(),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/members/{id}/inside",
-                Need::Observe,
-                "How a node is inside: process, tasks, threads, disk, configuration in force; of one that is gone, its last minutes",
-                || routing::get(inside),
-            ),
-            || {
+        Route::get("/v1/members/{id}/inside", Need::Observe, "How a node is inside: process, tasks, threads, disk, configuration in force; of one that is gone, its last minutes", inside).described(|| {
                 describe::plain(&[
                     (
                         200,
@@ -161,11 +88,11 @@ pub(crate) const ROUTES: Routes = Routes {
                     (404, "There is no such node", Content::Problem),
                     (503, "It does not answer, and nobody has anything of it", Content::Problem),
                 ])
-            },
-        ),
+            }),
     ],
-    in_path: &[parameter::path("id", "The number or the name", Form::Text, "7")],
-};
+    in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
+}
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Members {
@@ -253,7 +180,7 @@ pub async fn remove_invite(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.joins.invites().remove(&caller, &path::segment(uri.path(), 2)?).await?;
+    node.joins.invites().remove(&caller, &INVITE_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -262,7 +189,7 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<PartView>, Problem> {
-    Ok(Json(node.ring.leave(&caller, &path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.ring.leave(&caller, &MEMBER_PARAM.of(&uri)?).await?))
 }
 
 pub async fn remove(
@@ -272,7 +199,7 @@ pub async fn remove(
 ) -> Result<Json<PartView>, Problem> {
     let (parts, body) = request.into_parts();
     let removal: Removal = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.remove(&caller, &path::segment(parts.uri.path(), 2)?, removal).await?))
+    Ok(Json(node.ring.remove(&caller, &MEMBER_PARAM.of(&parts.uri)?, removal).await?))
 }
 
 pub async fn replace(
@@ -282,7 +209,7 @@ pub async fn replace(
 ) -> Result<Json<PartView>, Problem> {
     let (parts, body) = request.into_parts();
     let ReplacementDocument { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.replace(&caller, &path::segment(parts.uri.path(), 2)?, by, gone_for_good).await?))
+    Ok(Json(node.ring.replace(&caller, &MEMBER_PARAM.of(&parts.uri)?, by, gone_for_good).await?))
 }
 
 pub async fn drain(
@@ -294,7 +221,7 @@ pub async fn drain(
     let DrainDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    Ok(Json(node.ring.divert(&caller, &path::segment(parts.uri.path(), 2)?, Some((reason, lasts))).await?))
+    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&parts.uri)?, Some((reason, lasts))).await?))
 }
 
 pub async fn undrain(
@@ -302,10 +229,10 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<PartView>, Problem> {
-    Ok(Json(node.ring.divert(&caller, &path::segment(uri.path(), 2)?, None).await?))
+    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&uri)?, None).await?))
 }
 
 /// `GET /v1/members/{id}/inside`: of any node, from any node; of one that is gone, its last minutes.
 pub async fn inside(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
-    Ok(Json(node.last_minutes.inside(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.last_minutes.inside(&MEMBER_PARAM.of(&uri)?).await?))
 }

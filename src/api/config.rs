@@ -9,11 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::describe;
 use crate::describe::Content;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::trust::Step;
@@ -21,88 +20,65 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{ConfigEntry, Reloaded};
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/config", Need::Observe, "The configuration, and where each value came from", || {
-                routing::get(show)
-            }),
-            || describe::ok::<Configuration>("Every key, and what HTTPS shows"),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/config", Need::Observe, "The configuration, and where each value came from", show)
+                .described(|| describe::ok::<Configuration>("Every key, and what HTTPS shows")),
+            Route::post(
                 "/v1/config/reload",
                 Need::Admin,
                 "Read configuration and certificate anew; on any error everything stays as it was",
-                || routing::post(reload),
-            ),
-            || {
+                reload,
+            )
+            .described(|| {
                 describe::plain(&[
                     (200, "What changed", Content::json::<Reloaded>()),
                     (422, "The configuration or certificate is wrong; everything stays as it was", Content::Problem),
                 ])
-            },
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("GET", "/v1/ca", Need::Nothing, "The certificate of the cluster's authority", || {
-                routing::get(authority)
-            }),
-            || {
-                describe::plain(&[(
-                    200,
-                    "The certificate in PEM; during a replacement, the other one follows",
-                    Content::Pem,
-                )])
-            },
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/ca/status", Need::Observe, "The pins, and the replacement of the authority", || {
-                routing::get(status)
-            }),
-            || describe::ok::<AuthorityStatus>("As this machine knows it"),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/ca/prepare", Need::Admin, "Make a new authority, and trust both", || {
-                routing::post(|node, caller| replace(node, caller, Step::Prepare))
-            }),
-            describe_step,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/ca/switch", Need::Admin, "Use the new authority", || {
-                routing::post(|node, caller| replace(node, caller, Step::Switch))
-            }),
-            describe_step,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/ca/finish", Need::Admin, "Stop trusting the old authority", || {
-                routing::post(|node, caller| replace(node, caller, Step::Finish))
-            }),
-            describe_step,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/ca/cancel", Need::Admin, "Forget a prepared authority", || {
-                routing::post(|node, caller| replace(node, caller, Step::Cancel))
-            }),
-            describe_step,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("GET", "/v1/ca/new", Need::Observe, "Only the newest authority", || routing::get(newest)),
-            || {
+            })
+            .without_body(),
+            Route::get("/v1/ca", Need::Nothing, "The certificate of the cluster's authority", authority).described(
+                || {
+                    describe::plain(&[(
+                        200,
+                        "The certificate in PEM; during a replacement, the other one follows",
+                        Content::Pem,
+                    )])
+                },
+            ),
+            Route::get("/v1/ca/status", Need::Observe, "The pins, and the replacement of the authority", status)
+                .described(|| describe::ok::<AuthorityStatus>("As this machine knows it")),
+            Route::post("/v1/ca/prepare", Need::Admin, "Make a new authority, and trust both", |node, caller| {
+                replace(node, caller, Step::Prepare)
+            })
+            .described(describe_step)
+            .without_body(),
+            Route::post("/v1/ca/switch", Need::Admin, "Use the new authority", |node, caller| {
+                replace(node, caller, Step::Switch)
+            })
+            .described(describe_step)
+            .without_body(),
+            Route::post("/v1/ca/finish", Need::Admin, "Stop trusting the old authority", |node, caller| {
+                replace(node, caller, Step::Finish)
+            })
+            .described(describe_step)
+            .without_body(),
+            Route::post("/v1/ca/cancel", Need::Admin, "Forget a prepared authority", |node, caller| {
+                replace(node, caller, Step::Cancel)
+            })
+            .described(describe_step)
+            .without_body(),
+            Route::get("/v1/ca/new", Need::Observe, "Only the newest authority", newest).described(|| {
                 describe::plain(&[
                     (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
                     (422, "This machine has yet to get it", Content::Problem),
                 ])
-            },
-        ),
-    ],
-    in_path: &[],
-};
+            }),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Configuration {

@@ -7,35 +7,34 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::crashes::view::CrashesView;
+use ringfort_http::crashes;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{crashes, path, routing};
 use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_proto::access::scope::Need;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/crashes", Need::Observe, "Crash reports of all nodes", || routing::get(list)),
-            describe_list,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/crashes/{id}", Need::Observe, "One crash report", || routing::get(one)),
-            || {
+const REPORT_PARAM: Param = Param::at("/v1/crashes/{id}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/crashes", Need::Observe, "Crash reports of all nodes", list).described(describe_list),
+            Route::get("/v1/crashes/{id}", Need::Observe, "One crash report", one).described(|| {
                 describe::plain(&[
                     (200, "The report", Content::json::<Report>()),
                     (400, "The id is invalid", Content::Problem),
                     (404, "Nobody who answers keeps it", Content::Problem),
                 ])
-            },
-        ),
-    ],
-    in_path: &[parameter::path("id", "The `id` of the report", Form::Text, "7")],
-};
+            }),
+        ],
+        in_path: vec![parameter::path("id", "The `id` of the report", Form::Text, "7")],
+    }
+}
 
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
     let query = crashes::read(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
@@ -43,7 +42,7 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView
 }
 
 pub async fn one(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(node.crash_reports.report(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.crash_reports.report(&REPORT_PARAM.of(&uri)?).await?))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[

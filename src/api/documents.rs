@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv::header_value;
 use crate::parameter::{self, Form, Parameter};
 use crate::{describe, kv};
@@ -18,17 +18,20 @@ use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
 use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
 use ringfort_features::documents::{InForce, Terms, content};
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, long_poll, path, routing};
+use ringfort_http::{body, etag, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::documents::{Version, parse_time, routes};
 use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+
+const DOCUMENT_PARAM: Param = Param::at(ONE);
 
 const FROM: HeaderName = HeaderName::from_static("ringfort-from");
 const NEXT: HeaderName = HeaderName::from_static("ringfort-next");
@@ -37,84 +40,53 @@ const FINAL: HeaderName = HeaderName::from_static("ringfort-final");
 const ONE: &str = "/v1/documents/{name}";
 const VERSION: &str = "/v1/documents/{name}/versions/{number}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/documents",
-                Need::ReadData,
-                "All documents, with their current and staged versions",
-                || routing::get(list),
-            ),
-            || describe::ok::<Documents>("All documents by name"),
-        ),
-        Endpoint::new(
-            Route::new("GET", ONE, Need::ReadValues, "The version in force now, or at another time", || {
-                routing::get(read)
-            })
-            .touching(Touches::Document),
-            describe_read,
-        ),
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::Data, "Add a version that holds at once, or from a later time", || {
-                routing::put(write)
-            })
-            .touching(Touches::Document),
-            || describe_write().body("*/*", describe::ANY, json!({ "cents_per_kwh": 31 })),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::Data, "Remove a document; its history stays", || routing::delete(remove))
-                .touching(Touches::Document),
-            describe_remove,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/documents/{name}/versions", Need::ReadData, "Its versions, page by page", || {
-                routing::get(versions)
-            })
-            .touching(Touches::Document),
-            describe_versions,
-        ),
-        Endpoint::new(
-            Route::new("GET", VERSION, Need::ReadData, "The body of one version", || routing::get(read_version))
-                .touching(Touches::Document),
-            describe_version,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", VERSION, Need::Data, "Cancel a staged version", || routing::delete(cancel))
-                .touching(Touches::Document),
-            describe_cancel,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/documents/{name}/diff", Need::ReadData, "What differs between two versions", || {
-                routing::get(diff)
-            })
-            .touching(Touches::Document),
-            describe_diff,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/documents", Need::ReadData, "All documents, with their current and staged versions", list)
+                .described(|| describe::ok::<Documents>("All documents by name")),
+            Route::get(ONE, Need::ReadValues, "The version in force now, or at another time", read)
+                .touching(Touches::Document)
+                .described(describe_read),
+            Route::put(ONE, Need::Data, "Add a version that holds at once, or from a later time", write)
+                .touching(Touches::Document)
+                .described(|| describe_write().body("*/*", describe::ANY, json!({ "cents_per_kwh": 31 }))),
+            Route::delete(ONE, Need::Data, "Remove a document; its history stays", remove)
+                .touching(Touches::Document)
+                .described(describe_remove),
+            Route::get("/v1/documents/{name}/versions", Need::ReadData, "Its versions, page by page", versions)
+                .touching(Touches::Document)
+                .described(describe_versions),
+            Route::get(VERSION, Need::ReadData, "The body of one version", read_version)
+                .touching(Touches::Document)
+                .described(describe_version),
+            Route::delete(VERSION, Need::Data, "Cancel a staged version", cancel)
+                .touching(Touches::Document)
+                .described(describe_cancel),
+            Route::get("/v1/documents/{name}/diff", Need::ReadData, "What differs between two versions", diff)
+                .touching(Touches::Document)
+                .described(describe_diff),
+            Route::post(
                 "/v1/seal/reset",
                 Need::Admin,
                 "Take the seal of documents back to the present, after wrong clocks",
-                || routing::post(reset_seal),
-            ),
-            || {
+                reset_seal,
+            )
+            .described(|| {
                 describe::plain(&[
                     (204, "Done", Content::Nothing),
                     (409, "An update is not finished", Content::Problem),
                     (504, "Whether it took effect is unknown", Content::Problem),
                 ])
-            },
-        )
-        .without_body(),
-    ],
-    in_path: &[
-        parameter::path("name", "The document", Form::BUCKET_NAME, "tariff"),
-        parameter::path("number", "The version", Form::AtLeast(1), "43"),
-    ],
-};
+            })
+            .without_body(),
+        ],
+        in_path: vec![
+            parameter::path("name", "The document", Form::BUCKET_NAME, "tariff"),
+            parameter::path("number", "The version", Form::AtLeast(1), "43"),
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Documents {
@@ -132,7 +104,7 @@ pub struct DocumentReceipt {
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
-    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { path::segment(uri.path(), 2) }
+    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.of(uri) }
 }
 
 fn number(uri: &Uri) -> Result<u64, Problem> {

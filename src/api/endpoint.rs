@@ -6,9 +6,9 @@ use ringfort_http::route::Route;
 
 /// The routes of one file. [`crate::routes`] lists these.
 pub(crate) struct Routes {
-    pub(crate) endpoints: &'static [Endpoint],
+    pub(crate) endpoints: Vec<Endpoint>,
     /// What the names in braces mean in these routes, beside [`crate::parameter::IN_ANY_PATH`].
-    pub(crate) in_path: &'static [Parameter],
+    pub(crate) in_path: Vec<Parameter>,
 }
 
 pub(crate) struct Endpoint {
@@ -18,12 +18,19 @@ pub(crate) struct Endpoint {
     takes_body: bool,
 }
 
-impl Endpoint {
-    pub(crate) const fn new(route: Route, describe: fn() -> Described) -> Self {
-        Self { route, describe, takes_body: true }
-    }
+pub(crate) trait Describe {
+    /// Adds the route's part of the OpenAPI document.
+    fn described(self, describe: fn() -> Described) -> Endpoint;
+}
 
-    pub(crate) const fn without_body(self) -> Self {
+impl Describe for Route {
+    fn described(self, describe: fn() -> Described) -> Endpoint {
+        Endpoint { route: self, describe, takes_body: true }
+    }
+}
+
+impl Endpoint {
+    pub(crate) fn without_body(self) -> Self {
         Self { takes_body: false, ..self }
     }
 

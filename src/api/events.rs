@@ -14,31 +14,31 @@ use tokio::sync::watch;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_diagnostics::events::{EventId, Following};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_http::sse;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "GET",
-            "/v1/events",
-            Need::Observe,
-            "What happened in the cluster, as this node sees it; server-sent events",
-            || routing::get(events),
-        ),
-        describe_events,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
+                "/v1/events",
+                Need::Observe,
+                "What happened in the cluster, as this node sees it; server-sent events",
+                events,
+            )
+            .described(describe_events),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 /// How long a client waits before it connects again, in milliseconds.
 const RETRY_MS: u32 = 2000;

@@ -13,16 +13,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use crate::{kv, lists};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
 use ringfort_http::count::Remark;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
+use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::files::{KEY_BYTES_MAX, Precondition, Version};
@@ -31,48 +32,38 @@ use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
+const BUCKET_PARAM: Param = Param::at("/v1/files/{bucket}");
+
 const FILE: &str = "/v1/files/{bucket}/{*key}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", FILE, Need::ReadValues, "Download a file, or a range of it", || {
-                routing::get(download::read)
-            })
-            .counted_as(Operation::Get)
-            .touching(Touches::Key),
-            download::describe,
-        ),
-        Endpoint::new(
-            Route::new("PUT", FILE, Need::WriteValues, "Upload a file; answers when it is on disk", || {
-                routing::put(upload)
-            })
-            .taking_a_file()
-            .touching(Touches::Key),
-            describe_upload,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", FILE, Need::WriteValues, "Delete a file", || routing::delete(remove))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(FILE, Need::ReadValues, "Download a file, or a range of it", download::read)
+                .counted_as(Operation::Get)
+                .touching(Touches::Key)
+                .described(download::describe),
+            Route::put(FILE, Need::WriteValues, "Upload a file; answers when it is on disk", upload)
+                .taking_a_file()
+                .touching(Touches::Key)
+                .described(describe_upload),
+            Route::delete(FILE, Need::WriteValues, "Delete a file", remove)
                 .counted_as(Operation::Delete)
-                .touching(Touches::Key),
-            describe_remove,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/files/{bucket}", Need::ReadValues, "List files in byte order", || {
-                routing::get(list)
-            })
-            .counted_as(Operation::List)
-            .touching(Touches::Keys),
-            describe_list,
-        ),
-    ],
-    in_path: &[parameter::path(
-        "key",
-        "Everything behind the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
-        Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
-        "meter.img",
-    )],
-};
+                .touching(Touches::Key)
+                .described(describe_remove),
+            Route::get("/v1/files/{bucket}", Need::ReadValues, "List files in byte order", list)
+                .counted_as(Operation::List)
+                .touching(Touches::Keys)
+                .described(describe_list),
+        ],
+        in_path: vec![parameter::path(
+            "key",
+            "Everything behind the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
+            Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
+            "meter.img",
+        )],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "StoredFile")]
@@ -208,7 +199,8 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
     }
     let content_type = Some(kv::content_type(headers)?).filter(|given| !given.is_empty());
     if content_type.as_ref().is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data")) {
-        let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; nothing was changed";
+        let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; \
+            nothing was changed";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
     }
 
@@ -276,7 +268,7 @@ async fn remove(
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
-    let bucket = bucket_of(&node, &path::segment(uri.path(), 2)?).await?;
+    let bucket = bucket_of(&node, &BUCKET_PARAM.of(&uri)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
     let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
     let remark = Remark::empty_if(page.files.is_empty());

@@ -9,85 +9,65 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
 
+const FLEET_PARAM: Param = Param::at(ONE);
+const DEVICE_PARAM: Param = Param::at("/v1/fleets/{name}/devices/{id}");
+
 const ONE: &str = "/v1/fleets/{name}";
 const AFTER: Parameter =
     parameter::query("after", "The `next` of the page before", Form::TextUpTo(ID_BYTES_MAX), "meter-7");
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(Route::new("GET", "/v1/fleets", Need::Admin, "All fleets", || routing::get(list)), || {
-            describe::ok::<Fleets>("By name")
-        }),
-        Endpoint::new(Route::new("GET", ONE, Need::Admin, "One fleet", || routing::get(show)), || {
-            describe_read::<FleetView>("Its keys and patterns")
-        }),
-        Endpoint::new(
-            Route::new(
-                "PUT",
-                ONE,
-                Need::Admin,
-                "Create a fleet, or replace its definition; blocked ids stay blocked",
-                || routing::put(define),
-            ),
-            || {
-                describe::made::<Document, FleetView>(
-                    json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
-                )
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::Admin, "Remove a fleet; its data stays", || routing::delete(remove)),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/fleets/{name}/block", Need::Admin, "Shut devices out", || routing::post(block)),
-            describe_block,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/fleets/{name}/unblock", Need::Admin, "Let devices in again", || {
-                routing::post(block)
-            }),
-            describe_block,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/fleets/{name}/blocked", Need::Admin, "The blocked ids", || routing::get(blocked)),
-            || describe_read::<BlockedDevices>("Up to 1,000, in order").taking(&[AFTER]),
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/fleets", Need::Admin, "All fleets", list).described(|| describe::ok::<Fleets>("By name")),
+            Route::get(ONE, Need::Admin, "One fleet", show)
+                .described(|| describe_read::<FleetView>("Its keys and patterns")),
+            Route::put(ONE, Need::Admin, "Create a fleet, or replace its definition; blocked ids stay blocked", define)
+                .described(|| {
+                    describe::made::<Document, FleetView>(
+                        json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
+                    )
+                }),
+            Route::delete(ONE, Need::Admin, "Remove a fleet; its data stays", remove).described(describe::removed),
+            Route::post("/v1/fleets/{name}/block", Need::Admin, "Shut devices out", block).described(describe_block),
+            Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Let devices in again", block)
+                .described(describe_block),
+            Route::get("/v1/fleets/{name}/blocked", Need::Admin, "The blocked ids", blocked)
+                .described(|| describe_read::<BlockedDevices>("Up to 1,000, in order").taking(&[AFTER])),
+            Route::get(
                 "/v1/fleets/{name}/devices/{id}",
                 Need::Admin,
                 "One device: its keys, and whether it is present or blocked",
-                || routing::get(device),
-            ),
-            || {
+                device,
+            )
+            .described(|| {
                 describe_read::<DeviceView>("Any valid id is a device").with(&[(
                     422,
                     "The id breaks its rule",
                     Content::Problem,
                 )])
-            },
-        ),
-    ],
-    in_path: &[
-        parameter::path("name", "The fleet", Form::BUCKET_NAME, "meters"),
-        parameter::path("id", "The device", Form::Text, "meter-7"),
-    ],
-};
+            }),
+        ],
+        in_path: vec![
+            parameter::path("name", "The fleet", Form::BUCKET_NAME, "meters"),
+            parameter::path("id", "The device", Form::Text, "meter-7"),
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Fleets {
@@ -108,7 +88,7 @@ pub struct DeviceIds {
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
-    path::segment(uri.path(), 2)
+    FLEET_PARAM.of(uri)
 }
 
 async fn list(State(node): State<Node>) -> Json<Fleets> {
@@ -158,7 +138,7 @@ async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevic
 }
 
 async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
-    Ok(Json(node.fleets.device(&name(&uri)?, &path::segment(uri.path(), 4)?).await?))
+    Ok(Json(node.fleets.device(&name(&uri)?, &DEVICE_PARAM.of(&uri)?).await?))
 }
 
 fn describe_read<T: JsonSchema>(meaning: &'static str) -> Described {

@@ -5,10 +5,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json};
 use ringfort_features::indexes::{Defined, IndexView};
+use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -17,41 +17,36 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
+use ringfort_http::path::Param;
 use ringfort_proto::kv::index::Definition;
+
+const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
+const INDEX_PARAM: Param = Param::at(ONE);
 
 const ALL: &str = "/v1/buckets/{name}/indexes";
 const ONE: &str = "/v1/buckets/{name}/indexes/{index}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", ALL, Need::ReadData, "The indexes of a bucket", || routing::get(list))
-                .touching(Touches::Definition),
-            describe_read::<Indexes>,
-        ),
-        Endpoint::new(
-            Route::new("GET", ONE, Need::ReadData, "One index, and how far it is built", || routing::get(show))
-                .touching(Touches::Definition),
-            describe_read::<IndexView>,
-        ),
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::Data, "Make or replace an index; it is built in the background", || {
-                routing::put(define)
-            }),
-            || describe::made::<Definition, IndexView>(json!({ "field": "/country", "type": "text" })),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::Data, "Remove an index; the values stay", || routing::delete(remove)),
-            describe::removed,
-        ),
-    ],
-    in_path: &[
-        parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
-        parameter::path("index", "The index", Form::Text, "country"),
-    ],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(ALL, Need::ReadData, "The indexes of a bucket", list)
+                .touching(Touches::Definition)
+                .described(describe_read::<Indexes>),
+            Route::get(ONE, Need::ReadData, "One index, and how far it is built", show)
+                .touching(Touches::Definition)
+                .described(describe_read::<IndexView>),
+            Route::put(ONE, Need::Data, "Make or replace an index; it is built in the background", define)
+                .described(|| describe::made::<Definition, IndexView>(json!({ "field": "/country", "type": "text" }))),
+            Route::delete(ONE, Need::Data, "Remove an index; the values stay", remove).described(describe::removed),
+        ],
+        in_path: vec![
+            parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
+            parameter::path("index", "The index", Form::Text, "country"),
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Indexes {
@@ -59,11 +54,11 @@ pub struct Indexes {
 }
 
 fn names(uri: &Uri) -> Result<(String, String), Problem> {
-    Ok((path::segment(uri.path(), 2)?, path::segment(uri.path(), 4)?))
+    Ok((BUCKET_PARAM.of(uri)?, INDEX_PARAM.of(uri)?))
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Indexes>, Problem> {
-    Ok(Json(Indexes { indexes: node.indexes.views(&path::segment(uri.path(), 2)?).await? }))
+    Ok(Json(Indexes { indexes: node.indexes.views(&BUCKET_PARAM.of(&uri)?).await? }))
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {

@@ -11,10 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
-use crate::ranges;
-use crate::{changes, describe};
+use crate::{changes, describe, ranges};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{LIST_PAGE_MAX, VALUE_BYTES_MAX};
 use ringfort_base::{codec, schema, time};
@@ -22,7 +21,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, etag, long_poll, path, routing};
+use ringfort_http::{body, etag, long_poll, path};
 use ringfort_kv::list::Range;
 use ringfort_kv::requests::{Consistency, ReadOptions, Receipt, Value, WriteOptions};
 use ringfort_node::Node;
@@ -43,54 +42,40 @@ pub(crate) const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
 /// The same with nothing behind the slash: an empty key.
 pub(crate) const KV_EMPTY: &str = "/v1/kv/{bucket}/";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", KV_KEY, Need::ReadValues, "Read a value", || routing::get(read))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(KV_KEY, Need::ReadValues, "Read a value", read)
                 .counted_as(Operation::Get)
                 .touching(Touches::Key)
-                .answered_by(|node, request| Box::pin(read(State(node), request).map(IntoResponse::into_response))),
-            describe_read,
-        ),
-        Endpoint::new(
-            Route::new("PUT", KV_KEY, Need::WriteValues, "Store a value; answers when it is on disk", || {
-                routing::put(write)
-            })
-            .counted_as(Operation::Put)
-            .touching(Touches::Key)
-            .answered_by(|node, request| Box::pin(write(State(node), request).map(IntoResponse::into_response))),
-            describe_write,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", KV_KEY, Need::WriteValues, "Delete a value; answers when that is on disk", || {
-                routing::delete(remove)
-            })
-            .counted_as(Operation::Delete)
-            .touching(Touches::Key)
-            .answered_by(|node, request| Box::pin(remove(State(node), request).map(IntoResponse::into_response))),
-            describe_delete,
-        ),
-        Endpoint::new(
-            Route::new("GET", KV_EMPTY, Need::ReadValues, "An empty key is refused", || routing::get(read))
-                .counted_as(Operation::Get)
-                .touching(Touches::Nothing),
-            Described::default,
-        ),
-        Endpoint::new(
-            Route::new("PUT", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::put(write))
+                .answered_by(|node, request| Box::pin(read(State(node), request).map(IntoResponse::into_response)))
+                .described(describe_read),
+            Route::put(KV_KEY, Need::WriteValues, "Store a value; answers when it is on disk", write)
                 .counted_as(Operation::Put)
-                .touching(Touches::Nothing),
-            Described::default,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::delete(remove))
+                .touching(Touches::Key)
+                .answered_by(|node, request| Box::pin(write(State(node), request).map(IntoResponse::into_response)))
+                .described(describe_write),
+            Route::delete(KV_KEY, Need::WriteValues, "Delete a value; answers when that is on disk", remove)
                 .counted_as(Operation::Delete)
-                .touching(Touches::Nothing),
-            Described::default,
-        ),
-    ],
-    in_path: &[],
-};
+                .touching(Touches::Key)
+                .answered_by(|node, request| Box::pin(remove(State(node), request).map(IntoResponse::into_response)))
+                .described(describe_delete),
+            Route::get(KV_EMPTY, Need::ReadValues, "An empty key is refused", read)
+                .counted_as(Operation::Get)
+                .touching(Touches::Nothing)
+                .described(Described::default),
+            Route::put(KV_EMPTY, Need::WriteValues, "An empty key is refused", write)
+                .counted_as(Operation::Put)
+                .touching(Touches::Nothing)
+                .described(Described::default),
+            Route::delete(KV_EMPTY, Need::WriteValues, "An empty key is refused", remove)
+                .counted_as(Operation::Delete)
+                .touching(Touches::Nothing)
+                .described(Described::default),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Siblings {
@@ -542,7 +527,8 @@ pub(crate) fn written() -> Described {
         (408, "The body came too slowly", Content::Problem),
         (
             409,
-            "The bucket takes no values, the idempotency key was used for another request, or there are too many siblings",
+            "The bucket takes no values, the idempotency key was used for another request, or there are too many \
+             siblings",
             Content::Problem,
         ),
         (412, "The condition does not hold; nothing was changed", Content::Problem),

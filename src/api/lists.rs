@@ -12,7 +12,6 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_kv::list::{Bounds, Found, Listed, Range};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -26,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::Reading;
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_http::count::Remark;
@@ -34,21 +33,17 @@ use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
 mod page;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "GET",
-            "/v1/kv/{bucket}",
-            Need::ReadValues,
-            "List keys in byte order, or find them by an index",
-            || routing::get(list),
-        )
-        .counted_as(Operation::List)
-        .touching(Touches::Keys),
-        describe_list,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/kv/{bucket}", Need::ReadValues, "List keys in byte order, or find them by an index", list)
+                .counted_as(Operation::List)
+                .touching(Touches::Keys)
+                .described(describe_list),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct ListPage<Row = ListRow> {

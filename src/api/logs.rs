@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
@@ -24,7 +24,7 @@ use ringfort_diagnostics::crashes::view::SilentNode;
 use ringfort_diagnostics::logs::merged::{Follower, LevelOrderError, LogPage, LogQuery, SilentView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, logs, query, routing, sse};
+use ringfort_http::{body, logs, query, sse};
 use ringfort_node::Node;
 use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_proto::access::scope::Need;
@@ -35,27 +35,23 @@ use ringfort_runtime::caller::Caller;
 /// Between two looks at the other nodes for who follows their log.
 const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "GET",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
                 "/v1/logs",
                 Need::Observe,
                 "The log of all nodes in causal order, by page or followed as server-sent events",
-                || routing::get(show),
-            ),
-            describe_logs,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+                show,
+            )
+            .described(describe_logs),
+            Route::post(
                 "/v1/log-level",
                 Need::Operate,
                 "Change what is logged of a part of the program, for a time",
-                || routing::post(set_level),
-            ),
-            || {
+                set_level,
+            )
+            .described(|| {
                 let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
                 let responses = [
                     (200, "Changed; nodes on which it is not are named", Content::json::<LevelChanged>()),
@@ -64,11 +60,11 @@ pub(crate) const ROUTES: Routes = Routes {
                 ];
 
                 describe::plain(&responses).document::<LevelDocument>(example)
-            },
-        ),
-    ],
-    in_path: &[],
-};
+            }),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct LevelChanged {

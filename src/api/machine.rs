@@ -9,48 +9,38 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 
+const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
+
 const CERTIFICATE: &str = "/v1/certificate";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "PUT",
-                CERTIFICATE,
-                Need::Admin,
-                "Give this machine a certificate of your own for HTTPS",
-                || routing::put(upload),
-            ),
-            || {
-                let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
-                describe::made::<CertificateDocument, CertificateView>(example).without(&[201, 404])
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", CERTIFICATE, Need::Admin, "Remove the uploaded certificate of this machine", || {
-                routing::delete(remove)
-            }),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::put(CERTIFICATE, Need::Admin, "Give this machine a certificate of your own for HTTPS", upload)
+                .described(|| {
+                    let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
+                    describe::made::<CertificateDocument, CertificateView>(example).without(&[201, 404])
+                }),
+            Route::delete(CERTIFICATE, Need::Admin, "Remove the uploaded certificate of this machine", remove)
+                .described(describe::removed),
+            Route::post(
                 "/v1/members/{id}/restart",
                 Need::Operate,
                 "Restart a machine, if the others can serve without it",
-                || routing::post(restart),
-            ),
-            || {
+                restart,
+            )
+            .described(|| {
                 describe::plain(&[
                     (204, "It has begun to restart", Content::Nothing),
                     (400, "The name is not understood", Content::Problem),
@@ -62,12 +52,12 @@ pub(crate) const ROUTES: Routes = Routes {
                     ),
                     (504, "It does not restart; the audit may have the order", Content::Problem),
                 ])
-            },
-        )
-        .without_body(),
-    ],
-    in_path: &[parameter::path("id", "The number or the name", Form::Text, "7")],
-};
+            })
+            .without_body(),
+        ],
+        in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -98,6 +88,6 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.restarts.order(&caller, node.control.node_named(&path::segment(uri.path(), 2)?)?).await?;
+    node.restarts.order(&caller, node.control.node_named(&MEMBER_PARAM.of(&uri)?)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

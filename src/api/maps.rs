@@ -11,7 +11,7 @@ use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
+use ringfort_http::{body, path};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -24,33 +24,29 @@ use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv::{self, KV_EMPTY, KV_KEY};
 use crate::parameter::{self, Parameter};
 
 const PARAMETERS: &[Parameter] = &[kv::W, kv::TTL, kv::BASED_ON, kv::ONCE];
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("PATCH", KV_KEY, Need::WriteValues, "Change fields of a record in a map bucket", || {
-                routing::patch(patch)
-            })
-            .counted_as(Operation::Put)
-            .touching(Touches::Key)
-            .answered_by(|node, request| Box::pin(patch(State(node), request).map(IntoResponse::into_response))),
-            describe_patch,
-        ),
-        Endpoint::new(
-            Route::new("PATCH", KV_EMPTY, Need::WriteValues, "An empty key is refused", || routing::patch(patch))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::patch(KV_KEY, Need::WriteValues, "Change fields of a record in a map bucket", patch)
                 .counted_as(Operation::Put)
-                .touching(Touches::Nothing),
-            Described::default,
-        ),
-    ],
-    in_path: &[],
-};
+                .touching(Touches::Key)
+                .answered_by(|node, request| Box::pin(patch(State(node), request).map(IntoResponse::into_response)))
+                .described(describe_patch),
+            Route::patch(KV_EMPTY, Need::WriteValues, "An empty key is refused", patch)
+                .counted_as(Operation::Put)
+                .touching(Touches::Nothing)
+                .described(Described::default),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 /// Any other type means operations, because curl's `-d` names a form.
 pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem> {

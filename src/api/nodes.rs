@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
@@ -21,7 +21,6 @@ use ringfort_http::etag;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -29,20 +28,16 @@ use ringfort_runtime::caller::Caller;
 /// How long a device may keep the list of nodes: nodes come and go in minutes, and a cache in front should help.
 const NODES_FRESH: Duration = Duration::from_secs(5);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "GET",
-            "/v1/nodes",
-            Need::AnyValues,
-            "Where a device may go: nodes that serve, the best first",
-            || routing::get(nodes),
-        )
-        .touching(Touches::Nothing),
-        describe_nodes,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/nodes", Need::AnyValues, "Where a device may go: nodes that serve, the best first", nodes)
+                .touching(Touches::Nothing)
+                .described(describe_nodes),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Nodes {

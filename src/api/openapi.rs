@@ -67,7 +67,7 @@ fn simplify(schema: &mut Schema) {
     }
 }
 
-pub(crate) fn build(files: &[&Routes]) -> Document {
+pub(crate) fn build(files: &[Routes]) -> Document {
     let mut schemas = Schemas::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     for file in files {

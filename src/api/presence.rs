@@ -11,62 +11,57 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
 use ringfort_features::presence::view::{Listing, Present};
 use ringfort_http::count::Remark;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
+use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::presence::{ID_BYTES_MAX, TTL_MS_DEFAULT, VALUE_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
 
+const BUCKET_PARAM: Param = Param::at("/v1/presence/{bucket}");
+
 const ONE: &str = "/v1/presence/{bucket}/{*id}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::WriteValues, "Arrive, or stay for another TTL", || routing::put(renew))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::put(ONE, Need::WriteValues, "Arrive, or stay for another TTL", renew)
                 .storing_nothing()
-                .touching(Touches::Key),
-            describe_renew,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::WriteValues, "Depart at once", || routing::delete(sign_off))
+                .touching(Touches::Key)
+                .described(describe_renew),
+            Route::delete(ONE, Need::WriteValues, "Depart at once", sign_off)
                 .storing_nothing()
-                .touching(Touches::Key),
-            || described(&[], &[(204, "It is not present any more", Content::Nothing), UNKNOWN]),
-        ),
-        Endpoint::new(
-            Route::new("GET", ONE, Need::ReadValues, "Whether an id is present, and where", || routing::get(show))
-                .touching(Touches::Key),
-            || {
-                described(
-                    &[],
-                    &[
-                        (200, "It has not departed", Content::json::<Present>()),
-                        (404, "It is not present, or there is no such bucket", Content::Problem),
-                    ],
-                )
-            },
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/presence/{bucket}", Need::ReadValues, "Count and list the present ids", || {
-                routing::get(list)
-            })
-            .touching(Touches::Keys),
-            describe_list,
-        ),
-    ],
-    in_path: &[parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
-};
+                .touching(Touches::Key)
+                .described(|| described(&[], &[(204, "It is not present any more", Content::Nothing), UNKNOWN])),
+            Route::get(ONE, Need::ReadValues, "Whether an id is present, and where", show)
+                .touching(Touches::Key)
+                .described(|| {
+                    described(
+                        &[],
+                        &[
+                            (200, "It has not departed", Content::json::<Present>()),
+                            (404, "It is not present, or there is no such bucket", Content::Problem),
+                        ],
+                    )
+                }),
+            Route::get("/v1/presence/{bucket}", Need::ReadValues, "Count and list the present ids", list)
+                .touching(Touches::Keys)
+                .described(describe_list),
+        ],
+        in_path: vec![parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct PresenceReceipt {
@@ -129,7 +124,7 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
-    let bucket = path::segment(uri.path(), 2)?;
+    let bucket = BUCKET_PARAM.of(&uri)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let limit = crate::kv::limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {

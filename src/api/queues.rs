@@ -6,10 +6,10 @@ pub mod orders;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use axum::handler::Handler;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
 use axum::{Extension, Json};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::{schema, time};
@@ -29,11 +29,12 @@ use ringfort_features::queues::take::{LIMIT_MAX, Wish};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
 use ringfort_http::count::Remark;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, long_poll, path, routing};
+use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::coding;
@@ -44,65 +45,62 @@ use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
+const QUEUE_PARAM: Param = Param::at("/v1/queue/{queue}");
+
 const LEASE_MS: u64 = 60_000;
 
-const fn of_workers(path: &'static str, summary: &'static str, handler: fn() -> MethodRouter<Node>) -> Route {
-    Route::new("POST", path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
+fn of_workers<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Route {
+    Route::post(path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
 }
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("POST", "/v1/queue/{queue}", Need::WriteValues, "Put a job", || routing::post(put))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put)
                 .counted_as(Operation::Put)
                 .answered_by(|node, request| directly(put, node, request))
-                .touching(Touches::Each),
-            || {
-                describe_step()
-                    .taking(PUT)
-                    .body("application/octet-stream", describe::BYTES, json!("open"))
-                    .optional()
-                    .with(&[
-                        (200, "A majority has the job on disk", Content::json::<JobPut>()),
-                        (408, "The body came too slowly", Content::Problem),
-                        (
-                            409,
-                            "The bucket is no queue, the Idempotency-Key belongs to another job, or a job has filled its own group",
-                            Content::Problem,
-                        ),
-                        (413, "The job is larger than 64 KiB", Content::Problem),
-                        (429, "The group is full, or the device has reached a limit", Content::Problem),
-                    ])
-            },
-        ),
-        Endpoint::new(
-            of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", || routing::post(take))
-                .answered_by(|node, request| directly(take, node, request)),
-            || describe_step().taking(TAKE).with(&[(200, "The jobs; none if none is ready", Content::json::<Jobs>())]),
-        )
-        .without_body(),
-        Endpoint::new(
-            of_workers("/v1/queue/{queue}/done", "Report a job as done", || routing::post(report::<JobDone>))
-                .answered_by(|node, request| directly(report::<JobDone>, node, request)),
-            describe_report::<JobDone>,
-        ),
-        Endpoint::new(
-            of_workers("/v1/queue/{queue}/fail", "Report a try as failed", || routing::post(report::<JobFailure>)),
-            describe_report::<JobFailure>,
-        ),
-        Endpoint::new(
-            of_workers("/v1/queue/{queue}/release", "Give a job back, with its try", || {
-                routing::post(report::<JobRelease>)
-            }),
-            describe_report::<JobRelease>,
-        ),
-        Endpoint::new(
-            of_workers("/v1/queue/{queue}/extend", "Begin a lease anew", || routing::post(report::<JobExtension>)),
-            describe_report::<JobExtension>,
-        ),
-    ],
-    in_path: IN_PATH,
-};
+                .touching(Touches::Each)
+                .described(|| {
+                    describe_step()
+                        .taking(PUT)
+                        .body("application/octet-stream", describe::BYTES, json!("open"))
+                        .optional()
+                        .with(&[
+                            (200, "A majority has the job on disk", Content::json::<JobPut>()),
+                            (408, "The body came too slowly", Content::Problem),
+                            (
+                                409,
+                                "The bucket is no queue, the Idempotency-Key belongs to another job, or a job has \
+                             filled its own group",
+                                Content::Problem,
+                            ),
+                            (413, "The job is larger than 64 KiB", Content::Problem),
+                            (429, "The group is full, or the device has reached a limit", Content::Problem),
+                        ])
+                }),
+            of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", take)
+                .answered_by(|node, request| directly(take, node, request))
+                .described(|| {
+                    describe_step().taking(TAKE).with(&[(
+                        200,
+                        "The jobs; none if none is ready",
+                        Content::json::<Jobs>(),
+                    )])
+                })
+                .without_body(),
+            of_workers("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
+                .answered_by(|node, request| directly(report::<JobDone>, node, request))
+                .described(describe_report::<JobDone>),
+            of_workers("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
+                .described(describe_report::<JobFailure>),
+            of_workers("/v1/queue/{queue}/release", "Give a job back, with its try", report::<JobRelease>)
+                .described(describe_report::<JobRelease>),
+            of_workers("/v1/queue/{queue}/extend", "Begin a lease anew", report::<JobExtension>)
+                .described(describe_report::<JobExtension>),
+        ],
+        in_path: IN_PATH.to_vec(),
+    }
+}
 
 const IN_PATH: &[Parameter] = &[parameter::path("queue", "A bucket of kind `queue`", Form::BUCKET_NAME, "commands")];
 const GROUP: Parameter =
@@ -221,7 +219,7 @@ fn directly<F: Future<Output: IntoResponse> + Send + 'static>(
 }
 
 fn name_of(uri: &Uri) -> Result<String, Problem> {
-    path::segment(uri.path(), 2)
+    QUEUE_PARAM.of(uri)
 }
 
 async fn put(

@@ -10,18 +10,19 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use crate::{kv, lists};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::schema;
 use ringfort_features::register::{Filter, IdView, RefusedView, Release, Save, Stored, Take};
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
+use ringfort_http::{body, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
@@ -29,6 +30,9 @@ use ringfort_proto::kv::object::coding;
 use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
+
+const BUCKET_PARAM: Param = Param::at("/v1/register/{bucket}");
+const REFUSED_STATE_PARAM: Param = Param::at(KEPT);
 
 mod described;
 
@@ -39,114 +43,72 @@ const REFUSED_PAGE_MAX: usize = 100;
 const ONE: &str = "/v1/register/{bucket}/{id}";
 const KEPT: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", ONE, Need::ReadValues, "Who holds an id, and who is next", || routing::get(look_up))
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(ONE, Need::ReadValues, "Who holds an id, and who is next", look_up)
                 .counted_as(Operation::Get)
                 .touching(Touches::Id)
-                .answered_by(|node, request| Box::pin(look_up(State(node), request).map(IntoResponse::into_response))),
-            described::look_up,
-        ),
-        Endpoint::new(
-            Route::new("POST", ONE, Need::WriteValues, "Take an id, and get its state and a fence", || {
-                routing::post(take)
-            })
-            .counted_as(Operation::Put)
-            .touching(Touches::Id),
-            described::take,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::WriteValues, "Save the state of an id under its fence", || routing::put(save))
+                .answered_by(|node, request| Box::pin(look_up(State(node), request).map(IntoResponse::into_response)))
+                .described(described::look_up),
+            Route::post(ONE, Need::WriteValues, "Take an id, and get its state and a fence", take)
                 .counted_as(Operation::Put)
-                .touching(Touches::Id),
-            described::save,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::WriteValues, "Let an id go", || routing::delete(let_go))
+                .touching(Touches::Id)
+                .described(described::take)
+                .without_body(),
+            Route::put(ONE, Need::WriteValues, "Save the state of an id under its fence", save)
+                .counted_as(Operation::Put)
+                .touching(Touches::Id)
+                .described(described::save),
+            Route::delete(ONE, Need::WriteValues, "Let an id go", let_go)
                 .storing_nothing()
                 .counted_as(Operation::Delete)
-                .touching(Touches::Id),
-            described::let_go,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", || {
-                routing::get(state)
-            })
-            .counted_as(Operation::Get)
-            .touching(Touches::Id),
-            described::state,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", || {
-                routing::get(list)
-            })
-            .counted_as(Operation::List)
-            .touching(Touches::Keys),
-            described::list,
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/register/{bucket}/{id}/refused",
-                Need::ReadValues,
-                "The refused states of an id",
-                || routing::get(refused),
-            )
-            .touching(Touches::Id),
-            described::refused,
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/buckets/{name}/refused",
-                Need::ReadValues,
-                "The refused states of a register",
-                || routing::get(refused),
-            )
-            .touching(Touches::Bucket),
-            described::refused,
-        ),
-        Endpoint::new(
-            Route::new("GET", KEPT, Need::ReadValues, "Read a refused state", || routing::get(refused_state))
-                .touching(Touches::Id),
-            described::refused_state,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", KEPT, Need::Data, "Discard a refused state", || routing::delete(discard))
-                .touching(Touches::Id),
-            described::change,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+                .touching(Touches::Id)
+                .described(described::let_go),
+            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", state)
+                .counted_as(Operation::Get)
+                .touching(Touches::Id)
+                .described(described::state),
+            Route::get("/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", list)
+                .counted_as(Operation::List)
+                .touching(Touches::Keys)
+                .described(described::list),
+            Route::get("/v1/register/{bucket}/{id}/refused", Need::ReadValues, "The refused states of an id", refused)
+                .touching(Touches::Id)
+                .described(described::refused),
+            Route::get("/v1/buckets/{name}/refused", Need::ReadValues, "The refused states of a register", refused)
+                .touching(Touches::Bucket)
+                .described(described::refused),
+            Route::get(KEPT, Need::ReadValues, "Read a refused state", refused_state)
+                .touching(Touches::Id)
+                .described(described::refused_state),
+            Route::delete(KEPT, Need::Data, "Discard a refused state", discard)
+                .touching(Touches::Id)
+                .described(described::change),
+            Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
                 "Make a refused state the present one, and free the id",
-                || routing::post(restore),
+                restore,
+            )
+            .described(described::restore)
+            .without_body(),
+            Route::post("/v1/register/{bucket}/{id}/free", Need::Operate, "Take an id away from its holder", free)
+                .described(described::change)
+                .without_body(),
+        ],
+        in_path: vec![
+            parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
+            parameter::path(
+                "id",
+                "One percent-encoded path segment of any bytes, a slash as %2F",
+                Form::KEY,
+                "dev-4711",
             ),
-            described::restore,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/register/{bucket}/{id}/free",
-                Need::Operate,
-                "Take an id away from its holder",
-                || routing::post(free),
-            ),
-            described::change,
-        )
-        .without_body(),
-    ],
-    in_path: &[
-        parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
-        parameter::path("id", "One percent-encoded path segment of any bytes, a slash as %2F", Form::KEY, "dev-4711"),
-        parameter::path("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76"),
-    ],
-};
+            parameter::path("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76"),
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct RegisterIds {
@@ -232,7 +194,8 @@ async fn save(
     let (name, id) = subject(&uri)?;
     let fence = fence_of(&headers)?;
     let Some(etags) = kv::text(&headers, &header::IF_MATCH)? else {
-        let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; nothing was changed";
+        let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
+            nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
     };
     let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
@@ -292,14 +255,14 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
     let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
     let (range, limit) = kv::range(&query)?;
     let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
-    let (ids, next) = node.registers.list(&path::segment(uri.path(), 2)?, filter).await?;
+    let (ids, next) = node.registers.list(&BUCKET_PARAM.of(&uri)?, filter).await?;
     let (next, next_b64) = next.map(lists::spelled).unwrap_or_default();
     Ok(Json(RegisterIds { ids, next, next_b64 }))
 }
 
 /// Serves both lists: of one id, and of the whole register.
 async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = BUCKET_PARAM.of(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
     let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
     let after = query.text("after")?.unwrap_or_default();
@@ -310,7 +273,7 @@ async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedState
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = subject(&uri)?;
-    let (view, state) = node.registers.refused_state(&name, &id, &path::segment(uri.path(), 5)?).await?;
+    let (view, state) = node.registers.refused_state(&name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
     Ok(served(Some(&state), view.fence, None))
 }
 
@@ -320,7 +283,7 @@ async fn discard(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (name, id) = subject(&uri)?;
-    node.registers.discard(&caller, &name, &id, &path::segment(uri.path(), 5)?).await?;
+    node.registers.discard(&caller, &name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

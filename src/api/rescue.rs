@@ -1,6 +1,8 @@
 //! `/v1/rescue`: whether a node had to be rescued. A node that runs says that it is well; the rescue console says
 //! everything, and answers the probes and what devices ask.
 
+use std::sync::OnceLock;
+
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
@@ -9,35 +11,37 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::{bundle, describe};
 use ringfort_base::release;
 use ringfort_diagnostics::bundle::BundleView;
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_diagnostics::rescue::Rescue;
 use ringfort_diagnostics::rescue::look::{Overview, State as How, Well};
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::Route;
-use ringfort_http::routing::{get, post};
-use ringfort_http::{crashes, path, rescue};
+use ringfort_http::{crashes, rescue};
 use ringfort_node::Node;
 use ringfort_observe::crash::Report;
 use ringfort_proto::access::scope::Need;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new("GET", "/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", || get(well)),
-        || {
+const REPORT_PARAM: Param = Param::at("/v1/crashes/{id}");
+const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+    endpoints: vec![Route::get("/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", well).described(|| {
             describe::ok::<RescueView>(
                 "The node runs; where it had to be rescued its rescue console answers with more, through the control socket and for \
              operators who signed in to it",
             )
-        },
-    )],
-    in_path: &[],
-};
+        })],
+    in_path: Vec::new(),
+}
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
@@ -54,24 +58,25 @@ pub async fn well(State(node): State<Node>) -> Json<Well> {
 }
 
 /// What a rescue console serves to programs.
-const RESCUE_ROUTES: &[Route<Rescue>] = &[
-    Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || get(healthz)),
-    Route::new("GET", "/readyz", Need::Nothing, "It takes no requests: always 503", || get(readyz)),
-    Route::new("GET", "/v1/rescue", Need::Observe, "Everything in one view", || get(overview)),
-    Route::new("POST", "/v1/rescue/again", Need::Operate, "Try a worker now", || post(again)),
-    Route::new("POST", "/v1/rescue/back", Need::Admin, "Go back to the previous release", || post(back)),
-    Route::new("GET", "/v1/crashes", Need::Observe, "Crash reports that this machine keeps", || get(crashes)),
-    Route::new("GET", "/v1/crashes/{id}", Need::Observe, "One of them", || get(crash)),
-    Route::new("POST", "/v1/debug/bundle", Need::Observe, "Put all that this machine tells into one file", || {
-        post(make_bundle)
-    }),
-    Route::new("GET", "/v1/debug/bundles/{id}", Need::Observe, "That file, or a file in it", || get(fetch_bundle)),
-];
+fn rescue_routes() -> Vec<Route<Rescue>> {
+    vec![
+        Route::get("/healthz", Need::Nothing, "Whether the process lives", healthz),
+        Route::get("/readyz", Need::Nothing, "It takes no requests: always 503", readyz),
+        Route::get("/v1/rescue", Need::Observe, "Everything in one view", overview),
+        Route::post("/v1/rescue/again", Need::Operate, "Try a worker now", again),
+        Route::post("/v1/rescue/back", Need::Admin, "Go back to the previous release", back),
+        Route::get("/v1/crashes", Need::Observe, "Crash reports that this machine keeps", crashes),
+        Route::get("/v1/crashes/{id}", Need::Observe, "One of them", crash),
+        Route::post("/v1/debug/bundle", Need::Observe, "Put all that this machine tells into one file", make_bundle),
+        Route::get("/v1/debug/bundles/{id}", Need::Observe, "That file, or a file in it", fetch_bundle),
+    ]
+}
 
 /// What a rescue console serves to programs.
 #[must_use]
 pub fn route_set() -> RouteSet {
-    RouteSet { rows: RESCUE_ROUTES, layers: |_, router| router, refuse: rescue::as_document }
+    static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
+    RouteSet { rows: ROWS.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }
 }
 
 /// `GET /healthz`: the process answers. Whoever would restart it for another word would only disturb it.
@@ -103,7 +108,7 @@ async fn crashes(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<CrashesV
 }
 
 async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(rescue.crash(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(rescue.crash(&REPORT_PARAM.of(&uri)?).await?))
 }
 
 async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(StatusCode, Json<BundleView>), Problem> {
@@ -112,6 +117,6 @@ async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(Statu
 }
 
 async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
-    let found = rescue.bundle(&path::segment(uri.path(), 3)?)?;
+    let found = rescue.bundle(&BUNDLE_PARAM.of(&uri)?)?;
     bundle::answer(&found, &uri)
 }

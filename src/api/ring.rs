@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
 use ringfort_cluster::locate::KeyLocation;
@@ -22,7 +22,7 @@ use ringfort_cluster::ring::RingView;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, query, routing};
+use ringfort_http::{body, path, query};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -35,89 +35,41 @@ const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";
 /// The same with an empty key.
 const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
+pub(crate) fn routes() -> Routes {
+    Routes {
+    endpoints: vec![
         // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
         // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
-        Endpoint::new(
-            Route::new("GET", WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", || {
-                routing::get(key_location)
-            }),
-            || {
+        Route::get(WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", key_location).described(|| {
                 describe::plain(&[
                     (200, "Its owners; those that do not answer in time are named", Content::json::<KeyLocation>()),
                     (400, "The key or a parameter is invalid", Content::Problem),
                     (404, "There is no such bucket", Content::Problem),
                     (414, "The key is longer than 1 KiB", Content::Problem),
                 ])
-            },
-        ),
-        Endpoint::new(
-            Route::new("GET", WHERE_EMPTY, Need::Observe, "An empty key is refused", || routing::get(key_location)),
-            Described::default,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", || {
-                routing::get(ring)
             }),
-            || describe::ok::<RingView>("The layout as this node knows it"),
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/convergence",
-                Need::Observe,
-                "Whether the owners of each partition hold the same, and whether all nodes agree, as far as this node knows",
-                || routing::get(convergence),
-            ),
-            || {
+        Route::get(WHERE_EMPTY, Need::Observe, "An empty key is refused", key_location).described(Described::default),
+        Route::get("/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", ring).described(|| describe::ok::<RingView>("The layout as this node knows it")),
+        Route::get("/v1/convergence", Need::Observe, "Whether the owners of each partition hold the same, and whether all nodes agree, as far as this node knows", convergence).described(|| {
                 describe::ok::<Convergence>(
                     "How equal the owners' copies are, as this node knows, and what every node says of itself",
                 )
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/ring/pause",
-                Need::Operate,
-                "Let partitions on their way wait, on all nodes, for a time",
-                || routing::post(pause),
-            ),
-            describe_pause,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/ring/resume", Need::Operate, "Let them go on", || routing::post(resume)),
-            || describe::change().with(&[(204, "They go on, or did so already", Content::Nothing)]),
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("GET", "/v1/plan", Need::Observe, "The plan that is staged: what moves where", || {
-                routing::get(plans)
             }),
-            || describe::ok::<PlansView>("What is staged; `plan` is null where nothing is"),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/plan", Need::Operate, "Stage a plan for all nodes", || routing::post(stage_plan)),
-            || describe::ordered::<PlansView>(201, "Staged under the number that it shows").without(&[400, 404]),
-        )
+        Route::post("/v1/ring/pause", Need::Operate, "Let partitions on their way wait, on all nodes, for a time", pause).described(describe_pause),
+        Route::post("/v1/ring/resume", Need::Operate, "Let them go on", resume).described(|| describe::change().with(&[(204, "They go on, or did so already", Content::Nothing)]))
         .without_body(),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/plan", Need::Operate, "Drop what is staged", || routing::delete(clear_plan)),
-            || describe::change().with(&[(204, "Nothing is staged", Content::Nothing)]),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/plan/commit", Need::Operate, "Begin what is staged under this number", || {
-                routing::post(commit_plan)
-            }),
-            || {
+        Route::get("/v1/plan", Need::Observe, "The plan that is staged: what moves where", plans).described(|| describe::ok::<PlansView>("What is staged; `plan` is null where nothing is")),
+        Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan).described(|| describe::ordered::<PlansView>(201, "Staged under the number that it shows").without(&[400, 404]))
+        .without_body(),
+        Route::delete("/v1/plan", Need::Operate, "Drop what is staged", clear_plan).described(|| describe::change().with(&[(204, "Nothing is staged", Content::Nothing)])),
+        Route::post("/v1/plan/commit", Need::Operate, "Begin what is staged under this number", commit_plan).described(|| {
                 let example = json!({ "version": 3, "accept_loss": [] });
                 describe::ordered::<Committed>(200, "It has begun").without(&[404]).document::<CommitDocument>(example)
-            },
-        ),
+            }),
     ],
-    in_path: &[],
-};
+    in_path: Vec::new(),
+}
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Committed {

@@ -5,92 +5,93 @@ use std::sync::OnceLock;
 use axum::Json;
 use serde_json::Value;
 
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::openapi::Document;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
-    events, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, register, rescue,
-    ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks, timeline, topics,
-    transfer, update,
+    events, files, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, queues,
+    register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks,
+    timeline, topics, transfer, update,
 };
-use crate::{files, queues};
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
-use ringfort_http::routing;
 use ringfort_proto::access::scope::Need;
 
 /// Values come first, because the gate searches the rows in this order.
-// The tables are constants, because a static would compile every handler into the unit tests too.
-const FILES: &[&Routes] = &[
-    &kv::ROUTES,
-    &maps::ROUTES,
-    &lists::ROUTES,
-    &batch::ROUTES,
-    &register::ROUTES,
-    &queues::ROUTES,
-    &queues::orders::ROUTES,
-    &files::ROUTES,
-    &app::calls::ROUTES,
-    &app::ROUTES,
-    &app::objects::ROUTES,
-    &admin::ROUTES,
-    &audit::ROUTES,
-    &backup::ROUTES,
-    &s3_backups::ROUTES,
-    &bucket::ROUTES,
-    &bundle::ROUTES,
-    &cache::ROUTES,
-    &changes::ROUTES,
-    &topics::ROUTES,
-    &cluster::ROUTES,
-    &config::ROUTES,
-    &crashes::ROUTES,
-    &documents::ROUTES,
-    &events::ROUTES,
-    &fleets::ROUTES,
-    &indexes::ROUTES,
-    &logs::ROUTES,
-    &machine::ROUTES,
-    &monitoring::ROUTES,
-    &nodes::ROUTES,
-    &presence::ROUTES,
-    &rescue::ROUTES,
-    &ring::ROUTES,
-    &route_table::ROUTES,
-    &settings::ROUTES,
-    &shared::ROUTES,
-    &sinks::ROUTES,
-    &sources::ROUTES,
-    &site::ROUTES,
-    &status::ROUTES,
-    &tasks::ROUTES,
-    &tasks::PROGRAM_ROUTES,
-    &timeline::ROUTES,
-    &transfer::ROUTES,
-    &update::ROUTES,
-    &OWN,
-];
+fn all() -> Vec<Routes> {
+    vec![
+        kv::routes(),
+        maps::routes(),
+        lists::routes(),
+        batch::routes(),
+        register::routes(),
+        queues::routes(),
+        queues::orders::routes(),
+        files::routes(),
+        app::calls::routes(),
+        app::routes(),
+        app::objects::routes(),
+        admin::routes(),
+        audit::routes(),
+        backup::routes(),
+        s3_backups::routes(),
+        bucket::routes(),
+        bundle::routes(),
+        cache::routes(),
+        changes::routes(),
+        topics::routes(),
+        cluster::routes(),
+        config::routes(),
+        crashes::routes(),
+        documents::routes(),
+        events::routes(),
+        fleets::routes(),
+        indexes::routes(),
+        logs::routes(),
+        machine::routes(),
+        monitoring::routes(),
+        nodes::routes(),
+        presence::routes(),
+        rescue::routes(),
+        ring::routes(),
+        route_table::routes(),
+        settings::routes(),
+        shared::routes(),
+        sinks::routes(),
+        sources::routes(),
+        site::routes(),
+        status::routes(),
+        tasks::routes(),
+        tasks::program_routes(),
+        timeline::routes(),
+        transfer::routes(),
+        update::routes(),
+        own(),
+    ]
+}
 
-const OWN: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new("GET", "/v1/openapi.json", Need::Nothing, "This document", || routing::get(document)),
-        || describe::ok::<Document>("This document"),
-    )],
-    in_path: &[],
-};
+fn own() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/openapi.json", Need::Nothing, "This document", document)
+                .described(|| describe::ok::<Document>("This document")),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 /// What is served to devices and programs.
 #[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route>> = OnceLock::new();
-    let rows = ROWS.get_or_init(|| FILES.iter().flat_map(|file| file.endpoints).map(|it| it.route.clone()).collect());
+    let rows = ROWS.get_or_init(|| all().into_iter().flat_map(|file| file.endpoints).map(|it| it.route).collect());
     RouteSet { rows, layers: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
 }
 
 /// The OpenAPI document.
 #[must_use]
 pub fn build() -> Value {
-    serde_json::json!(openapi::build(FILES))
+    serde_json::json!(openapi::build(&all()))
 }
 
 async fn document() -> Json<Value> {

@@ -10,19 +10,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::files::download::FileRequest;
 use crate::kv::Siblings;
 use crate::parameter::{self, Form, Parameter};
-use crate::ranges;
-use crate::{describe, documents, kv};
+use crate::{describe, documents, kv, ranges};
 use ringfort_base::{checksum, codec};
 use ringfort_http::count::Remark;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -41,104 +39,65 @@ const AS_DOCUMENT: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
 const ONE_VERSION: &str = "/v1/routes/versions/{number}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "GET",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
                 DEVICE_PATH,
                 Need::ReadValues,
                 "Follow the routing table: a redirect, a value or a file",
-                || routing::get(follow),
+                follow,
             )
             .counted_as(Operation::Get)
-            .touching(Touches::Each),
-            describe_follow,
-        ),
-        Endpoint::new(
-            Route::new("POST", DEVICE_PATH, Need::WriteValues, "Follow the routing table to a server", || {
-                routing::post(follow)
-            })
-            .storing_nothing()
-            .touching(Touches::Each),
-            describe_redirect,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("PUT", DEVICE_PATH, Need::WriteValues, "The same as POST", || routing::put(follow))
+            .touching(Touches::Each)
+            .described(describe_follow),
+            Route::post(DEVICE_PATH, Need::WriteValues, "Follow the routing table to a server", follow)
                 .storing_nothing()
-                .touching(Touches::Each),
-            describe_redirect,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("GET", "/v1/routes", Need::ReadRoutes, "The routing table", || routing::get(documents::read)),
-            documents::describe_read,
-        ),
-        Endpoint::new(
-            Route::new(
-                "PUT",
+                .touching(Touches::Each)
+                .described(describe_redirect)
+                .without_body(),
+            Route::put(DEVICE_PATH, Need::WriteValues, "The same as POST", follow)
+                .storing_nothing()
+                .touching(Touches::Each)
+                .described(describe_redirect)
+                .without_body(),
+            Route::get("/v1/routes", Need::ReadRoutes, "The routing table", documents::read)
+                .described(documents::describe_read),
+            Route::put(
                 "/v1/routes",
                 Need::Routes,
                 "Replace the whole table, at once or from a later time",
-                || routing::put(documents::write),
+                documents::write,
+            )
+            .described(describe_write),
+            Route::get("/v1/routes/try", Need::ReadRoutes, "Where a path leads, and by which rule", try_path)
+                .described(describe_try),
+            Route::get("/v1/routes/versions", Need::ReadRoutes, "The versions of the table", documents::versions)
+                .described(documents::describe_versions),
+            Route::get(ONE_VERSION, Need::ReadRoutes, "One version of the table", documents::read_version)
+                .described(documents::describe_version),
+            Route::delete(ONE_VERSION, Need::Routes, "Cancel a staged table", documents::cancel)
+                .described(documents::describe_cancel),
+            Route::get("/v1/routes/diff", Need::ReadRoutes, "What differs between two tables", documents::diff)
+                .described(documents::describe_diff),
+            Route::get(AS_DOCUMENT, Need::ReadRoutes, "The same as GET /v1/routes", documents::read)
+                .described(documents::describe_read),
+            Route::put(AS_DOCUMENT, Need::Routes, "The same as PUT /v1/routes", documents::write)
+                .described(describe_write),
+            Route::delete(AS_DOCUMENT, Need::Routes, "Remove the table; its history stays", documents::remove)
+                .described(documents::describe_remove),
+        ],
+        in_path: vec![
+            parameter::path("number", "The version", Form::AtLeast(1), "43"),
+            parameter::path(
+                "path",
+                "What the rules of the routing table are matched against",
+                Form::Text,
+                "stations/EDDF",
             ),
-            describe_write,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/routes/try", Need::ReadRoutes, "Where a path leads, and by which rule", || {
-                routing::get(try_path)
-            }),
-            describe_try,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/routes/versions", Need::ReadRoutes, "The versions of the table", || {
-                routing::get(documents::versions)
-            }),
-            documents::describe_versions,
-        ),
-        Endpoint::new(
-            Route::new("GET", ONE_VERSION, Need::ReadRoutes, "One version of the table", || {
-                routing::get(documents::read_version)
-            }),
-            documents::describe_version,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE_VERSION, Need::Routes, "Cancel a staged table", || {
-                routing::delete(documents::cancel)
-            }),
-            documents::describe_cancel,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/routes/diff", Need::ReadRoutes, "What differs between two tables", || {
-                routing::get(documents::diff)
-            }),
-            documents::describe_diff,
-        ),
-        Endpoint::new(
-            Route::new("GET", AS_DOCUMENT, Need::ReadRoutes, "The same as GET /v1/routes", || {
-                routing::get(documents::read)
-            }),
-            documents::describe_read,
-        ),
-        Endpoint::new(
-            Route::new("PUT", AS_DOCUMENT, Need::Routes, "The same as PUT /v1/routes", || {
-                routing::put(documents::write)
-            }),
-            describe_write,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", AS_DOCUMENT, Need::Routes, "Remove the table; its history stays", || {
-                routing::delete(documents::remove)
-            }),
-            documents::describe_remove,
-        ),
-    ],
-    in_path: &[
-        parameter::path("number", "The version", Form::AtLeast(1), "43"),
-        parameter::path("path", "What the rules of the routing table are matched against", Form::Text, "stations/EDDF"),
-    ],
-};
+        ],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct RouteTrial {

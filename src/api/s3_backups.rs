@@ -10,37 +10,35 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Answer, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_base::redact::Redacted;
 use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_features::backup::s3::S3Backup;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, lines, path, routing};
+use ringfort_http::{body, lines};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
+const BACKUP_PARAM: Param = Param::at("/v1/s3-backups/{name}");
+
 const S3_FAILS: Answer = (502, "S3 is unreachable or refuses the request", Content::Problem);
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/s3-backups", Need::Admin, "The backups in S3, of any cluster", || {
-                routing::get(list)
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/s3-backups", Need::Admin, "The backups in S3, of any cluster", list).described(|| {
+                describe::ok::<S3Backups>("The newest first; `backups` is null if S3 is not set up").with(&[S3_FAILS])
             }),
-            || describe::ok::<S3Backups>("The newest first; `backups` is null if S3 is not set up").with(&[S3_FAILS]),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", || {
-                routing::post(restore)
-            }),
-            describe_restore,
-        ),
-    ],
-    in_path: &[parameter::path("name", "The backup, as the list names it", Form::Text, "backup.gz")],
-};
+            Route::post("/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", restore)
+                .described(describe_restore),
+        ],
+        in_path: vec![parameter::path("name", "The backup, as the list names it", Form::Text, "backup.gz")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct S3Backups {
@@ -73,7 +71,7 @@ async fn restore(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let name = path::segment(parts.uri.path(), 2)?;
+    let name = BACKUP_PARAM.of(&parts.uri)?;
     let S3RestoreRequest { bucket, called, without, hold_app, without_app, key } =
         body::document(&node, &parts.headers, body).await?;
     let options = RestoreOptions { bucket, called, without_app, without, hold_app, key: key.map(Redacted::new) };

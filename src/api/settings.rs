@@ -9,66 +9,48 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_diagnostics::contacts::ContactList;
 use ringfort_diagnostics::trial::Trial;
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
+const SETTING_PARAM: Param = Param::at(ONE);
+
 const ONE: &str = "/v1/settings/{name}";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/contacts", Need::Observe, "Every address that the cluster may contact", || {
-                routing::get(contacts)
-            }),
-            || describe::ok::<ContactList>("The addresses of all machines that answer"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/settings", Need::Observe, "The settings of the cluster, without secrets", || {
-                routing::get(list)
-            }),
-            || describe::ok::<SettingsView>("Every setting, and the machines whose own file wins"),
-        ),
-        Endpoint::new(Route::new("GET", ONE, Need::Observe, "One setting", || routing::get(show)), || {
-            describe_answer::<SettingView>("The setting")
-        }),
-        Endpoint::new(
-            Route::new("PUT", ONE, Need::Admin, "Change a setting on all machines at once", || routing::put(set)),
-            || describe_change().document::<SettingDocument>(json!({ "value": "7" })),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", ONE, Need::Admin, "Remove a setting, so that its default holds", || {
-                routing::delete(unset)
-            }),
-            describe_change,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/settings/{name}/test",
-                Need::Operate,
-                "Test a group of settings on every machine",
-                || routing::post(test),
-            ),
-            || describe_answer::<SettingsTest>("The result of each machine"),
-        )
-        .without_body(),
-    ],
-    in_path: &[parameter::path(
-        "name",
-        "The key of the setting; for a test, also its group",
-        Form::Text,
-        "backup_keep",
-    )],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/contacts", Need::Observe, "Every address that the cluster may contact", contacts)
+                .described(|| describe::ok::<ContactList>("The addresses of all machines that answer")),
+            Route::get("/v1/settings", Need::Observe, "The settings of the cluster, without secrets", list)
+                .described(|| describe::ok::<SettingsView>("Every setting, and the machines whose own file wins")),
+            Route::get(ONE, Need::Observe, "One setting", show)
+                .described(|| describe_answer::<SettingView>("The setting")),
+            Route::put(ONE, Need::Admin, "Change a setting on all machines at once", set)
+                .described(|| describe_change().document::<SettingDocument>(json!({ "value": "7" }))),
+            Route::delete(ONE, Need::Admin, "Remove a setting, so that its default holds", unset)
+                .described(describe_change),
+            Route::post("/v1/settings/{name}/test", Need::Operate, "Test a group of settings on every machine", test)
+                .described(|| describe_answer::<SettingsTest>("The result of each machine"))
+                .without_body(),
+        ],
+        in_path: vec![parameter::path(
+            "name",
+            "The key of the setting; for a test, also its group",
+            Form::Text,
+            "backup_keep",
+        )],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct SettingChanged {
@@ -100,7 +82,7 @@ async fn list(State(node): State<Node>) -> Json<SettingsView> {
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
     node.control.catch_up_if_possible().await;
-    Ok(Json(node.configuration.view_of(&path::segment(uri.path(), 2)?).await?))
+    Ok(Json(node.configuration.view_of(&SETTING_PARAM.of(&uri)?).await?))
 }
 
 async fn set(
@@ -134,7 +116,7 @@ async fn unset(
 }
 
 async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
-    let key = path::segment(uri.path(), 2)?;
+    let key = SETTING_PARAM.of(uri)?;
     let changed = node.configuration.set(caller, &[(&key, value)]).await?;
     Ok(Json(SettingChanged {
         setting: node.configuration.view_of(&key).await?,
@@ -147,7 +129,7 @@ async fn test(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SettingsTest>, Problem> {
-    let machines = Box::pin(node.trials.on_all(&caller, &path::segment(uri.path(), 2)?)).await?;
+    let machines = Box::pin(node.trials.on_all(&caller, &SETTING_PARAM.of(&uri)?)).await?;
     Ok(Json(SettingsTest { ok: machines.iter().all(|trial| trial.ok), machines }))
 }
 

@@ -4,26 +4,26 @@ use axum::Json;
 use axum::extract::State;
 
 use crate::describe;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use ringfort_diagnostics::shared::SharedView;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "GET",
-            "/v1/shared",
-            Need::Observe,
-            "Every piece of shared state: its kind, its cost, what stops without it",
-            || routing::get(shared),
-        ),
-        || describe::ok::<SharedView>("Every piece, with what this node holds of it"),
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get(
+                "/v1/shared",
+                Need::Observe,
+                "Every piece of shared state: its kind, its cost, what stops without it",
+                shared,
+            )
+            .described(|| describe::ok::<SharedView>("Every piece, with what this node holds of it")),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 pub async fn shared(State(node): State<Node>) -> Json<SharedView> {
     Json(node.shared_state.view())

@@ -12,21 +12,26 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::describe;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_base::time;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_http::count::Remark;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_http::sinks::{check_data, span};
-use ringfort_http::{body, long_poll, path, routing};
+use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
+
+const SINK_PARAM: Param = Param::at("/v1/sinks/{name}");
+const ACTION_PARAM: Param = Param::at("/v1/sinks/{name}/{action}");
+const PARKED_ACTION_PARAM: Param = Param::at("/v1/sinks/{name}/parked/{action}");
 
 mod described;
 
@@ -38,126 +43,66 @@ const PARKED_PAGE_MAX: usize = 100;
 /// Room for 10,000 ids.
 const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks", Need::Observe, "All sinks, with their backlog", || routing::get(list)),
-            || describe::ok::<Sinks>("All sinks by name"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}", Need::Observe, "One sink", || routing::get(show))
-                .touching(Touches::Sink),
-            described::show,
-        ),
-        Endpoint::new(
-            Route::new("PUT", "/v1/sinks/{name}", Need::Operate, "Make or replace a sink; needs `data` too", || {
-                routing::put(define)
-            }),
-            described::define,
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", || {
-                routing::delete(remove)
-            }),
-            described::remove,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/pause", Need::Operate, "Deliver nothing; changes wait", || {
-                routing::post(act)
-            }),
-            described::act,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/resume", Need::Operate, "End a pause", || routing::post(act)),
-            described::act,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/sinks/{name}/copy",
-                Need::Operate,
-                "Send all values again; needs `data` too",
-                || routing::post(act),
-            ),
-            described::act,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/next", Need::Data, "Fetch a batch of a pull sink", || {
-                routing::post(next)
-            })
-            .touching(Touches::Sink),
-            described::next,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/done", Need::Data, "Confirm a batch", || routing::post(done))
-                .touching(Touches::Sink),
-            described::done,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}/balance", Need::Observe, "Counts and a sum for each hour", || {
-                routing::get(balance)
-            })
-            .touching(Touches::Sink),
-            described::balance,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}/ids", Need::Observe, "The delivered ids of one hour", || {
-                routing::get(ids)
-            })
-            .touching(Touches::Sink),
-            described::ids,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/sinks", Need::Observe, "All sinks, with their backlog", list)
+                .described(|| describe::ok::<Sinks>("All sinks by name")),
+            Route::get("/v1/sinks/{name}", Need::Observe, "One sink", show)
+                .touching(Touches::Sink)
+                .described(described::show),
+            Route::put("/v1/sinks/{name}", Need::Operate, "Make or replace a sink; needs `data` too", define)
+                .described(described::define),
+            Route::delete("/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", remove)
+                .described(described::remove),
+            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Deliver nothing; changes wait", act)
+                .described(described::act)
+                .without_body(),
+            Route::post("/v1/sinks/{name}/resume", Need::Operate, "End a pause", act)
+                .described(described::act)
+                .without_body(),
+            Route::post("/v1/sinks/{name}/copy", Need::Operate, "Send all values again; needs `data` too", act)
+                .described(described::act)
+                .without_body(),
+            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch a batch of a pull sink", next)
+                .touching(Touches::Sink)
+                .described(described::next)
+                .without_body(),
+            Route::post("/v1/sinks/{name}/done", Need::Data, "Confirm a batch", done)
+                .touching(Touches::Sink)
+                .described(described::done),
+            Route::get("/v1/sinks/{name}/balance", Need::Observe, "Counts and a sum for each hour", balance)
+                .touching(Touches::Sink)
+                .described(described::balance),
+            Route::get("/v1/sinks/{name}/ids", Need::Observe, "The delivered ids of one hour", ids)
+                .touching(Touches::Sink)
+                .described(described::ids),
+            Route::post(
                 "/v1/sinks/{name}/resend",
                 Need::Operate,
                 "Send delivered events again; needs `data` too",
-                || routing::post(resend),
-            ),
-            described::resend,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}/parked", Need::Data, "The events that the receiver rejected", || {
-                routing::get(parked)
-            }),
-            described::parked,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sinks/{name}/waiting", Need::Data, "The events that are not delivered yet", || {
-                routing::get(waiting)
-            }),
-            described::waiting,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", || {
-                routing::post(park)
-            }),
-            described::park,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/sinks/{name}/parked/retry", Need::Operate, "Send parked events again", || {
-                routing::post(settle)
-            }),
-            described::settle,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
+                resend,
+            )
+            .described(described::resend),
+            Route::get("/v1/sinks/{name}/parked", Need::Data, "The events that the receiver rejected", parked)
+                .described(described::parked),
+            Route::get("/v1/sinks/{name}/waiting", Need::Data, "The events that are not delivered yet", waiting)
+                .described(described::waiting),
+            Route::post("/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", park)
+                .described(described::park),
+            Route::post("/v1/sinks/{name}/parked/retry", Need::Operate, "Send parked events again", settle)
+                .described(described::settle),
+            Route::post(
                 "/v1/sinks/{name}/parked/drop",
                 Need::Operate,
                 "Give up parked events; needs `data` too",
-                || routing::post(settle),
-            ),
-            described::settle,
-        ),
-    ],
-    in_path: &[parameter::path("name", "The sink", Form::BUCKET_NAME, "erp")],
-};
+                settle,
+            )
+            .described(described::settle),
+        ],
+        in_path: vec![parameter::path("name", "The sink", Form::BUCKET_NAME, "erp")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Sinks {
@@ -216,7 +161,7 @@ pub struct SinkPark {
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
-    ringfort_http::sinks::name(uri, 2)
+    ringfort_http::sinks::name(uri, SINK_PARAM)
 }
 
 fn limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
@@ -278,7 +223,7 @@ async fn act(
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
     let name = name(&uri)?;
-    let action = match path::segment(uri.path(), 3)?.as_str() {
+    let action = match ACTION_PARAM.of(&uri)?.as_str() {
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
         _ => check_data(&node, &caller, &name).await.map(|()| SinkAction::Copy)?,
@@ -391,7 +336,7 @@ async fn settle(
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
     let name = name(&uri)?;
-    let order = match path::segment(uri.path(), 4)?.as_str() {
+    let order = match PARKED_ACTION_PARAM.of(&uri)?.as_str() {
         "retry" => Order::Retry,
         _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
     };

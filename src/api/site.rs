@@ -8,12 +8,12 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe::{self, Content};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, SiteView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, peer, routing};
+use ringfort_http::{body, peer};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;
@@ -27,85 +27,49 @@ const BYTES: &str = "application/octet-stream";
 const REMOVE_PARAMETERS: &[Parameter] =
     &[parameter::query("accept_loss", "Remove it although changes wait", Form::Flag, "true")];
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/site", Need::Observe, "The second site, with its backlog", || routing::get(show)),
-            || describe::plain(&[SITE]),
-        ),
-        Endpoint::new(
-            Route::new(
-                "DELETE",
-                "/v1/site",
-                Need::Operate,
-                "Remove the link and an open invite; needs `data` too",
-                || routing::delete(remove),
-            ),
-            || describe::removed().taking(REMOVE_PARAMETERS),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/site/invite",
-                Need::Operate,
-                "Make the line for a second site; needs `data` too",
-                || routing::post(invite),
-            ),
-            || describe::made::<InviteRequest, Invited>(json!({ "buckets": ["orders"] })).without(&[200]),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/site/link",
-                Need::Operate,
-                "Link to the site that invites; needs `data` too",
-                || routing::post(link),
-            ),
-            || {
-                let example = json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
-                describe::made::<LinkRequest, SiteView>(example).without(&[200]).with(&[OTHER_SITE])
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/site/copy", Need::Operate, "Send all linked keys again", || routing::post(copy)),
-            || describe::removed().without(&[204]).with(&[SITE]),
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/site/compare", Need::ReadData, "Whether both sites hold the same values", || {
-                routing::post(compare)
-            }),
-            || {
-                describe::plain(&[
-                    (200, "The result for each bucket", Content::json::<Comparison>()),
-                    NO_LINK,
-                    OTHER_SITE,
-                ])
-            },
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                exchange::PATH,
-                Need::Site,
-                "Only for the other site: its calls, in a private format",
-                || routing::post(answer),
-            ),
-            || {
-                describe::plain(&[
-                    (200, "The reply", Content::Stored),
-                    (409, "The call does not fit this site", Content::Problem),
-                    (413, "The call is too large", Content::Problem),
-                    (422, "The call is not understood", Content::Problem),
-                    (507, "The disk or the change log is full", Content::Problem),
-                ])
-                .body(BYTES, describe::BYTES, json!(""))
-            },
-        ),
-    ],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/site", Need::Observe, "The second site, with its backlog", show)
+                .described(|| describe::plain(&[SITE])),
+            Route::delete("/v1/site", Need::Operate, "Remove the link and an open invite; needs `data` too", remove)
+                .described(|| describe::removed().taking(REMOVE_PARAMETERS)),
+            Route::post("/v1/site/invite", Need::Operate, "Make the line for a second site; needs `data` too", invite)
+                .described(|| {
+                    describe::made::<InviteRequest, Invited>(json!({ "buckets": ["orders"] })).without(&[200])
+                }),
+            Route::post("/v1/site/link", Need::Operate, "Link to the site that invites; needs `data` too", link)
+                .described(|| {
+                    let example = json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
+                    describe::made::<LinkRequest, SiteView>(example).without(&[200]).with(&[OTHER_SITE])
+                }),
+            Route::post("/v1/site/copy", Need::Operate, "Send all linked keys again", copy)
+                .described(|| describe::removed().without(&[204]).with(&[SITE]))
+                .without_body(),
+            Route::post("/v1/site/compare", Need::ReadData, "Whether both sites hold the same values", compare)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "The result for each bucket", Content::json::<Comparison>()),
+                        NO_LINK,
+                        OTHER_SITE,
+                    ])
+                })
+                .without_body(),
+            Route::post(exchange::PATH, Need::Site, "Only for the other site: its calls, in a private format", answer)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "The reply", Content::Stored),
+                        (409, "The call does not fit this site", Content::Problem),
+                        (413, "The call is too large", Content::Problem),
+                        (422, "The call is not understood", Content::Problem),
+                        (507, "The disk or the change log is full", Content::Problem),
+                    ])
+                    .body(BYTES, describe::BYTES, json!(""))
+                }),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 async fn show(State(node): State<Node>) -> Json<SiteView> {
     Json(node.site.view().await)

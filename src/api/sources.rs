@@ -10,88 +10,64 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceView;
 use ringfort_features::tasks::TaskAction;
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 
+const SOURCE_PARAM: Param = Param::at("/v1/sources/{name}");
+const ACTION_PARAM: Param = Param::at("/v1/sources/{name}/{action}");
+
 const SOURCE: describe::Answer = (200, "The source", Content::json::<SourceView>());
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/sources", Need::Observe, "All sources, with their last run", || routing::get(list)),
-            || describe::ok::<Sources>("All sources by name"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/sources/{name}", Need::Observe, "One source, with its last 20 runs", || {
-                routing::get(show)
-            }),
-            || {
-                describe::plain(&[
-                    SOURCE,
-                    (400, "The name is not understood", Content::Problem),
-                    (404, "There is no such source", Content::Problem),
-                ])
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "PUT",
-                "/v1/sources/{name}",
-                Need::Operate,
-                "Make or replace a source; needs `data` too",
-                || routing::put(define),
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/sources", Need::Observe, "All sources, with their last run", list)
+                .described(|| describe::ok::<Sources>("All sources by name")),
+            Route::get("/v1/sources/{name}", Need::Observe, "One source, with its last 20 runs", show).described(
+                || {
+                    describe::plain(&[
+                        SOURCE,
+                        (400, "The name is not understood", Content::Problem),
+                        (404, "There is no such source", Content::Problem),
+                    ])
+                },
             ),
-            || {
-                let example = json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-                describe::made::<Document, SourceView>(example)
-            },
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/sources/{name}", Need::Operate, "Remove a source; its bucket stays", || {
-                routing::delete(remove)
-            }),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/sources/{name}/run", Need::Operate, "Import now", || routing::post(act)),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/sources/{name}/pause", Need::Operate, "Start no further runs", || {
-                routing::post(act)
-            }),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/sources/{name}/resume", Need::Operate, "End a pause", || routing::post(act)),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/sources/{name}/approve",
-                Need::Operate,
-                "Accept a held file; needs `data` too",
-                || routing::post(approve),
-            ),
-            || describe::made::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) })).without(&[201]),
-        ),
-    ],
-    in_path: &[parameter::path("name", "The source", Form::BUCKET_NAME, "stations")],
-};
+            Route::put("/v1/sources/{name}", Need::Operate, "Make or replace a source; needs `data` too", define)
+                .described(|| {
+                    let example =
+                        json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
+                    describe::made::<Document, SourceView>(example)
+                }),
+            Route::delete("/v1/sources/{name}", Need::Operate, "Remove a source; its bucket stays", remove)
+                .described(describe::removed),
+            Route::post("/v1/sources/{name}/run", Need::Operate, "Import now", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/sources/{name}/pause", Need::Operate, "Start no further runs", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/sources/{name}/resume", Need::Operate, "End a pause", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/sources/{name}/approve", Need::Operate, "Accept a held file; needs `data` too", approve)
+                .described(|| {
+                    describe::made::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) })).without(&[201])
+                }),
+        ],
+        in_path: vec![parameter::path("name", "The source", Form::BUCKET_NAME, "stations")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Sources {
@@ -105,7 +81,7 @@ pub struct SourceApproval {
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
-    path::segment(uri.path(), 2)
+    SOURCE_PARAM.of(uri)
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
@@ -148,7 +124,7 @@ async fn act(
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
     let name = name(&uri)?;
-    node.sources.act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    node.sources.act(&caller, &name, TaskAction::named(&ACTION_PARAM.of(&uri)?)?).await?;
     Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 

@@ -7,60 +7,42 @@ use axum::response::{IntoResponse, Response};
 
 use crate::describe;
 use crate::describe::Content;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use ringfort_cluster::durability::LossView;
 use ringfort_diagnostics::doctor::Examination;
 use ringfort_diagnostics::status::Status;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::part::Drain;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/healthz", Need::Nothing, "Whether the process lives", || routing::get(healthz)),
-            || describe::plain(&[(200, "The process lives", Content::Text)]),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", || {
-                routing::get(readyz)
-            }),
-            || {
-                describe::plain(&[
-                    (200, "The node takes requests", Content::Text),
-                    (503, "The node drains; use another", Content::Problem),
-                ])
-            },
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/metrics",
-                Need::Metrics,
-                "Counters for Prometheus; no token needed on loopback",
-                || routing::get(metrics),
-            ),
-            || describe::plain(&[(200, "Counters in Prometheus' text format", Content::Text)]),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/status", Need::Observe, "This node in one view", || routing::get(status)),
-            || describe::ok::<Status>("The node in one view"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/doctor", Need::Observe, "Read and check everything stored", || routing::get(doctor)),
-            || {
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/healthz", Need::Nothing, "Whether the process lives", healthz)
+                .described(|| describe::plain(&[(200, "The process lives", Content::Text)])),
+            Route::get("/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", readyz)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "The node takes requests", Content::Text),
+                        (503, "The node drains; use another", Content::Problem),
+                    ])
+                }),
+            Route::get("/metrics", Need::Metrics, "Counters for Prometheus; no token needed on loopback", metrics)
+                .described(|| describe::plain(&[(200, "Counters in Prometheus' text format", Content::Text)])),
+            Route::get("/v1/status", Need::Observe, "This node in one view", status)
+                .described(|| describe::ok::<Status>("The node in one view")),
+            Route::get("/v1/doctor", Need::Observe, "Read and check everything stored", doctor).described(|| {
                 describe::plain(&[
                     (200, "What was found", Content::json::<Examination>()),
                     (500, "The examination itself failed", Content::Problem),
                 ])
-            },
-        ),
-    ],
-    in_path: &[],
-};
+            }),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 /// `GET /healthz`: the process answers.
 pub async fn healthz() -> &'static str {

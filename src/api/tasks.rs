@@ -14,17 +14,18 @@ use serde_json::{Value, json};
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
 use ringfort_base::{rng, schema};
 use ringfort_features::tasks::TaskAction;
 use ringfort_features::tasks::ledger::RunsView;
 use ringfort_features::tasks::view::{ProgramView, TaskView};
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::tasks::TaskError;
@@ -35,6 +36,9 @@ use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+
+const TASK_PARAM: Param = Param::at("/v1/tasks/{name}");
+const ACTION_PARAM: Param = Param::at("/v1/tasks/{name}/{action}");
 
 /// The longest `wait` of a worker: proxies end quiet requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
@@ -49,102 +53,70 @@ const RUNS_PARAMETERS: &[Parameter] = &[
     parameter::query("limit", "Rows of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
 ];
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/tasks", Need::Observe, "All tasks, with their next and last run", || {
-                routing::get(list)
-            }),
-            || describe::ok::<Tasks>("All tasks by name"),
-        ),
-        Endpoint::new(Route::new("GET", "/v1/tasks/{name}", Need::Observe, "One task", || routing::get(show)), || {
-            of_task(&[(200, "The task", Content::json::<TaskView>())])
-        }),
-        Endpoint::new(
-            Route::new("PUT", "/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", || {
-                routing::put(define)
-            }),
-            || describe::made::<Document, TaskView>(json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" })),
-        ),
-        Endpoint::new(
-            Route::new("DELETE", "/v1/tasks/{name}", Need::Operate, "Remove a task", || routing::delete(remove)),
-            describe::removed,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", || {
-                routing::get(runs)
-            }),
-            || of_task(&[(200, "The latest row first", Content::json::<RunsView>())]).taking(RUNS_PARAMETERS),
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/run", Need::Operate, "Start a run now", || routing::post(act)),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", || routing::post(act)),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/resume", Need::Operate, "End a pause", || routing::post(act)),
-            describe_action,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", || {
-                routing::post(take)
-            }),
-            describe_take,
-        )
-        .without_body(),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", || routing::post(beat)),
-            || {
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/tasks", Need::Observe, "All tasks, with their next and last run", list)
+                .described(|| describe::ok::<Tasks>("All tasks by name")),
+            Route::get("/v1/tasks/{name}", Need::Observe, "One task", show)
+                .described(|| of_task(&[(200, "The task", Content::json::<TaskView>())])),
+            Route::put("/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", define).described(
+                || describe::made::<Document, TaskView>(json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" })),
+            ),
+            Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove).described(describe::removed),
+            Route::get("/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", runs).described(
+                || of_task(&[(200, "The latest row first", Content::json::<RunsView>())]).taking(RUNS_PARAMETERS),
+            ),
+            Route::post("/v1/tasks/{name}/run", Need::Operate, "Start a run now", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/tasks/{name}/resume", Need::Operate, "End a pause", act)
+                .described(describe_action)
+                .without_body(),
+            Route::post("/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", take)
+                .described(describe_take)
+                .without_body(),
+            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", beat).described(|| {
                 with_body::<TaskBeat>(
                     json!({ "fence": 7 }),
                     &[(200, "The try goes on", Content::json::<LeaseView>()), FENCED],
                 )
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/tasks/{name}/done", Need::Data, "Report the end of a try", || routing::post(done)),
-            || {
+            }),
+            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the end of a try", done).described(|| {
                 let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
                 with_body::<TaskReport>(example, &[(204, "Recorded, now or before", Content::Nothing), FENCED])
-            },
-        ),
-    ],
-    in_path: &[parameter::path("name", "The task", Form::BUCKET_NAME, "nightly")],
-};
-
-pub(crate) const PROGRAM_ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/programs", Need::Observe, "Programs that send heartbeats", || {
-                routing::get(programs)
             }),
-            || describe::ok::<Programs>("All programs by name"),
-        ),
-        Endpoint::new(
-            Route::new("PUT", "/v1/programs/{name}", Need::Data, "The heartbeat of a program", || {
-                routing::put(beat_program)
-            })
-            // A gateway needs a life also if its token is limited to one register.
-            .touching(Touches::Each),
-            || {
-                let renewed = (200, "Its life, and the fences of its tries by task", Content::json::<ProgramLease>());
-                let taken = (
-                    409,
-                    "`name_taken`: another process has this name; `life_over`: its ids in registers went to others, so forget them and begin a new life",
-                    Content::Problem,
-                );
-                with_body::<ProgramBeat>(json!({ "patience": "10s" }), &[renewed, taken])
-            },
-        ),
-    ],
-    in_path: &[parameter::path("name", "The program", Form::NAME, "worker")],
-};
+        ],
+        in_path: vec![parameter::path("name", "The task", Form::BUCKET_NAME, "nightly")],
+    }
+}
+
+pub(crate) fn program_routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/programs", Need::Observe, "Programs that send heartbeats", programs)
+                .described(|| describe::ok::<Programs>("All programs by name")),
+            Route::put("/v1/programs/{name}", Need::Data, "The heartbeat of a program", beat_program)
+                // A gateway needs a life also if its token is limited to one register.
+                .touching(Touches::Each)
+                .described(|| {
+                    let renewed =
+                        (200, "Its life, and the fences of its tries by task", Content::json::<ProgramLease>());
+                    let taken = (
+                        409,
+                        "`name_taken`: another process has this name; `life_over`: its ids in registers went to \
+                     others, so forget them and begin a new life",
+                        Content::Problem,
+                    );
+                    with_body::<ProgramBeat>(json!({ "patience": "10s" }), &[renewed, taken])
+                }),
+        ],
+        in_path: vec![parameter::path("name", "The program", Form::NAME, "worker")],
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Tasks {
@@ -199,7 +171,7 @@ pub struct ProgramBeat {
 }
 
 fn name(uri: &Uri) -> Result<String, Problem> {
-    path::segment(uri.path(), 2)
+    TASK_PARAM.of(uri)
 }
 
 fn lease(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<LeaseView> {
@@ -246,7 +218,7 @@ pub async fn act(
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
     let name = name(&uri)?;
-    node.tasks.act(&caller, &name, TaskAction::named(&path::segment(uri.path(), 3)?)?).await?;
+    node.tasks.act(&caller, &name, TaskAction::named(&ACTION_PARAM.of(&uri)?)?).await?;
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 

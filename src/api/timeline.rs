@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::Described;
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
@@ -16,29 +16,22 @@ use ringfort_diagnostics::timeline::{Filter, TimelineView};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_observe::event::{KINDS, Kind};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::typed_time::Period;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/timeline", Need::Observe, "What changed, each with what it follows from", || {
-                routing::get(timeline)
-            }),
-            describe_timeline,
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", || {
-                routing::get(alarms)
-            }),
-            || describe::ok::<AllAlarms>("What is wrong, each with who tells it"),
-        ),
-    ],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/timeline", Need::Observe, "What changed, each with what it follows from", timeline)
+                .described(describe_timeline),
+            Route::get("/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", alarms)
+                .described(|| describe::ok::<AllAlarms>("What is wrong, each with who tells it")),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 pub async fn alarms(State(node): State<Node>) -> Json<AllAlarms> {
     Json(node.alarms.of_all().await)

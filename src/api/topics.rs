@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::codec::Blob;
@@ -16,7 +16,7 @@ use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
+use ringfort_http::{body, path};
 use ringfort_kv::requests::Receipt;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -28,21 +28,22 @@ use ringfort_runtime::telemetry::Operation;
 
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[Endpoint::new(
-        Route::new(
-            "POST",
-            "/v1/kv/{bucket}",
-            Need::WriteValues,
-            "Append a value under a new key that sorts by time",
-            || routing::post(append),
-        )
-        .counted_as(Operation::Put)
-        .touching(Touches::Keys),
-        describe_append,
-    )],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post(
+                "/v1/kv/{bucket}",
+                Need::WriteValues,
+                "Append a value under a new key that sorts by time",
+                append,
+            )
+            .counted_as(Operation::Put)
+            .touching(Touches::Keys)
+            .described(describe_append),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct Appended {

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
 use ringfort_features::export;
@@ -18,44 +18,33 @@ use ringfort_features::export::table::CsvStyle;
 use ringfort_features::import::rows::{Format, Shape};
 use ringfort_features::import::text::Encoding;
 use ringfort_features::import::{ImportOptions, ImportReport};
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, lines, path, routing};
+use ringfort_http::{body, lines};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/buckets/{name}/import",
-                Need::Data,
-                "Import CSV, XLSX or NDJSON; repeatable",
-                || routing::post(import),
-            )
-            .touching(Touches::Bucket),
-            describe_import,
-        ),
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/buckets/{name}/export",
-                Need::ReadData,
-                "Export as NDJSON or CSV, in key order",
-                || routing::get(export),
-            )
-            .touching(Touches::Keys),
-            describe_export,
-        ),
-    ],
-    in_path: &[parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
-};
+const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post("/v1/buckets/{name}/import", Need::Data, "Import CSV, XLSX or NDJSON; repeatable", import)
+                .touching(Touches::Bucket)
+                .described(describe_import),
+            Route::get("/v1/buckets/{name}/export", Need::ReadData, "Export as NDJSON or CSV, in key order", export)
+                .touching(Touches::Keys)
+                .described(describe_export),
+        ],
+        in_path: vec![parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
+    }
+}
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";
@@ -67,7 +56,7 @@ pub async fn import(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let name = path::segment(parts.uri.path(), 2)?;
+    let name = BUCKET_PARAM.of(&parts.uri)?;
     let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
     let existing = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
@@ -165,7 +154,7 @@ fn sent_as(headers: &HeaderMap) -> SentAs {
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = BUCKET_PARAM.of(&uri)?;
     let query = parameter::parse(&uri, EXPORT_PARAMETERS)?;
     let for_spreadsheet = match query.text("for")? {
         None => false,

@@ -7,71 +7,52 @@ use serde_json::json;
 
 use crate::describe;
 use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_admin::update::Order;
 use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
+use ringfort_http::body;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, path, routing};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::vendor::Channel;
 
+const ACTION_PARAM: Param = Param::at("/v1/update/{order}");
+
 const ORDER_PARAMETERS: &[Parameter] =
     &[parameter::query("pre_releases", "For `fetch`: take a pre-release too", Form::Flag, "false")];
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new(
-                "GET",
-                "/v1/update",
-                Need::Observe,
-                "Which release runs where, and how the last update stands",
-                || routing::get(show),
-            ),
-            || describe::ok::<UpdateView>("`update` is null before the first one"),
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/update",
-                Need::Admin,
-                "Update all machines to this signed release, one by one",
-                || routing::post(apply),
-            ),
-            describe_release,
-        ),
-        Endpoint::new(
-            Route::new(
-                "POST",
-                "/v1/update/{order}",
-                Need::Admin,
-                "Order something of the update, or fetch one",
-                || routing::post(order),
-            ),
-            || {
-                describe::plain(&[
-                    (200, "How the update stands now", Content::json::<UpdateView>()),
-                    (404, "There is no such order", Content::Problem),
-                    (409, "It does not fit how the update stands", Content::Problem),
-                    (422, "The vendor is not reached, or its release is not taken", Content::Problem),
-                ])
-                .taking(ORDER_PARAMETERS)
-            },
-        )
-        .without_body(),
-    ],
-    in_path: &[parameter::path(
-        "order",
-        "What is to become of it",
-        Form::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
-        "pause",
-    )],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/update", Need::Observe, "Which release runs where, and how the last update stands", show)
+                .described(|| describe::ok::<UpdateView>("`update` is null before the first one")),
+            Route::post("/v1/update", Need::Admin, "Update all machines to this signed release, one by one", apply)
+                .described(describe_release),
+            Route::post("/v1/update/{order}", Need::Admin, "Order something of the update, or fetch one", order)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "How the update stands now", Content::json::<UpdateView>()),
+                        (404, "There is no such order", Content::Problem),
+                        (409, "It does not fit how the update stands", Content::Problem),
+                        (422, "The vendor is not reached, or its release is not taken", Content::Problem),
+                    ])
+                    .taking(ORDER_PARAMETERS)
+                })
+                .without_body(),
+        ],
+        in_path: vec![parameter::path(
+            "order",
+            "What is to become of it",
+            Form::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
+            "pause",
+        )],
+    }
+}
 
 pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
     Json(node.updates.view())
@@ -95,7 +76,7 @@ pub async fn order(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<UpdateView>, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = ACTION_PARAM.of(&uri)?;
     if name == "fetch" {
         let asked =
             parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?.is_some_and(|asked| asked != "false");

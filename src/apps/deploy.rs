@@ -30,13 +30,12 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::log::sink::SinkCommand;
 use ringfort_proto::sources::state::SourceCommand;
 use ringfort_proto::tasks::state::TaskCommand;
-use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
-use ringfort_runtime::worker;
+use ringfort_runtime::{Runtime, worker};
 
 /// For a node to fetch a package and load it.
 const STAGE_TIME: Duration = Duration::from_secs(20);

@@ -33,7 +33,6 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppCommand, AppQuestion, PackageId, Rollback, Switch};
 use ringfort_proto::control::Command;
-use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -42,7 +41,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
-use ringfort_runtime::worker;
+use ringfort_runtime::{Runtime, worker};
 
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIME as REPLY_TIME};
 

@@ -4,26 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Read;
 
-use ringfort_base::units;
+use ringfort_base::{message, size, units};
 use serde::Deserialize;
 use serde_json::Value;
 use serde_path_to_error::Segment;
 use toml_edit::{Document, Item};
 
-use ringfort_base::message;
 use ringfort_base::message::without_outcome;
-use ringfort_base::size;
 use ringfort_features::fleets::manage;
 use ringfort_features::import::text::Text;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::app::{ALARMS_MAX, CONSUMER, SERVERS_MAX, export_of, is_export};
-use ringfort_proto::due;
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
 use ringfort_proto::sources::definition::Mode;
-use ringfort_proto::{sources, tasks};
+use ringfort_proto::{due, sources, tasks};
 
 pub const FILE: &str = "app.toml";
 const FILE_BYTES_MAX: usize = 256 << 10;

@@ -19,8 +19,7 @@ use zipsign_api::sign::copy_and_sign_tar;
 use crate::manifest::{self, Manifest};
 use crate::source::Source;
 use ringfort_base::checksum;
-use ringfort_base::compressed::GunzipError;
-use ringfort_base::compressed::{self, GZIP_MAGIC, LAYERS_MAX};
+use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
 use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::signature::{self, Signature};
 

@@ -22,12 +22,11 @@ use ringfort_proto::control::Command;
 use ringfort_proto::files::Precondition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::Way;
-use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::{Configuration, release_keys};
-use ringfort_runtime::worker;
+use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
 /// A younger package may belong to a deployment in progress.

@@ -15,13 +15,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::tick;
+use ringfort_base::{rng, tick, time};
 use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPORT_AGAIN;
-use ringfort_base::{rng, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{By, Via};

@@ -68,7 +68,8 @@ impl<'g> Invites<'g> {
         if let Some(used) = self.group.state().invites.get(&id).and_then(|invite| invite.used_by) {
             let node = used.node;
             return Err(NodeError::Unsuitable(format!(
-                "node {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` takes it out"
+                "node {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
+                 takes it out"
             )));
         }
         self.order(

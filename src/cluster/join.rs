@@ -316,7 +316,8 @@ impl Joins {
         let welcome = match JoinRequest::decode(bytes) {
             Ok(knock) => self.admit(from, knock).await,
             Err(_) if let Some(theirs) = JoinRequest::other_architecture(bytes) => JoinResponse::Refused(format!(
-                "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the data with a backup",
+                "this machine is {theirs} and the cluster is {}; all its machines need one architecture; move the \
+                 data with a backup",
                 std::env::consts::ARCH
             )),
             Err(_unreadable) => JoinResponse::Refused("this is no request to join that this release knows".to_owned()),

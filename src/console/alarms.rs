@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use crate::show::Prose;
 use ringfort_base::id::NodeId;
 use ringfort_diagnostics::alarms::ReportedAlarm;
-use ringfort_observe::alarm::remedy;
 use ringfort_observe::alarm::remedy::Remedy;
-use ringfort_observe::alarm::{Alarm, AlarmDocument};
+use ringfort_observe::alarm::{Alarm, AlarmDocument, remedy};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 
 mod help;

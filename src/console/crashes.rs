@@ -8,12 +8,15 @@ use axum::http::Uri;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_diagnostics::crashes::view::{CrashQuery, CrashView, CrashesView, SilentNode};
+use ringfort_http::crashes;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::{crashes, path};
 use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_observe::logline::text;
+
+const REPORT_PARAM: Param = Param::at(ONE);
 
 /// All of them.
 pub const LIST: &str = "/crashes";
@@ -118,7 +121,7 @@ impl View {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let report = node.crash_reports.report(&path::segment(uri.path(), 1)?).await.map_err(Problem::from)?;
+    let report = node.crash_reports.report(&REPORT_PARAM.of(&uri)?).await.map_err(Problem::from)?;
     let parts = parts(&report);
     page::render(&One { page: Page::new(&node, &visit, Section::Activity, "Crash report"), report, parts })
 }

@@ -8,11 +8,14 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use ringfort_node::Node;
 
 use crate::show;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
+use ringfort_http::query;
 use ringfort_http::query::Query;
-use ringfort_http::{path, query};
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
+
+const BUCKET_PARAM: Param = Param::at(BUCKET);
 
 pub mod about;
 pub mod buckets;
@@ -105,7 +108,7 @@ pub fn body_bytes(bucket: &str, key: &Key) -> usize {
 
 /// The bucket in an address.
 pub fn bucket_of(uri: &Uri) -> Result<String, Problem> {
-    path::segment(uri.path(), 1)
+    BUCKET_PARAM.of(uri)
 }
 
 /// The key in an address's query.

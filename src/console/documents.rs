@@ -13,7 +13,7 @@ use crate::{form, page, show};
 use ringfort_base::sort;
 use ringfort_features::documents::view::{DocumentView, VersionView};
 use ringfort_features::documents::{Terms, content, need_to_change};
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
@@ -22,6 +22,8 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
 use ringfort_runtime::error::NodeError;
+
+const DOCUMENT_PARAM: Param = Param::at(ONE);
 
 mod rules;
 
@@ -91,7 +93,7 @@ fn url_of(name: &str) -> String {
 }
 
 fn name_of(uri: &Uri) -> Result<String, Problem> {
-    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { path::segment(uri.path(), 1) }
+    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.of(uri) }
 }
 
 impl Editor {

@@ -13,10 +13,13 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
 use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::redact::Redacted;
+use ringfort_http::cookie;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
-use ringfort_http::{cookie, path};
 use ringfort_node::Node;
+
+const CODE_PARAM: Param = Param::at(LINK);
 
 /// A one-time link's path, as axum matches it.
 pub const LINK: &str = "/sign-in/link/{code}";
@@ -126,7 +129,7 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 }
 
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
-    let code = path::segment(uri.path(), 2)?;
+    let code = CODE_PARAM.of(uri)?;
     let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),

@@ -1,6 +1,8 @@
 //! The console of a node that fails at every start: what happened, its reports, its log, its disk, and how to go on. The looks
 //! of the console, without script and without anything live: there is no node behind it.
 
+use std::sync::OnceLock;
+
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -15,7 +17,6 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_http::problem::Problem;
 use ringfort_http::rescue::RouteSet;
 use ringfort_http::route::{RefusedRequest, Route};
-use ringfort_http::routing::{get, post};
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
@@ -45,32 +46,35 @@ pub const TABS: [Tab; 4] = [
 ];
 
 /// Every page, and what it needs.
-const ROUTES: &[Route<Rescue>] = &[
-    Route::new("GET", asset::PATH, Need::Nothing, "Style and icons of the console", || get(asset::show)),
-    Route::new("GET", OVERVIEW, Need::Observe, "What happened, and how to go on", || get(pages::overview)),
-    Route::new("POST", AGAIN, Need::Operate, "Try a worker now", || post(pages::again)),
-    Route::new("POST", "/back", Need::Admin, "Go back to the previous release", || post(pages::back)),
-    Route::new("GET", crashes::LIST, Need::Observe, "Crash reports that this machine keeps", || get(pages::crashes)),
-    Route::new("GET", crashes::ONE, Need::Observe, "One crash report, to read", || get(pages::crash)),
-    Route::new("GET", logs::LOGS, Need::Observe, "What this machine said", || get(pages::logs)),
-    Route::new("GET", logs::DOWNLOAD, Need::Observe, "The same lines as a file", || get(pages::download)),
-    Route::new("GET", DISK, Need::Observe, "What of the disk is wrong", || get(pages::disk)),
-    Route::new("POST", DISK, Need::Operate, "Read and check everything stored", || post(pages::examine)),
-    Route::new("POST", support::PATH, Need::Observe, "Take a file for support", || post(pages::support)),
-    Route::new("GET", "/sign-in", Need::Nothing, "The way in", || get(login::ask)),
-    Route::new("POST", "/sign-in", Need::Nothing, "Sign in with name and password", || post(login::sign_in)),
-    Route::new("POST", "/sign-out", Need::SignedIn, "Sign out", || post(login::sign_out)),
-    Route::new("GET", manual::WITHOUT_SLASH, Need::Nothing, "Leads to the manual", || get(manual::add_slash)),
-    Route::new("GET", manual::HOME, Need::Nothing, "The manual's index and search", || get(manual::show)),
-    Route::new("GET", manual::PAGE, Need::Nothing, "A page of the manual", || get(manual::show)),
-    Route::new("POST", "/theme", Need::Nothing, "Keep the choice of a theme", || post(login::choose_theme)),
-];
+fn routes() -> Vec<Route<Rescue>> {
+    vec![
+        Route::get(asset::PATH, Need::Nothing, "Style and icons of the console", asset::show),
+        Route::get(OVERVIEW, Need::Observe, "What happened, and how to go on", pages::overview),
+        Route::post(AGAIN, Need::Operate, "Try a worker now", pages::again),
+        Route::post("/back", Need::Admin, "Go back to the previous release", pages::back),
+        Route::get(crashes::LIST, Need::Observe, "Crash reports that this machine keeps", pages::crashes),
+        Route::get(crashes::ONE, Need::Observe, "One crash report, to read", pages::crash),
+        Route::get(logs::LOGS, Need::Observe, "What this machine said", pages::logs),
+        Route::get(logs::DOWNLOAD, Need::Observe, "The same lines as a file", pages::download),
+        Route::get(DISK, Need::Observe, "What of the disk is wrong", pages::disk),
+        Route::post(DISK, Need::Operate, "Read and check everything stored", pages::examine),
+        Route::post(support::PATH, Need::Observe, "Take a file for support", pages::support),
+        Route::get("/sign-in", Need::Nothing, "The way in", login::ask),
+        Route::post("/sign-in", Need::Nothing, "Sign in with name and password", login::sign_in),
+        Route::post("/sign-out", Need::SignedIn, "Sign out", login::sign_out),
+        Route::get(manual::WITHOUT_SLASH, Need::Nothing, "Leads to the manual", manual::add_slash),
+        Route::get(manual::HOME, Need::Nothing, "The manual's index and search", manual::show),
+        Route::get(manual::PAGE, Need::Nothing, "A page of the manual", manual::show),
+        Route::post("/theme", Need::Nothing, "Keep the choice of a theme", login::choose_theme),
+    ]
+}
 
 /// What is served to browsers.
 #[must_use]
 pub fn route_set() -> RouteSet {
+    static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet {
-        rows: ROUTES,
+        rows: ROWS.get_or_init(routes),
         layers: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), wrap_response)),
         refuse: refuse_at_the_gate,
     }

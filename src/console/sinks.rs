@@ -14,7 +14,7 @@ use crate::{page, show};
 use ringfort_base::{time, units};
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::sinks::{check_data, name, span};
@@ -27,6 +27,9 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+
+const SINK_PARAM: Param = Param::at(ONE);
+const ACTION_PARAM: Param = Param::at(ACTION);
 
 pub const LIST: &str = "/sinks";
 pub const ONE: &str = "/sinks/{name}";
@@ -228,7 +231,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let events = query.number::<u64>("events")?.map(|events| format!(" {}.", units::count(events)));
     let done = page::done_of(&query, DONE)?.to_owned() + &events.unwrap_or_default();
     let gone = query.number("gone")?.unwrap_or_default();
-    page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, 1)?), &query).await? })
+    page::render(&Frame { done, gone, ..Frame::of(&node, &visit, Some(&name(&uri, SINK_PARAM)?), &query).await? })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
@@ -237,7 +240,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = name(&uri, 1)?;
+    let name = name(&uri, SINK_PARAM)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     define(&node, visit, Some(&name), &form).await
 }
@@ -270,8 +273,8 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
 }
 
 pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = name(&uri, 1)?;
-    let action = path::segment(uri.path(), 2)?;
+    let name = name(&uri, SINK_PARAM)?;
+    let action = ACTION_PARAM.of(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     match Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await {
         Ok(_) if action == "remove" => Ok(page::see_other(&format!("{LIST}?done=remove"))),

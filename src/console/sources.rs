@@ -12,7 +12,7 @@ use crate::{page, show};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::{SourceRunView, SourceView};
 use ringfort_features::tasks::TaskAction;
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -21,6 +21,9 @@ use ringfort_proto::control::secret::Secret;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+
+const SOURCE_PARAM: Param = Param::at(ONE);
+const ACTION_PARAM: Param = Param::at(ACTION);
 
 pub const LIST: &str = "/sources";
 pub const ONE: &str = "/sources/{name}";
@@ -130,7 +133,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = path::segment(uri.path(), 1)?;
+    let name = SOURCE_PARAM.of(&uri)?;
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, Some(&name)).await? })
 }
 
@@ -150,7 +153,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = path::segment(uri.path(), 1)?;
+    let name = SOURCE_PARAM.of(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let frame = Frame::of(&node, &visit, Some(&name)).await?;
     let changed = async { node.sources.put(&visit.caller, &name, document(&form)?).await };
@@ -161,8 +164,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 }
 
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = path::segment(uri.path(), 1)?;
-    let action = path::segment(uri.path(), 2)?;
+    let name = SOURCE_PARAM.of(&uri)?;
+    let action = ACTION_PARAM.of(&uri)?;
     match action.as_str() {
         "approve" => {
             let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;

@@ -27,8 +27,9 @@ use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::Ends;
 use ringfort_cluster::members::Membership;
 use ringfort_observe::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
-use ringfort_observe::alarm::machine_prefix;
-use ringfort_observe::alarm::{Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge};
+use ringfort_observe::alarm::{
+    Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge, machine_prefix,
+};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
@@ -311,7 +312,8 @@ impl Alarms {
             let hours = seconds / 3600;
             let minutes = seconds / 60 % 60;
             let cause = format!(
-                "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} min.{}",
+                "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} \
+                 min.{}",
                 mib(bytes_per_day),
                 self.clients.who_asks_most()
             );
@@ -438,7 +440,8 @@ impl Alarms {
             return Some(Finding::new(Code::LogDropped, self.me(), cause, to_do));
         }
         let cause = format!(
-            "Lines of the log are dropped: since the start {flooded} because one place logged too much, and {lost} for lack of room."
+            "Lines of the log are dropped: since the start {flooded} because one place logged too much, and \
+             {lost} for lack of room."
         );
         let to_do = "Look in its log for a line that comes again and again, and correct its cause.";
         Some(Finding::new(Code::LogDropped, self.me(), cause, to_do))

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::tick;
+use ringfort_base::{schema, tick, time};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -16,7 +16,6 @@ use serde_json::json;
 use crate::history::{HistoryFile, Stored};
 use ringfort_base::id::NodeId;
 use ringfort_base::units::lasting;
-use ringfort_base::{schema, time};
 use ringfort_features::sinks::SinkService;
 use ringfort_observe::availability::{Record, Since, Span, Summary};
 use ringfort_proto::cluster::ring::survives;

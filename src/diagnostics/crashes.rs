@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::cgroup;
+use ringfort_base::{cgroup, flight, time};
 use tokio::sync::mpsc;
 
 use crate::crashes::crash_sender::PeerList;
@@ -16,7 +16,6 @@ use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
-use ringfort_base::{flight, time};
 use ringfort_cluster::last_words::Ends;
 use ringfort_observe::crash::filter::Filter;
 use ringfort_observe::crash::{CrashId, Disk, Kind, Report};

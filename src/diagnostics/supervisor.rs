@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use ringfort_base::allocator;
+use ringfort_base::{allocator, flight, program, release, time};
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 use tokio::signal::unix;
@@ -24,7 +24,6 @@ use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
-use ringfort_base::{flight, program, release, time};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{Lives, Next};
 use ringfort_observe::{crash, rescue as rescue_rules};

@@ -249,7 +249,8 @@ impl Imports {
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
             Err(_missing) if survey.options().kind == Some(Kind::Queue) => {
-                let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first create a bucket of another kind";
+                let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
+                    create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
             Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,

@@ -36,8 +36,7 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{View, now_ms};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::outcomes::Outcome;
-use ringfort_runtime::outcomes::Outcomes;
+use ringfort_runtime::outcomes::{Outcome, Outcomes};
 
 pub use refused::RefusedView;
 pub use ringfort_proto::register::Stored;

@@ -22,13 +22,11 @@ use ringfort_net::call;
 use ringfort_observe::alarm::remedy;
 use ringfort_observe::outcomes::history::{History, Merged};
 use ringfort_observe::outcomes::trends;
-use ringfort_proto::access::certificate;
-use ringfort_proto::access::sign_on;
+use ringfort_proto::access::{certificate, sign_on};
 use ringfort_proto::cluster::join::JoinRequest;
 use ringfort_proto::control::State;
-use ringfort_proto::legacy;
 use ringfort_proto::queue::id::{JobId, Receipt};
-use ringfort_proto::{app, files, queue};
+use ringfort_proto::{app, files, legacy, queue};
 
 /// The bytes as a manifest, as a package, as the source map in a package, and as messages of the engine.
 pub fn apps(bytes: &[u8]) {

@@ -1,6 +1,7 @@
 //! Parses names in paths. The raw path is split first and then percent-decoded once, into bytes: `%2F` in a key is a
 //! slash, `%FF` is a byte, and `..` is two dots. A malformed name is a 400, and a key that is too long is a 414.
 
+use axum::http::Uri;
 use percent_encoding::percent_decode_str;
 
 use crate::problem::Problem;
@@ -10,7 +11,41 @@ const KV: &str = "/v1/kv/";
 pub const REGISTER: &str = "/v1/register/";
 /// Every path below this belongs to the app.
 pub const APP: &str = "/app/";
+/// The bucket, document or sink of a route for data.
+pub const RESOURCE: Param = Param::at("/v1/{kind}/{name}");
 const WHERE: &str = "/v1/where/";
+
+/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and works without the router.
+#[derive(Debug, Clone, Copy)]
+pub struct Param {
+    index: usize,
+}
+
+impl Param {
+    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. Routes below that path have it too.
+    ///
+    /// # Panics
+    /// If the pattern ends otherwise. For a constant, that fails the build.
+    #[must_use]
+    pub const fn at(pattern: &str) -> Self {
+        let mut rest = pattern.as_bytes();
+        assert!(matches!(rest, [b'/', .., b'}']), "the pattern must end with its parameter");
+
+        let mut slashes = 0;
+        while let [first, tail @ ..] = rest {
+            if *first == b'/' {
+                slashes += 1;
+            }
+            rest = tail;
+        }
+        Self { index: slashes - 1 }
+    }
+
+    /// The decoded value in a request's path.
+    pub fn of(self, uri: &Uri) -> Result<String, Problem> {
+        segment(uri.path(), self.index)
+    }
+}
 
 /// Bucket and key of `/v1/kv/{bucket}/{key}`.
 pub fn bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
@@ -46,7 +81,7 @@ pub fn bucket(path: &str) -> Result<String, Problem> {
 }
 
 /// The `index`-th segment of a path, from 0: `buckets` is segment 1 of `/v1/buckets/a`.
-pub fn segment(path: &str, index: usize) -> Result<String, Problem> {
+fn segment(path: &str, index: usize) -> Result<String, Problem> {
     decode_text(path.trim_start_matches('/').split('/').nth(index).unwrap_or_default())
 }
 
@@ -75,7 +110,7 @@ fn decode_text(text: &str) -> Result<String, Problem> {
 
 #[cfg(test)]
 mod tests {
-    use super::{bucket_and_key, bucket_and_key_of_where, segment};
+    use super::{Param, bucket_and_key, bucket_and_key_of_where};
 
     #[test]
     fn a_key_is_everything_behind_the_bucket_decoded_once() {
@@ -92,6 +127,9 @@ mod tests {
         assert_eq!(bucket_and_key("/v1/kv/b%C3%A4/k").unwrap().0, "bä");
         let (bucket, key) = bucket_and_key_of_where("/v1/where/b/a%2Fb/c").unwrap();
         assert_eq!((bucket.as_str(), key.as_bytes()), ("b", &b"a/b/c"[..]));
-        assert_eq!(segment("/v1/buckets/air%20ports/export", 2), Ok("air ports".to_owned()));
+        assert_eq!(
+            Param::at("/v1/buckets/{name}").of(&"/v1/buckets/air%20ports/export".parse().unwrap()),
+            Ok("air ports".to_owned())
+        );
     }
 }

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
+use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
+use axum::routing::{MethodFilter, MethodRouter};
 use futures_util::future::BoxFuture;
 
 use crate::activity::Activity;
+use crate::erased::ErasedHandler;
 use crate::path;
 use crate::problem::Problem;
 use crate::reach::Touches;
@@ -35,7 +37,7 @@ pub struct Route<S: 'static = Node> {
     pub takes_file: bool,
     /// For people and the OpenAPI document.
     pub summary: &'static str,
-    pub handler: fn() -> MethodRouter<S>,
+    handler: MethodRouter<S>,
     /// The same handler without the router, for the most frequent device requests.
     pub direct: Option<Direct>,
 }
@@ -46,15 +48,35 @@ pub type Direct = fn(Node, Request) -> BoxFuture<'static, Response>;
 /// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
 const DIRECT: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
 
-impl<S> Route<S> {
-    #[must_use]
-    pub const fn new(
-        method: &'static str,
+impl<S: Clone + Send + Sync> Route<S> {
+    pub fn get<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
+        Self::new(("GET", MethodFilter::GET), path, need, summary, ErasedHandler::new(handler))
+    }
+
+    pub fn post<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
+        Self::new(("POST", MethodFilter::POST), path, need, summary, ErasedHandler::new(handler))
+    }
+
+    pub fn put<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
+        Self::new(("PUT", MethodFilter::PUT), path, need, summary, ErasedHandler::new(handler))
+    }
+
+    pub fn patch<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
+        Self::new(("PATCH", MethodFilter::PATCH), path, need, summary, ErasedHandler::new(handler))
+    }
+
+    pub fn delete<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
+        Self::new(("DELETE", MethodFilter::DELETE), path, need, summary, ErasedHandler::new(handler))
+    }
+
+    fn new(
+        (method, filter): (&'static str, MethodFilter),
         path: &'static str,
         need: Need,
         summary: &'static str,
-        handler: fn() -> MethodRouter<S>,
+        handler: ErasedHandler<S>,
     ) -> Self {
+        let handler = axum::routing::on(filter, handler);
         let touches = Touches::Everything;
         let operation = Operation::Other;
         let stores = matches!(need, Need::WriteValues);
@@ -63,36 +85,36 @@ impl<S> Route<S> {
 
     /// Marks a write that leaves nothing on disk for long.
     #[must_use]
-    pub const fn storing_nothing(self) -> Self {
+    pub fn storing_nothing(self) -> Self {
         Self { stores: false, ..self }
     }
 
     #[must_use]
-    pub const fn taking_a_file(self) -> Self {
+    pub fn taking_a_file(self) -> Self {
         Self { takes_file: true, ..self }
     }
 
     /// Gives the route its own counter in the metrics.
     #[must_use]
-    pub const fn counted_as(self, operation: Operation) -> Self {
+    pub fn counted_as(self, operation: Operation) -> Self {
         Self { operation, ..self }
     }
 
     /// Adds a handler that bypasses the router.
     #[must_use]
-    pub const fn answered_by(self, direct: Direct) -> Self {
+    pub fn answered_by(self, direct: Direct) -> Self {
         Self { direct: Some(direct), ..self }
     }
 
     /// Declares which data the route touches, which opens it to callers that are limited to part of the data.
     #[must_use]
-    pub const fn touching(self, touches: Touches) -> Self {
+    pub fn touching(self, touches: Touches) -> Self {
         Self { touches, ..self }
     }
 }
 
 pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<S> {
-    rows.iter().fold(Router::new(), |router, row| router.route(row.path, (row.handler)()))
+    rows.iter().fold(Router::new(), |router, row| router.route(row.path, row.handler.clone()))
 }
 
 /// What a route set needs to render a refusal of the gate.

@@ -14,9 +14,9 @@ use ringfort_runtime::error::NodeError;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The sink named by this path segment. Fails if it is not a valid name for a user's sink.
-pub fn name(uri: &Uri, segment: usize) -> Result<String, Problem> {
-    let name = path::segment(uri.path(), segment)?;
+/// The sink named by this parameter. Fails if it is not a valid name for a user's sink.
+pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
+    let name = param.of(uri)?;
     sinks::check_name(&name)?;
     Ok(name)
 }

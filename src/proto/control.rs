@@ -432,7 +432,8 @@ pub enum Refused {
     )]
     Unfit { old: NodeId, new: NodeId },
     #[error(
-        "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and commit that",
+        "plan {given} is not what is staged now ({}); nothing was changed; look at `ringfort plan show` and \
+         commit that",
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
     NoPlan { given: u64, staged: Option<u64> },

@@ -12,8 +12,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use ringfort_base::{codec, schema, time};
-use ringfort_store::identity::replacement;
-use ringfort_store::identity::{IdentityError, server};
+use ringfort_store::identity::{IdentityError, replacement, server};
 
 /// A customer's certificate that expires sooner than this raises an alarm. Issuing a new one may be a manual process.
 const CERTIFICATE_WARN: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -131,7 +131,8 @@ pub enum NodeError {
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
     DiskFull { reserve_mib: u64 },
     #[error(
-        "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up (`ringfort sink ls`)"
+        "the change log of this bucket is full; nothing was changed; writes go on when its sinks have caught up \
+         (`ringfort sink ls`)"
     )]
     LogFull,
     #[error("this key has too many changes that are not in its sinks' log yet; nothing was changed; try again")]
@@ -143,7 +144,8 @@ pub enum NodeError {
     #[error("this group has 256 jobs or 256 KiB of them; nothing was changed; wait until some are done")]
     GroupFull,
     #[error(
-        "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing was changed"
+        "this receipt is no longer valid: the job has failed, has ended, or has gone to another worker; nothing \
+         was changed"
     )]
     StaleReceipt,
     #[error(

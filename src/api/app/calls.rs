@@ -4,10 +4,9 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use axum::routing::MethodRouter;
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::kv;
 use crate::parameter::{self, Form};
 use ringfort_apps::host::{BARRED_TIME, CallError};
@@ -15,7 +14,7 @@ use ringfort_http::path::APP;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, host, long_poll, routing};
+use ringfort_http::{body, host, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -25,31 +24,23 @@ const ANY: &str = "/app/{*path}";
 /// Routers with a base path expect their root here.
 const BARE: &str = "/app";
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(route("GET", ANY, || routing::get(call)), describe),
-        Endpoint::new(route("POST", ANY, || routing::post(call)), || describe().value()),
-        Endpoint::new(route("PUT", ANY, || routing::put(call)), || describe().value()),
-        Endpoint::new(route("PATCH", ANY, || routing::patch(call)), || describe().value()),
-        Endpoint::new(route("DELETE", ANY, || routing::delete(call)), describe),
-        Endpoint::new(route("GET", APP, || routing::get(call)), describe),
-        Endpoint::new(route("POST", APP, || routing::post(call)), || describe().value()),
-        Endpoint::new(route("PUT", APP, || routing::put(call)), || describe().value()),
-        Endpoint::new(route("PATCH", APP, || routing::patch(call)), || describe().value()),
-        Endpoint::new(route("DELETE", APP, || routing::delete(call)), describe),
-        Endpoint::new(route("GET", BARE, || routing::get(call)), describe),
-        Endpoint::new(route("POST", BARE, || routing::post(call)), || describe().value()),
-        Endpoint::new(route("PUT", BARE, || routing::put(call)), || describe().value()),
-        Endpoint::new(route("PATCH", BARE, || routing::patch(call)), || describe().value()),
-        Endpoint::new(route("DELETE", BARE, || routing::delete(call)), describe),
-    ],
-    in_path: &[parameter::path("path", "Any path; the app decides what it means", Form::KEY, "readings")],
-};
+pub(crate) fn routes() -> Routes {
+    const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
+    let mut endpoints = Vec::new();
+    for path in [ANY, APP, BARE] {
+        for method in [Route::get, Route::post, Route::put, Route::patch, Route::delete] {
+            let route = method(path, Need::AnyValues, SUMMARY, call)
+                .touching(Touches::Each)
+                .answered_by(|node, request| Box::pin(call(State(node), request)));
+            let has_body = !["GET", "DELETE"].contains(&route.method);
+            endpoints.push(route.described(if has_body { || describe().value() } else { describe }));
+        }
+    }
 
-const fn route(method: &'static str, path: &'static str, handler: fn() -> MethodRouter<Node>) -> Route {
-    Route::new(method, path, Need::AnyValues, "Call the app, as a device of its fleets or with the scope data", handler)
-        .touching(Touches::Each)
-        .answered_by(|node, request| Box::pin(call(State(node), request)))
+    Routes {
+        endpoints,
+        in_path: vec![parameter::path("path", "Any path; the app decides what it means", Form::KEY, "readings")],
+    }
 }
 
 fn describe() -> Described {

@@ -16,46 +16,42 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::describe::{self, Content, Described};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, long_poll, routing};
+use ringfort_http::{body, long_poll};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::turn::Trigger;
 use ringfort_runtime::caller::Caller;
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("POST", "/v1/app/call", Need::Data, "Call a method of an object", || routing::post(call))
-                .touching(Touches::Each),
-            || {
-                let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
-                describe_turn().document::<MethodCall>(example).with(&[(
-                    413,
-                    "The call is larger than 128 KiB",
-                    Content::Problem,
-                )])
-            },
-        ),
-        Endpoint::new(
-            Route::new("POST", "/v1/app/wake", Need::Data, "Run an object's `wake` now", || routing::post(wake))
-                .touching(Touches::Each),
-            || describe_turn().document::<ObjectName>(json!({ "class": "Meter", "id": "m-1" })),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/app/object", Need::Data, "An object's state and timer", || routing::get(show))
-                .touching(Touches::Each),
-            || with_refusals(describe::ok::<ObjectView>("The object")).taking(NAME),
-        ),
-    ],
-    in_path: &[],
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::post("/v1/app/call", Need::Data, "Call a method of an object", call)
+                .touching(Touches::Each)
+                .described(|| {
+                    let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
+                    describe_turn().document::<MethodCall>(example).with(&[(
+                        413,
+                        "The call is larger than 128 KiB",
+                        Content::Problem,
+                    )])
+                }),
+            Route::post("/v1/app/wake", Need::Data, "Run an object's `wake` now", wake)
+                .touching(Touches::Each)
+                .described(|| describe_turn().document::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))),
+            Route::get("/v1/app/object", Need::Data, "An object's state and timer", show)
+                .touching(Touches::Each)
+                .described(|| with_refusals(describe::ok::<ObjectView>("The object")).taking(NAME)),
+        ],
+        in_path: Vec::new(),
+    }
+}
 
 const NAME: &[Parameter] = &[
     parameter::query("class", "As in app.toml", Form::Text, "Meter").required(),

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
+use axum::handler::Handler;
 use axum::http::Uri;
-use axum::routing::MethodRouter;
 use axum::{Extension, Json};
 use serde_json::json;
 
 use super::{GROUP, IN_PATH, describe_step, name_of, with_refusals};
 use crate::describe::{self, Content};
-use crate::endpoint::{Endpoint, Routes};
+use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::kv;
 use crate::parameter::{self, Form, Parameter};
 use ringfort_features::queues::check_access;
@@ -21,58 +21,49 @@ use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::routing;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::queue::step::Order;
 use ringfort_runtime::caller::Caller;
 
-const fn of_order(path: &'static str, summary: &'static str, handler: fn() -> MethodRouter<Node>) -> Endpoint {
-    Endpoint::new(Route::new("POST", path, Need::Data, summary, handler).touching(Touches::Each), || {
+fn of_order<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Endpoint {
+    Route::post(path, Need::Data, summary, handler).touching(Touches::Each).described(|| {
         let changed = (200, "How many jobs were changed", Content::json::<JobsChanged>());
         describe_step().document::<JobSelection>(json!({ "group": "door-7" })).with(&[changed])
     })
 }
 
-pub(crate) const ROUTES: Routes = Routes {
-    endpoints: &[
-        Endpoint::new(
-            Route::new("GET", "/v1/queue", Need::Observe, "Count the jobs of all queues", || routing::get(list))
-                .touching(Touches::Each),
-            || describe::ok::<QueueList>("The queues that the caller reaches"),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", || routing::get(count))
-                .touching(Touches::Bucket),
-            || with_refusals(describe::ok::<QueueView>("The counts")),
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", || {
-                routing::get(jobs)
-            })
-            .touching(Touches::Each),
-            || {
-                with_refusals(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
-                    .taking(&[GROUP.required()])
-            },
-        ),
-        Endpoint::new(
-            Route::new("GET", "/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", || routing::get(dead))
-                .touching(Touches::Bucket),
-            || with_refusals(describe::ok::<Jobs>("A page, the latest deaths first")).taking(PAGE),
-        ),
-        of_order("/v1/queue/{queue}/dead/retry", "Retry dead jobs", || {
-            routing::post(|node, caller, request| order(node, caller, request, Order::Retry))
-        }),
-        of_order("/v1/queue/{queue}/dead/drop", "Remove dead jobs", || {
-            routing::post(|node, caller, request| order(node, caller, request, Order::Drop))
-        }),
-        of_order("/v1/queue/{queue}/cancel", "Remove jobs that are not dead", || {
-            routing::post(|node, caller, request| order(node, caller, request, Order::Cancel))
-        }),
-    ],
-    in_path: IN_PATH,
-};
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/queue", Need::Observe, "Count the jobs of all queues", list)
+                .touching(Touches::Each)
+                .described(|| describe::ok::<QueueList>("The queues that the caller reaches")),
+            Route::get("/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", count)
+                .touching(Touches::Bucket)
+                .described(|| with_refusals(describe::ok::<QueueView>("The counts"))),
+            Route::get("/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", jobs)
+                .touching(Touches::Each)
+                .described(|| {
+                    with_refusals(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
+                        .taking(&[GROUP.required()])
+                }),
+            Route::get("/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", dead)
+                .touching(Touches::Bucket)
+                .described(|| with_refusals(describe::ok::<Jobs>("A page, the latest deaths first")).taking(PAGE)),
+            of_order("/v1/queue/{queue}/dead/retry", "Retry dead jobs", |node, caller, request| {
+                order(node, caller, request, Order::Retry)
+            }),
+            of_order("/v1/queue/{queue}/dead/drop", "Remove dead jobs", |node, caller, request| {
+                order(node, caller, request, Order::Drop)
+            }),
+            of_order("/v1/queue/{queue}/cancel", "Remove jobs that are not dead", |node, caller, request| {
+                order(node, caller, request, Order::Cancel)
+            }),
+        ],
+        in_path: IN_PATH.to_vec(),
+    }
+}
 
 const PAGE: &[Parameter] = &[
     parameter::query("after", "The `next` of the previous page", Form::Text, ""),

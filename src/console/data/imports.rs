@@ -18,10 +18,12 @@ use crate::{data, page, show};
 use ringfort_base::time;
 use ringfort_features::export::table;
 use ringfort_features::import::{Import, ImportProgress, ImportReport, RowError};
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_runtime::worker;
+
+const IMPORT_PARAM: Param = Param::at("/data/{bucket}/import/{id}");
 
 /// Imports that are remembered.
 const KEPT: usize = 8;
@@ -133,7 +135,7 @@ impl Imports {
 
     fn find(&self, uri: &Uri) -> Result<Arc<Job>, Problem> {
         let bucket = data::bucket_of(uri)?;
-        let id = path::segment(uri.path(), 3)?;
+        let id = IMPORT_PARAM.of(uri)?;
         let jobs = self.0.lock();
         let found = jobs.iter().find(|job| job.bucket == bucket && job.id.to_string() == id);
         found.cloned().ok_or_else(|| {

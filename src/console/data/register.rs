@@ -16,7 +16,7 @@ use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::PAGE_ROWS_MAX;
 use ringfort_features::register::{Filter, IdView, RefusedView, Stored};
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::list::Listed;
@@ -27,6 +27,8 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::coding;
 use ringfort_runtime::error::NodeError;
+
+const ACTION_PARAM: Param = Param::at("/data/{bucket}/{action}");
 
 pub const RESTORE: &str = "/data/{bucket}/restore";
 pub const FREE: &str = "/data/{bucket}/free";
@@ -194,7 +196,7 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    let action = path::segment(parts.uri.path(), 2)?;
+    let action = ACTION_PARAM.of(&parts.uri)?;
     let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
     let registers = &node.registers;
@@ -209,7 +211,8 @@ pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> An
     match done {
         Ok(()) => Ok(page::see_other(&format!("{}&done={action}", data::key_url(&bucket, "key", id.as_bytes())))),
         Err(error @ NodeError::Refused(Refusal::ConditionFailed)) => {
-            let detail = "the id has changed since you opened its page, so nothing was restored; free the id to stop its holder, and compare again";
+            let detail = "the id has changed since you opened its page, so nothing was restored; free the id to \
+                stop its holder, and compare again";
             Err(Problem { detail: detail.to_owned(), ..error.into() }.into())
         }
         Err(error) => Err(error.into()),

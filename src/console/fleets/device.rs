@@ -17,7 +17,7 @@ use ringfort_apps::objects::view::ObjectView;
 use ringfort_base::sort;
 use ringfort_features::fleets::manage::{DeviceView, PartView};
 use ringfort_features::queues::view::JobView;
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -26,6 +26,8 @@ use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
+
+const FLEET_PARAM: Param = Param::at("/fleets/{name}");
 
 /// Values, jobs or departures of one part. A link leads to all.
 const ROWS_MAX: usize = 10;
@@ -77,7 +79,7 @@ struct Seen {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = path::segment(uri.path(), 1)?;
+    let name = FLEET_PARAM.of(&uri)?;
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
     // What the device reports comes before what it is told.

@@ -16,12 +16,14 @@ use ringfort_base::id::NodeId;
 use ringfort_base::units;
 use ringfort_diagnostics::blackbox::last_minutes::Around;
 use ringfort_diagnostics::inside::{Inside, TaskView};
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
+
+const MEMBER_PARAM: Param = Param::at("/members/{id}");
 
 /// The tree of what runs.
 pub const RUNTIME: &str = "/runtime";
@@ -148,7 +150,7 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 }
 
 pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let which = path::segment(uri.path(), 1)?;
+    let which = MEMBER_PARAM.of(&uri)?;
     let gone = || Problem::from(NodeError::NotFound { what: "node", name: which.clone() });
     let id = which.parse().map(NodeId).map_err(|_no_number| gone())?;
     let mut view = look(&node, id).await?;

@@ -16,13 +16,16 @@ use ringfort_base::units;
 use ringfort_cluster::members::{DrainView, FiguresView, MemberView, PastView};
 use ringfort_cluster::plan::Removal;
 use ringfort_cluster::ring::{PartitionView, RingView, TransferView, is_among};
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::{path, query};
+use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
+
+const MEMBER_PARAM: Param = Param::at(ONE);
 
 /// One machine's page, as axum matches it.
 pub const ONE: &str = "/members/{id}";
@@ -233,7 +236,7 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
-    let member = find(&node, &path::segment(uri.path(), 1)?)?;
+    let member = find(&node, &MEMBER_PARAM.of(&uri)?)?;
     std::future::ready(page::render(&One { done, ..draw(&node, &visit, member) })).await
 }
 
@@ -245,7 +248,7 @@ struct FormRequest {
 
 async fn read_form(node: &Node, request: Request) -> Result<FormRequest, Problem> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
-    let member = find(node, &path::segment(uri.path(), 1)?)?;
+    let member = find(node, &MEMBER_PARAM.of(&uri)?)?;
     Ok(FormRequest { member, form: Form::read(node, &headers, body, form::SMALL_BYTES_MAX).await? })
 }
 

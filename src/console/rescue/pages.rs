@@ -17,12 +17,14 @@ use ringfort_diagnostics::rescue::Rescue;
 use ringfort_diagnostics::rescue::examine::ExaminingView;
 use ringfort_diagnostics::rescue::look::Overview;
 use ringfort_http::logs::read_by;
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_observe::crash::Report;
 use ringfort_observe::logline::text;
 use ringfort_proto::access::scope::Need;
+
+const REPORT_PARAM: Param = Param::at("/crashes/{id}");
 
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]
@@ -92,7 +94,7 @@ struct CrashPage {
 }
 
 pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
-    let report = rescue.crash(&path::segment(uri.path(), 1)?).await?;
+    let report = rescue.crash(&REPORT_PARAM.of(&uri)?).await?;
     let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
     let parts = crashes::parts(&report);
     page::render(&CrashPage { page, report, parts })

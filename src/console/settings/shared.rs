@@ -12,7 +12,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_config::shared::{self, GUARDS};
 use ringfort_diagnostics::trial::Trial;
-use ringfort_http::path;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -22,6 +22,8 @@ use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::secrets;
 use ringfort_runtime::settings::shared::SettingView;
+
+const GROUP_PARAM: Param = Param::at(CHANGE);
 
 pub const CHANGE: &str = "/settings/shared/{group}";
 /// The longest value with every byte escaped, and the short ones beside it.
@@ -112,7 +114,7 @@ async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem:
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = path::segment(uri.path(), 2)?;
+    let name = GROUP_PARAM.of(&uri)?;
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)
@@ -159,7 +161,8 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
         };
         let secret = if key == S3_SECRET { "secret key" } else { "password" };
         let detail = format!(
-            "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing was changed"
+            "the stored {secret} is for the old {old}; type the {secret} for the new one, or remove it; nothing \
+             was changed"
         );
         return Err(Problem::unprocessable("password_needed", detail));
     }

@@ -12,12 +12,15 @@ use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
 use ringfort_http::problem::Problem;
-use ringfort_http::{path, query};
+use ringfort_http::query;
 use ringfort_node::Node;
 use ringfort_proto::access::rights::{Area, Rights, Subject};
 use ringfort_runtime::error::NodeError;
 
+use ringfort_http::path::Param;
 use ringfort_proto::access::scope::{Need, Scope};
+
+const TOKEN_PARAM: Param = Param::at(ONE);
 
 /// One token's page, as axum matches it.
 pub const ONE: &str = "/settings/tokens/{id}";
@@ -150,7 +153,7 @@ fn first_use(node: &Node, rights: &Rights) -> String {
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
-    let id = path::segment(uri.path(), 2)?;
+    let id = TOKEN_PARAM.of(uri)?;
     let found = node.access.tokens().into_iter().find(|token| token.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "token", name: id }.into())
 }

@@ -10,11 +10,14 @@ use crate::{form, login, page, settings, show};
 use ringfort_admin::access::users::UserView;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time;
+use ringfort_http::host;
+use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
-use ringfort_http::{host, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Scope;
 use ringfort_runtime::error::NodeError;
+
+const USER_PARAM: Param = Param::at(ONE);
 
 /// One user's page, as axum matches it.
 pub const ONE: &str = "/settings/users/{name}";
@@ -90,7 +93,7 @@ async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(), Problem>
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
-    let name = path::segment(uri.path(), 2)?;
+    let name = USER_PARAM.of(uri)?;
     let found = node.access.users().into_iter().find(|user| user.name == name);
     found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }

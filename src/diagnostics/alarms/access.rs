@@ -14,7 +14,8 @@ impl Alarms {
             .into_iter()
             .chain(self.refusals.many_tokens().map(|many| in_words(&many)))
             .reduce(|one, next| format!("{one} {next}"))?;
-        let to_do = "Give those devices a valid token, or give their fleet the key or pattern that it lacks. `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals.";
+        let to_do = "Give those devices a valid token, or give their fleet the key or pattern that it lacks. \
+            `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals.";
         Some(groups::add_facts(
             Finding::new(Code::AccessRefused, self.me(), cause, to_do),
             failing,

@@ -6,8 +6,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
-use ringfort_observe::alarm::Alarm;
-use ringfort_observe::alarm::{AlarmDocument, is_same_cause, merge_shared};
+use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_shared};
 use ringfort_proto::resource;
 
 /// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.

@@ -6,8 +6,7 @@ use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::State;
-use ringfort_proto::resource::CallerName;
-use ringfort_proto::resource::ResourceKind;
+use ringfort_proto::resource::{CallerName, ResourceKind};
 
 /// Groups that an alarm names. The table of refusals lists all.
 const NAMED_MAX: usize = 4;

@@ -81,7 +81,8 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
         }
         (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
         (_, Fault::Theirs) => {
-            "Compare what these devices send with the definitions and limits here. The answer that they get names the mistake."
+            "Compare what these devices send with the definitions and limits here. The answer that they get names \
+             the mistake."
         }
     }
 }

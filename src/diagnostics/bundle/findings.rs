@@ -340,7 +340,8 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
             "Read that machine's system journal for that time.",
         ),
         "signal" => (
-            "Where in the program it was: a signal leaves no stack. A bug, faulty memory and a signal sent by hand look alike.",
+            "Where in the program it was: a signal leaves no stack. A bug, faulty memory and a signal sent by \
+             hand look alike.",
             "Look for a core dump on that machine (`coredumpctl list ringfort`).",
         ),
         "watchdog" => ("Where in the program it stood. What each thread waited for is under Crashes.", ""),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use ringfort_base::cgroup;
+use ringfort_base::{cgroup, file_size, flight, time};
 use rustix::process::Signal;
 
 use crate::crashes::classify;
@@ -16,7 +16,6 @@ use crate::logs::Logs;
 use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
 use ringfort_base::id::NodeId;
-use ringfort_base::{file_size, flight, time};
 use ringfort_observe::crash::{Disk, Kind, Memory, Report};
 use ringfort_observe::rescue::LastEnd;
 use ringfort_observe::watchdog::Watchdog;

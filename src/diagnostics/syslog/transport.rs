@@ -11,8 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use ringfort_base::time;
-use ringfort_net::call::ConnectError;
-use ringfort_net::call::Endpoint;
+use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_runtime::settings::SyslogServer;
@@ -142,7 +141,8 @@ impl<'c> Connection<'c> {
 
 fn refuses() -> io::Error {
     io::Error::other(
-        "it does not take the messages; check tls:// or tcp://, the port, its allowed senders, its idle timeout, and any server behind it",
+        "it does not take the messages; check tls:// or tcp://, the port, its allowed senders, its idle timeout, \
+         and any server behind it",
     )
 }
 

@@ -13,8 +13,7 @@ use tokio::time::timeout;
 
 use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, may_pass, put};
 use ringfort_base::checksum::Running;
-use ringfort_base::message;
-use ringfort_base::{codec, rng, time};
+use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::files::{
     CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, STALLED_MS, UploadId, Version, chunk_count,

@@ -11,9 +11,8 @@ use tokio::time::timeout;
 
 use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
-use ringfort_net::call::ConnectError;
-use ringfort_net::call::Endpoint;
 use ringfort_net::call::session::{Answer, Session};
+use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
 use ringfort_proto::site::Dial;

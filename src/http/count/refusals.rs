@@ -19,7 +19,7 @@ pub(super) fn count(node: &Node, Summary { route, uri, shown, from, .. }: &Summa
     let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
     let names_bucket =
         matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}")) || route.path.starts_with("/v1/buckets/");
-    let bucket = if names_bucket { path::segment(uri.path(), 2).ok() } else { None };
+    let bucket = if names_bucket { path::RESOURCE.of(uri).ok() } else { None };
 
     if let Some(why) = token_refusal(code, shown) {
         node.refusals.note_token(why, *from);

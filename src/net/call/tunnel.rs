@@ -14,7 +14,8 @@ const HEAD_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn wants_login(proxy: &Proxy) -> String {
     format!(
-        "the proxy {proxy} answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy offers Basic authentication"
+        "the proxy {proxy} answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy \
+         offers Basic authentication"
     )
 }
 

@@ -2,8 +2,7 @@
 
 use super::{Event, Kind};
 use ringfort_base::{checksum, time};
-use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::audit::record::AuditRecord;
+use ringfort_proto::access::audit::record::{AuditAction, AuditRecord};
 use ringfort_proto::control::State;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_proto::sources::state::Run;

@@ -165,7 +165,8 @@ mod tests {
             ("x: lets node `n3` in", "x: lets machine `n3` in"),
             (
                 "ann: sets bucket `b`: kind lww, n 3, r 2, w 2, ttl 2592000000 ms, class normal",
-                "ann: defines bucket `b`: 3 copies, 2 for a write, 2 for a read; the later of two writes stays; values are deleted after 30d",
+                "ann: defines bucket `b`: 3 copies, 2 for a write, 2 for a read; the later of two writes stays; \
+                 values are deleted after 30d",
             ),
             (
                 "sets bucket `b`: kind siblings, n 1, r 1, w 1, ttl none, class critical",

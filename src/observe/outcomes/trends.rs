@@ -7,8 +7,7 @@ use super::history::{Means, Merged, Point, STEP_S, mean};
 use super::shift::{self, DAY_S, Past, Shift, Way};
 use super::{Meaning, Measure, Series};
 use ringfort_base::sort;
-use ringfort_proto::resource::CallerName;
-use ringfort_proto::resource::Resource;
+use ringfort_proto::resource::{CallerName, Resource};
 
 /// Among more tokens on one object, each probably belongs to one device, which may be switched off.
 const TOKENS_WATCHED_MAX: usize = 3;

@@ -3,9 +3,8 @@
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
 //! maker, and its record has the stamp.
 
-use crate::access::audit::Entry;
-use crate::access::audit::Via;
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
+use crate::access::audit::{Entry, Via};
 use crate::access::scope::Need;
 use crate::control::State;
 use crate::control::members::Invite;

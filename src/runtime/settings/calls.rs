@@ -11,8 +11,7 @@ use crate::worker;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::time;
 use ringfort_config::Config;
-use ringfort_net::call::ConnectError;
-use ringfort_net::call::Endpoint;
+use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
 

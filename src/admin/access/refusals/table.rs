@@ -11,12 +11,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
-use ringfort_base::message;
-use ringfort_base::{checksum, schema, sort, time};
+use ringfort_base::{checksum, message, schema, sort, time};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
-use ringfort_observe::refusals::Last;
-use ringfort_observe::refusals::{GROUPS_MAX, Group, Row, TokenState};
+use ringfort_observe::refusals::{GROUPS_MAX, Group, Last, Row, TokenState};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::key;

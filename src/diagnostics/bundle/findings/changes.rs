@@ -3,8 +3,7 @@
 
 use serde_json::Value;
 
-use super::{Finding, PAST_MAX};
-use super::{alarm_facts, typed};
+use super::{Finding, PAST_MAX, alarm_facts, typed};
 use crate::bundle::documents::{Documents, items, list, text};
 use crate::timeline::suspects::{Change, Suspects};
 use ringfort_base::{time, units};
