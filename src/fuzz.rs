@@ -30,8 +30,6 @@ use ringfort_control::log::record;
 use ringfort_control::log::record::Record;
 use ringfort_control::message::{Request, RequestFrame, ResponseFrame};
 use ringfort_control::{message, snapshot};
-use ringfort_features::import;
-use ringfort_features::import::rows::Format;
 use ringfort_http::framing::Framing;
 use ringfort_http::query::Query;
 use ringfort_net::wire;
@@ -45,6 +43,8 @@ use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_store::journal::{Position, format};
 use ringfort_store::partition::record as object_record;
+use ringfort_transfer::import;
+use ringfort_transfer::import::rows::Format;
 
 /// A function under test.
 pub type Target = fn(&[u8]);

@@ -3,13 +3,14 @@
 //! Start with ARCHITECTURE.md. Each layer is a crate below `src`. This crate builds the program from them, and
 //! re-exports them for the integration tests, the benchmarks and the fuzzers.
 
-pub mod app;
+pub mod daemon;
 #[doc(hidden)]
 pub mod fuzz;
 
 pub use ringfort_admin as admin;
 pub use ringfort_api as api;
 pub use ringfort_apps as apps;
+pub use ringfort_backup as backup;
 pub use ringfort_base as base;
 pub use ringfort_cli as cli;
 pub use ringfort_cluster as cluster;
@@ -26,3 +27,4 @@ pub use ringfort_observe as observe;
 pub use ringfort_proto as proto;
 pub use ringfort_runtime as runtime;
 pub use ringfort_store as store;
+pub use ringfort_transfer as transfer;

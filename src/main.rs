@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    ExitCode::from(ringfort::app::main())
+    ExitCode::from(ringfort::daemon::main())
 }

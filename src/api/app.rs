@@ -12,7 +12,7 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
 use ringfort_apps::servers::Address;
-use ringfort_apps::status::AppStatus;
+use ringfort_apps::view::AppStatus;
 use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
-use crate::{describe, kv};
+use crate::{describe, headers, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_features::cache::{Found, Lookup};
@@ -80,7 +80,7 @@ fn answer(lookup: &Lookup, request: &HeaderMap) -> Response {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
         Lookup::Hit(found, etag) => {
-            ([(header::ETAG, etag)], kv::harmless(&found.content_type, &found.coding, &found.body)).into_response()
+            ([(header::ETAG, etag)], value::harmless(&found.content_type, &found.coding, &found.body)).into_response()
         }
         Lookup::Miss(None) => miss("there is no current result, and this token may not store one").into_response(),
         Lookup::Miss(Some(ticket)) => {
@@ -137,18 +137,18 @@ async fn write(
 ) -> Result<Json<Receipt>, Problem> {
     let result = path::bucket_and_id(uri.path())?;
     let ttl_ms = query(&uri)?.ttl_ms("ttl")?;
-    let Some(ticket) = kv::text(&headers, &TICKET)? else {
+    let Some(ticket) = headers::text(&headers, &TICKET)? else {
         let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
     };
-    let content_type = kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default().to_owned();
+    let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default().to_owned();
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
         let detail =
             format!("the content type of a result has at most {CONTENT_TYPE_BYTES_MAX} bytes; nothing was changed");
         return Err(Problem::bad_request("bad_header", detail));
     }
     check_content_type(&content_type).map_err(NodeError::from)?;
-    let coding = kv::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
+    let coding = headers::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
     let redeemed = node.cache.redeem(&caller, result, ticket).await?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored =
@@ -166,7 +166,7 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     let (bucket, id) = path::bucket_and_id(uri.path())?;
     let _known = query(&uri)?;
-    match kv::text(&headers, &TICKET)? {
+    match headers::text(&headers, &TICKET)? {
         Some(ticket) => node.cache.give_back(node.cache.redeem(&caller, (bucket, id), ticket).await?).await,
         None => node.cache.drop_result(&caller, (bucket, id)).await?,
     }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
-use crate::{describe, kv};
+use crate::{describe, value};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
 use ringfort_http::path::Param;
@@ -64,7 +64,7 @@ async fn changes(
 }
 
 fn answer(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
-    found.map_or_else(|| Ok(kv::absent().into_response()), |value| kv::all(value, request))
+    found.map_or_else(|| Ok(value::absent().into_response()), |value| value::all(value, request))
 }
 
 /// `GET /v1/kv/{bucket}/{key}?wait=`. A wait that is only preferred may be left out.

@@ -37,9 +37,16 @@ const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) fn routes() -> Routes {
     Routes {
-    endpoints: vec![
-        Route::get("/v1/members", Need::Observe, "Every node, whether it is there and serves", members).described(|| describe::ok::<Members>("Every node that is not removed")),
-        Route::post("/v1/members/find", Need::Owner, "Look for members at these addresses, where they got other ones and are not found", find).described(|| {
+        endpoints: vec![
+            Route::get("/v1/members", Need::Observe, "Every node, whether it is there and serves", members)
+                .described(|| describe::ok::<Members>("Every node that is not removed")),
+            Route::post(
+                "/v1/members/find",
+                Need::Owner,
+                "Look for members at these addresses, where they got other ones and are not found",
+                find,
+            )
+            .described(|| {
                 let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
                 let responses = [
                     (
@@ -51,33 +58,54 @@ pub(crate) fn routes() -> Routes {
                 ];
                 describe::plain(&responses).document::<SearchDocument>(example)
             }),
-        Route::post("/v1/invites", Need::Admin, "An invite for one machine; shown once", invite).described(|| describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200])),
-        Route::get("/v1/invites", Need::Admin, "Open invites, without their secrets", list_invites).described(|| describe::ok::<Invites>("Open invites, oldest first")),
-        Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(|| describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)])),
-        Route::post("/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", leave).described(|| describe::ordered::<PartView>(200, "It gives away what it owns, or did so already"))
-        .without_body(),
-        Route::post("/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", remove).described(|| {
-                let example = json!({ "accept_loss": false, "gone_for_good": false });
-                let may_return = "It is up, restarts, or was there within the last hour and `gone_for_good` is not said; or acked \
+            Route::post("/v1/invites", Need::Admin, "An invite for one machine; shown once", invite)
+                .described(|| describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200])),
+            Route::get("/v1/invites", Need::Admin, "Open invites, without their secrets", list_invites)
+                .described(|| describe::ok::<Invites>("Open invites, oldest first")),
+            Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(
+                || describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)]),
+            ),
+            Route::post("/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", leave)
+                .described(|| describe::ordered::<PartView>(200, "It gives away what it owns, or did so already"))
+                .without_body(),
+            Route::post("/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", remove)
+                .described(|| {
+                    let example = json!({ "accept_loss": false, "gone_for_good": false });
+                    let may_return = "It is up, restarts, or was there within the last hour \
+                    and `gone_for_good` is not given; or acked \
                 writes would be lost, or too few voters left; nothing was changed";
-                describe::ordered::<PartView>(200, "Nobody waits for it any more, or did so already")
-                    .with(&[(409, may_return, Content::Problem)])
-                    .document::<Removal>(example)
-                    .optional()
-            }),
-        Route::post("/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", replace).described(|| {
-                describe::ordered::<PartView>(200, "The new one takes its places")
-                    .document::<ReplacementDocument>(json!({ "by": 4 }))
-            }),
-        Route::post("/v1/members/{id}/drain", Need::Operate, "Ask devices to use other nodes; the node keeps what it owns", drain).described(|| {
+                    describe::ordered::<PartView>(200, "Nobody waits for it any more, or did so already")
+                        .with(&[(409, may_return, Content::Problem)])
+                        .document::<Removal>(example)
+                        .optional()
+                }),
+            Route::post("/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", replace)
+                .described(|| {
+                    describe::ordered::<PartView>(200, "The new one takes its places")
+                        .document::<ReplacementDocument>(json!({ "by": 4 }))
+                }),
+            Route::post(
+                "/v1/members/{id}/drain",
+                Need::Operate,
+                "Ask devices to use other nodes; the node keeps what it owns",
+                drain,
+            )
+            .described(|| {
                 let example = json!({ "reason": "a new power supply", "for": "1h" });
                 describe::ordered::<PartView>(200, "Devices are asked to go elsewhere, or were so already")
                     .document::<DrainDocument>(example)
                     .optional()
             }),
-        Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", undrain).described(|| describe::ordered::<PartView>(200, "Devices are not asked to go elsewhere, or were not"))
-        .without_body(),
-        Route::get("/v1/members/{id}/inside", Need::Observe, "How a node is inside: process, tasks, threads, disk, configuration in force; of one that is gone, its last minutes", inside).described(|| {
+            Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", undrain)
+                .described(|| describe::ordered::<PartView>(200, "Devices are not asked to go elsewhere, or were not"))
+                .without_body(),
+            Route::get(
+                "/v1/members/{id}/inside",
+                Need::Observe,
+                "The process, tasks, disk and configuration of a node; the last minutes of a lost one",
+                inside,
+            )
+            .described(|| {
                 describe::plain(&[
                     (
                         200,
@@ -89,9 +117,9 @@ pub(crate) fn routes() -> Routes {
                     (503, "It does not answer, and nobody has anything of it", Content::Problem),
                 ])
             }),
-    ],
-    in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
-}
+        ],
+        in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]

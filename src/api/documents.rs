@@ -11,9 +11,9 @@ use serde_json::json;
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
-use crate::kv::header_value;
+use crate::headers::header_value;
 use crate::parameter::{self, Form, Parameter};
-use crate::{describe, kv};
+use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
 use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
@@ -177,7 +177,7 @@ async fn body_of(node: &Node, version: &Version, request: &HeaderMap) -> Result<
     let mut response = match &version.content {
         None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(content) => kv::harmless(&content.content_type, "", &node.documents.body(content).await?),
+        Some(content) => value::harmless(&content.content_type, "", &node.documents.body(content).await?),
     };
     response.headers_mut().insert(header::ETAG, header_value(&etag));
     response.headers_mut().insert(FROM, header_value(&tick_text(version.from_ms)));
@@ -200,7 +200,7 @@ fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
             "a change takes `If-Match` with one version, such as \"42\", or `If-None-Match: *`",
         )
     };
-    let based_on = match (kv::text(headers, &header::IF_MATCH)?, kv::text(headers, &header::IF_NONE_MATCH)?) {
+    let based_on = match (headers::text(headers, &header::IF_MATCH)?, headers::text(headers, &header::IF_NONE_MATCH)?) {
         (None, None) => None,
         // A proxy that compresses marks the ETag as weak.
         (Some(etag), None) => {
@@ -222,14 +222,14 @@ pub(crate) async fn write(
     let name = name(&uri)?;
     let query = parameter::parse(&uri, &[FROM_TIME, EMPTY])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
-    if kv::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
+    if headers::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
             "bad_header",
             "send a document without Content-Encoding; nothing was changed",
         ));
     }
     let terms = terms(&query, &headers)?;
-    let sent_type = kv::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
+    let sent_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
     let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
     let mut notes = Vec::new();

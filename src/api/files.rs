@@ -14,8 +14,9 @@ use serde_json::json;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Describe, Routes};
+use crate::headers::members;
 use crate::parameter::{self, Form, Parameter};
-use crate::{kv, lists};
+use crate::{headers, kv, lists};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
 use ringfort_http::count::Remark;
@@ -126,12 +127,6 @@ async fn file_of(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
     Ok(bucket_of(node, &bucket).await?.file(key))
 }
 
-/// The members of a header that is a list, from all its lines.
-pub(crate) fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
-    let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()
-}
-
 fn if_match(headers: &HeaderMap) -> Precondition {
     Precondition { if_match: Some(members(headers, "if-match")).filter(|etags| !etags.is_empty()), if_absent: false }
 }
@@ -191,13 +186,13 @@ fn decode_all<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 }
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
-    kv::check_whole(headers)?;
+    headers::check_whole(headers)?;
     // A client would decode the download, and its ranges and digest would then be those of other bytes.
     if members(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
         let detail = "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
     }
-    let content_type = Some(kv::content_type(headers)?).filter(|given| !given.is_empty());
+    let content_type = Some(headers::content_type(headers)?).filter(|given| !given.is_empty());
     if content_type.as_ref().is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data")) {
         let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; \
             nothing was changed";

@@ -20,6 +20,9 @@ pub mod endpoint;
 pub mod events;
 pub mod files;
 pub mod fleets;
+#[doc(hidden)]
+pub mod fuzz;
+mod headers;
 pub mod indexes;
 pub mod kv;
 pub mod lists;
@@ -50,3 +53,4 @@ pub mod timeline;
 pub mod topics;
 pub mod transfer;
 pub mod update;
+pub mod value;

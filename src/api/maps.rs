@@ -25,6 +25,7 @@ use serde_json::{Map, Value, json};
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Describe, Routes};
+use crate::headers;
 use crate::kv::{self, KV_EMPTY, KV_KEY};
 use crate::parameter::{self, Parameter};
 
@@ -65,7 +66,7 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
     let options = kv::options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let action = action(kv::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
+    let action = action(headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
     parts.extensions.get().map_or(Ok(()), |caller: &Caller| caller.check_bounds(&action, &bucket, &key))?;
     Ok(Json(node.keys.put(&bucket, key, action, options).await?))
 }

@@ -21,8 +21,8 @@ use serde_json::json;
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Describe, Routes};
-use crate::kv;
 use crate::parameter::{self, Form, Parameter};
+use crate::{headers, kv};
 use ringfort_base::{schema, time};
 use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::take::{LIMIT_MAX, Wish};
@@ -245,12 +245,12 @@ async fn put(
             .and_then(|share| node.queues.device_tag(share.number().get())),
     };
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
-    let content_type = kv::content_type(&parts.headers)?;
+    let content_type = headers::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
         return Err(Problem::bad_request("bad_header", "a job takes no Content-Encoding; nothing was changed"));
     }
-    kv::check_whole(&parts.headers)?;
-    let once = kv::idempotency(&parts.headers, Some(&caller))?;
+    headers::check_whole(&parts.headers)?;
+    let once = headers::idempotency(&parts.headers, Some(&caller))?;
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;

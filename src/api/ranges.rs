@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
 use crate::describe::{Content, Described};
-use crate::kv;
+
 use crate::parameter::{self, Form, Parameter};
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
@@ -13,9 +13,14 @@ use ringfort_proto::kv::object::Sibling;
 /// A shorter value fits into one packet, so `Accept-Ranges` would only cost its device traffic.
 const ADVERTISED_BYTES_MIN: u64 = 1024;
 
-/// A live value, or the part of it that the request asks for.
-pub(crate) fn of_value(value: &Sibling, now_ms: u64, request: &HeaderMap, etag: &HeaderValue) -> Response {
-    let mut response = kv::raw(value, now_ms);
+/// Cuts the response for a value down to the requested range.
+pub(crate) fn of_value(
+    mut response: Response,
+    value: &Sibling,
+    now_ms: u64,
+    request: &HeaderMap,
+    etag: &HeaderValue,
+) -> Response {
     let Some((_, body)) = value.live(now_ms) else { return response };
     let size = body.0.len() as u64;
     if size >= ADVERTISED_BYTES_MIN {
@@ -34,7 +39,7 @@ pub(crate) fn of_value(value: &Sibling, now_ms: u64, request: &HeaderMap, etag: 
 }
 
 pub(crate) fn fits_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
-    let named = crate::files::members(request, "if-match");
+    let named = crate::headers::members(request, "if-match");
 
     // A proxy that compresses weakens the ETag. That is enough for a whole value.
     let fits_weakly =
@@ -56,6 +61,6 @@ pub(crate) fn describe(read: Described) -> Described {
     read.taking(PARAMETERS).with(&[
         (206, "The bytes that `Content-Range` names", Content::Stored),
         (412, "`If-Match` names another version", Content::Problem),
-        (416, "The range begins behind the end; `Content-Range` has the size", Content::Problem),
+        (416, "The range starts past the end of the value; `Content-Range` has the size", Content::Problem),
     ])
 }

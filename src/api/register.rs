@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
-use crate::{kv, lists};
+use crate::{headers, kv, lists, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::schema;
@@ -140,7 +140,7 @@ fn subject(uri: &Uri) -> Result<(String, Key), Problem> {
 }
 
 fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
-    let Some(text) = kv::text(headers, &FENCE)? else {
+    let Some(text) = headers::text(headers, &FENCE)? else {
         let detail = "send the header Ringfort-Fence that the take answered; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "fence_needed", detail));
     };
@@ -152,17 +152,17 @@ fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
 fn served(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = state.map_or_else(Response::default, |state| {
         let (content_type, coding) = coding::split(&state.content_type);
-        kv::harmless(content_type, coding, &state.body)
+        value::harmless(content_type, coding, &state.body)
     });
     response.headers_mut().insert(FENCE, fence.into());
-    response.headers_mut().extend(etag.map(|etag| (header::ETAG, kv::header_value(etag))));
+    response.headers_mut().extend(etag.map(|etag| (header::ETAG, headers::header_value(etag))));
     response
 }
 
 fn held(view: IdView) -> Response {
     let detail =
         "another program holds this id; send the device there, or ask again when that program has fallen silent";
-    let place = view.holder.as_ref().map(|it| kv::header_value(it.url.as_ref().unwrap_or(&it.name)));
+    let place = view.holder.as_ref().map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
     let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail).with_members(members).into_response();
@@ -193,24 +193,25 @@ async fn save(
 ) -> Result<Response, Problem> {
     let (name, id) = subject(&uri)?;
     let fence = fence_of(&headers)?;
-    let Some(etags) = kv::text(&headers, &header::IF_MATCH)? else {
+    let Some(etags) = headers::text(&headers, &header::IF_MATCH)? else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
             nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
     };
     let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
-    let content_type = kv::content_type(&headers)?;
-    kv::check_whole(&headers)?;
+    let content_type = headers::content_type(&headers)?;
+    headers::check_whole(&headers)?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
     let (etag, mut response) = match node.registers.save(&caller, &name, &id, fence, &etags, state).await? {
-        Save::Saved { etag } => {
-            (kv::header_value(&etag), Json(RegisterReceipt { outcome: "ok".to_owned(), fence, etag }).into_response())
-        }
+        Save::Saved { etag } => (
+            headers::header_value(&etag),
+            Json(RegisterReceipt { outcome: "ok".to_owned(), fence, etag }).into_response(),
+        ),
         Save::Changed { etag } => {
             let detail = "another save under this fence came first; nothing was changed";
             let problem = Problem::new(StatusCode::PRECONDITION_FAILED, "condition_failed", detail);
-            (kv::header_value(&etag), problem.with_members(json!({ "etag": etag })).into_response())
+            (headers::header_value(&etag), problem.with_members(json!({ "etag": etag })).into_response())
         }
         Save::Fenced { fence, kept } => {
             let detail =
@@ -296,7 +297,7 @@ async fn restore(
     let (name, id) = path::register_and_id(uri.path())?;
     let query = parameter::parse(&uri, described::RESTORE_PARAMETERS)?;
     let missing = || Problem::bad_request("bad_parameter", "`kept` names the refused state; nothing was changed");
-    let if_match = kv::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
+    let if_match = headers::text(&headers, &header::IF_MATCH)?.filter(|etag| *etag != "*");
     node.registers.restore(&caller, &name, &id, query.text("kept")?.ok_or_else(missing)?, if_match).await?;
     Ok(StatusCode::NO_CONTENT)
 }

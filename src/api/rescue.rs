@@ -33,14 +33,19 @@ const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
-    endpoints: vec![Route::get("/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", well).described(|| {
-            describe::ok::<RescueView>(
-                "The node runs; where it had to be rescued its rescue console answers with more, through the control socket and for \
+        endpoints: vec![
+            Route::get("/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", well).described(
+                || {
+                    describe::ok::<RescueView>(
+                        "The node runs; where it had to be rescued its rescue console answers with more, \
+                 through the control socket and for \
              operators who signed in to it",
-            )
-        })],
-    in_path: Vec::new(),
-}
+                    )
+                },
+            ),
+        ],
+        in_path: Vec::new(),
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]

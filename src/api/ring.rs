@@ -37,38 +37,62 @@ const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
     Routes {
-    endpoints: vec![
-        // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
-        // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
-        Route::get(WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", key_location).described(|| {
-                describe::plain(&[
-                    (200, "Its owners; those that do not answer in time are named", Content::json::<KeyLocation>()),
-                    (400, "The key or a parameter is invalid", Content::Problem),
-                    (404, "There is no such bucket", Content::Problem),
-                    (414, "The key is longer than 1 KiB", Content::Problem),
-                ])
-            }),
-        Route::get(WHERE_EMPTY, Need::Observe, "An empty key is refused", key_location).described(Described::default),
-        Route::get("/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", ring).described(|| describe::ok::<RingView>("The layout as this node knows it")),
-        Route::get("/v1/convergence", Need::Observe, "Whether the owners of each partition hold the same, and whether all nodes agree, as far as this node knows", convergence).described(|| {
+        endpoints: vec![
+            // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
+            // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
+            Route::get(WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", key_location)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "Its owners; those that do not answer in time are named", Content::json::<KeyLocation>()),
+                        (400, "The key or a parameter is invalid", Content::Problem),
+                        (404, "There is no such bucket", Content::Problem),
+                        (414, "The key is longer than 1 KiB", Content::Problem),
+                    ])
+                }),
+            Route::get(WHERE_EMPTY, Need::Observe, "An empty key is refused", key_location)
+                .described(Described::default),
+            Route::get("/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", ring)
+                .described(|| describe::ok::<RingView>("The layout as this node knows it")),
+            Route::get(
+                "/v1/convergence",
+                Need::Observe,
+                "Whether the owners of each partition hold the same, and whether all nodes agree",
+                convergence,
+            )
+            .described(|| {
                 describe::ok::<Convergence>(
                     "How equal the owners' copies are, as this node knows, and what every node says of itself",
                 )
             }),
-        Route::post("/v1/ring/pause", Need::Operate, "Let partitions on their way wait, on all nodes, for a time", pause).described(describe_pause),
-        Route::post("/v1/ring/resume", Need::Operate, "Let them go on", resume).described(|| describe::change().with(&[(204, "They go on, or did so already", Content::Nothing)]))
-        .without_body(),
-        Route::get("/v1/plan", Need::Observe, "The plan that is staged: what moves where", plans).described(|| describe::ok::<PlansView>("What is staged; `plan` is null where nothing is")),
-        Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan).described(|| describe::ordered::<PlansView>(201, "Staged under the number that it shows").without(&[400, 404]))
-        .without_body(),
-        Route::delete("/v1/plan", Need::Operate, "Drop what is staged", clear_plan).described(|| describe::change().with(&[(204, "Nothing is staged", Content::Nothing)])),
-        Route::post("/v1/plan/commit", Need::Operate, "Begin what is staged under this number", commit_plan).described(|| {
-                let example = json!({ "version": 3, "accept_loss": [] });
-                describe::ordered::<Committed>(200, "It has begun").without(&[404]).document::<CommitDocument>(example)
-            }),
-    ],
-    in_path: Vec::new(),
-}
+            Route::post(
+                "/v1/ring/pause",
+                Need::Operate,
+                "Let partitions on their way wait, on all nodes, for a time",
+                pause,
+            )
+            .described(describe_pause),
+            Route::post("/v1/ring/resume", Need::Operate, "Let them go on", resume)
+                .described(|| describe::change().with(&[(204, "They go on, or did so already", Content::Nothing)]))
+                .without_body(),
+            Route::get("/v1/plan", Need::Observe, "The plan that is staged: what moves where", plans)
+                .described(|| describe::ok::<PlansView>("What is staged; `plan` is null where nothing is")),
+            Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan)
+                .described(|| {
+                    describe::ordered::<PlansView>(201, "Staged under the number that it shows").without(&[400, 404])
+                })
+                .without_body(),
+            Route::delete("/v1/plan", Need::Operate, "Drop what is staged", clear_plan)
+                .described(|| describe::change().with(&[(204, "Nothing is staged", Content::Nothing)])),
+            Route::post("/v1/plan/commit", Need::Operate, "Begin what is staged under this number", commit_plan)
+                .described(|| {
+                    let example = json!({ "version": 3, "accept_loss": [] });
+                    describe::ordered::<Committed>(200, "It has begun")
+                        .without(&[404])
+                        .document::<CommitDocument>(example)
+                }),
+        ],
+        in_path: Vec::new(),
+    }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]

@@ -12,9 +12,9 @@ use serde_json::json;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::files::download::FileRequest;
-use crate::kv::Siblings;
 use crate::parameter::{self, Form, Parameter};
-use crate::{describe, documents, kv, ranges};
+use crate::value::Siblings;
+use crate::{describe, documents, ranges, value};
 use ringfort_base::{checksum, codec};
 use ringfort_http::count::Remark;
 use ringfort_http::path;
@@ -151,12 +151,12 @@ async fn follow(
                 }
 
                 ringfort_http::reach::check_rows(&node, &caller, Need::ReadValues, &bucket)?;
-                let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(kv::absent)?;
+                let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(value::absent)?;
 
                 // Two keys can have one ETag, and the next table may lead this path to the other.
                 let of_value = value.object.etag(value.now_ms);
                 let hash = checksum::sha256_16(&[of_value.as_bytes(), bucket.as_bytes(), b"/", key.as_bytes()]);
-                kv::with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
+                value::with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
             }
         }
     };

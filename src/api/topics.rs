@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
-use crate::kv;
 use crate::parameter::{self, Form, Parameter};
+use crate::{headers, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::Problem;
@@ -65,9 +65,9 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
         let detail = "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
         return Err(Problem::bad_request("bad_condition", detail));
     }
-    let content_type = kv::content_type(&parts.headers)?;
+    let content_type = headers::content_type(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let name = match parts.headers.get(kv::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
+    let name = match parts.headers.get(headers::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
         Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
         None => node.topics.next_name().await?,
     };

@@ -13,11 +13,6 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
-use ringfort_features::export;
-use ringfort_features::export::table::CsvStyle;
-use ringfort_features::import::rows::{Format, Shape};
-use ringfort_features::import::text::Encoding;
-use ringfort_features::import::{ImportOptions, ImportReport};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -29,6 +24,11 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
+use ringfort_transfer::export;
+use ringfort_transfer::export::table::CsvStyle;
+use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::text::Encoding;
+use ringfort_transfer::import::{ImportOptions, ImportReport};
 
 const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
 

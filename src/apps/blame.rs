@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::Response;
 use serde::Deserialize;
 
-use crate::servers::{FROM_SERVER, ServerFailure};
+use crate::messages::{FROM_SERVER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 

@@ -8,14 +8,17 @@ use http::{Method, Response};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
-use crate::host::CallError;
 use ringfort_engine::wire::{Content, ToEngine};
-use ringfort_features::tasks::lease::LeaseWatch;
 use ringfort_proto::access::fleet::Device;
 use ringfort_runtime::admission::share::{Part, Share};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::LeaseWatch;
 
 /// How long a call waits for a process.
 pub(crate) const QUEUE_TIME: Duration = Duration::from_secs(5);
+
+/// A broken limit holds up all calls of a process, so a device can cause one only this often.
+pub const BARRED_TIME: Duration = Duration::from_secs(10);
 
 /// Each role has processes of its own. Otherwise handlers that wait for methods could take all places, a job that
 /// computes would hold devices up, and one bad event would end all tasks.
@@ -31,6 +34,34 @@ pub(crate) enum Role {
 impl Role {
     pub(crate) fn runs_jobs(self) -> bool {
         matches!(self, Self::Tasks | Self::Consumers | Self::Workers)
+    }
+}
+
+#[derive(Debug)]
+pub enum CallError {
+    /// The cluster has no app, or one without code.
+    NoApp,
+    NotRunning,
+    Busy,
+    /// An earlier call of this device has broken a limit.
+    Barred,
+    Refused(Box<NodeError>),
+    /// The code threw or broke a limit. The text may quote a device.
+    Failed(String),
+    /// The handler did not catch this refusal of the store.
+    Store {
+        status: u16,
+    },
+    /// Ringfort has refused a task before that had changed anything.
+    Deferred,
+    /// Its process ended before the handler had sent any change.
+    Interrupted,
+    Unknown,
+}
+
+impl From<NodeError> for CallError {
+    fn from(error: NodeError) -> Self {
+        Self::Refused(Box::new(error))
     }
 }
 

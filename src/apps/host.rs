@@ -6,23 +6,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use http::Response;
 use http::request::Parts;
-use http::{Request, Response};
-use parking_lot::{Mutex, RwLock};
 use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::call::{Call, Outcome, QUEUE_TIME, Role, Work};
+use crate::call::{Call, CallError, Outcome, QUEUE_TIME, Role, Work};
 use crate::failure::{Failure, PublicFailure};
-use crate::log::{Entry, Log};
 use crate::messages;
-use crate::objects::records::Records;
+use crate::object_stats::ObjectStats;
 use crate::package::Package;
-use crate::process::Process;
 use crate::servers::Servers;
 use crate::store::PackageStore;
+use crate::version::process::Process;
+use crate::version::shared::{Shared, Unreported};
 use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Tallies, Version};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
@@ -39,10 +37,10 @@ use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::fitness::Impairment;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
+pub use crate::version::shared::{Api, Nested};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIME as REPLY_TIME};
 
 /// Each call takes a place for every so many bytes. All open calls thus hold 32 MiB at most.
@@ -50,61 +48,10 @@ const PLACE_BYTES: usize = 8 << 10;
 /// A change of the app's alarms is a command of the control group, and each node sends one in this time at most.
 const TICK: Duration = Duration::from_secs(1);
 const LOAD_AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// A broken limit holds up all calls of a process, so a device can cause one only this often.
-pub const BARRED_TIME: Duration = Duration::from_secs(10);
 /// Other devices get this time to show that a new version works, before the failures of a single one count.
 const HEAD_START_MS: u64 = 5_000;
 /// The alarm judges the calls of this period and of the one before.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
-
-/// Answers the app's nested requests.
-pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
-
-/// Marks a request as the app's own. Only code in this process can add it. The caller has the share of the device that has
-/// called the app.
-#[derive(Clone)]
-pub struct Nested(pub Caller);
-
-#[derive(Debug)]
-pub enum CallError {
-    /// The cluster has no app, or one without code.
-    NoApp,
-    NotRunning,
-    Busy,
-    /// An earlier call of this device has broken a limit.
-    Barred,
-    Refused(Box<NodeError>),
-    /// The code threw or broke a limit. The text may quote a device.
-    Failed(String),
-    /// The handler did not catch this refusal of the store.
-    Store {
-        status: u16,
-    },
-    /// Ringfort has refused a task before that had changed anything.
-    Deferred,
-    /// Its process ended before the handler had sent any change.
-    Interrupted,
-    Unknown,
-}
-
-/// A new failure, with the last lines of the log before it.
-type Unreported = (Arc<Version>, Failure, Vec<Entry>);
-
-/// What outlasts a version.
-pub(crate) struct Shared {
-    pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
-    pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
-    pub(crate) api: RwLock<Option<Api>>,
-    /// `None` while a package is only tried.
-    pub(crate) servers: Option<Arc<Servers>>,
-    pub(crate) log: Log,
-    pub(crate) outcomes: Arc<Outcomes>,
-    /// The app's last word on this node about each of its alarms.
-    pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
-    pub(crate) failures: mpsc::Sender<Unreported>,
-    /// The code is a test file of `ringfort app test`.
-    pub(crate) runs_tests: bool,
-}
 
 /// What this node runs.
 #[derive(Clone, Default)]
@@ -129,32 +76,10 @@ pub struct Host {
     pub(crate) packages: Arc<PackageStore>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) current: watch::Sender<Current>,
-    pub(crate) objects: Records,
+    pub(crate) objects: ObjectStats,
     closing: Stopping,
     places: Arc<Semaphore>,
     unreported: tokio::sync::Mutex<mpsc::Receiver<Unreported>>,
-}
-
-impl From<NodeError> for CallError {
-    fn from(error: NodeError) -> Self {
-        Self::Refused(Box::new(error))
-    }
-}
-
-impl Shared {
-    pub(crate) fn without_node() -> Self {
-        Self {
-            time_ms: Box::new(time::wall_ms),
-            has_closed_buckets: Box::new(|| false),
-            servers: None,
-            api: RwLock::default(),
-            log: Log::default(),
-            outcomes: Arc::default(),
-            alarms: Mutex::default(),
-            failures: mpsc::channel(1).0,
-            runs_tests: false,
-        }
-    }
 }
 
 impl Current {
@@ -202,7 +127,7 @@ impl Host {
                 failures,
                 ..Shared::without_node()
             }),
-            objects: Records::default(),
+            objects: ObjectStats::default(),
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
             places: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),

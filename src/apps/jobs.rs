@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use crate::call::{Role, Work};
-use crate::host::{CallError, Host};
+use crate::call::{CallError, Role, Work};
+use crate::host::Host;
 use crate::package::Package;
 use crate::source::WITHHELD;
 use ringfort_features::app_jobs::{AppJobs, Job, JobError};

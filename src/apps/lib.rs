@@ -5,7 +5,7 @@ use ringfort_engine::wire::{Content, Thrown};
 use ringfort_runtime::error::NodeError;
 
 mod blame;
-mod call;
+pub mod call;
 pub mod deploy;
 pub mod failure;
 pub mod host;
@@ -13,9 +13,9 @@ mod jobs;
 pub mod log;
 pub mod manifest;
 mod messages;
+mod object_stats;
 pub mod objects;
 pub mod package;
-mod process;
 pub mod servers;
 pub mod setup;
 mod source;
@@ -23,6 +23,7 @@ pub mod status;
 pub mod store;
 pub mod testing;
 mod version;
+pub mod view;
 pub mod workers;
 
 fn unsuitable(why: impl std::fmt::Display) -> NodeError {

@@ -12,7 +12,6 @@ use toml_edit::{Document, Item};
 
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
-use ringfort_features::import::text::Text;
 use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::app::{ALARMS_MAX, CONSUMER, SERVERS_MAX, export_of, is_export};
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
@@ -21,6 +20,7 @@ use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::{due, sources, tasks};
+use ringfort_transfer::import::text::Text;
 
 pub const FILE: &str = "app.toml";
 const FILE_BYTES_MAX: usize = 256 << 10;

@@ -6,6 +6,13 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 
 use ringfort_engine::wire::Content;
 
+/// Tells the server's response from the node's refusal.
+pub(crate) const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
+
+/// Marks a refusal that the server has caused, and not this site's set-up.
+#[derive(Clone)]
+pub(crate) struct ServerFailure;
+
 /// More would take the node long to parse, and devices could not read them.
 const HEADERS_MAX: usize = 128;
 

@@ -10,8 +10,8 @@ use ringfort_features::queues::Queues;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::call::QUEUE_TIME;
-use crate::host::{CallError, Current, Host};
+use crate::call::{CallError, QUEUE_TIME};
+use crate::host::{Current, Host};
 use crate::package::Package;
 use ringfort_base::id::NodeId;
 use ringfort_base::message::without_outcome;
@@ -42,7 +42,7 @@ use ringfort_runtime::{Runtime, worker};
 pub mod alarms;
 mod driver;
 mod queue;
-pub(crate) mod records;
+
 mod timers;
 pub mod view;
 

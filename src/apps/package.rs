@@ -18,13 +18,12 @@ use zipsign_api::sign::copy_and_sign_tar;
 
 use crate::manifest::{self, Manifest};
 use crate::source::Source;
+pub use crate::source::{CODE, SOURCE_MAP};
 use ringfort_base::checksum;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
 use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::signature::{self, Signature};
 
-pub const CODE: &str = ringfort_engine::wire::MODULE;
-pub const SOURCE_MAP: &str = "app.js.map";
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
 /// Signed with the content, so that no other file of the vendor passes for an app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";

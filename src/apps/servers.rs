@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::call::Role;
 use crate::manifest::Manifest;
-use crate::messages::{self, refusal};
+use crate::messages::{self, FROM_SERVER, ServerFailure, refusal};
 use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
@@ -31,8 +31,6 @@ use ringfort_runtime::settings::Configuration;
 
 /// The path of such a nested request is `server:NAME PATH`.
 pub(crate) const PATH_PREFIX: &str = "server:";
-/// Tells the server's response from the node's refusal.
-pub(crate) const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
 const TEXT_BYTES_MAX: usize = 4096;
 /// Both leave the app time to catch the error, within a handler's limit and within a consumer's.
 const HANDLER_WAITS: Duration = Duration::from_secs(8);
@@ -55,10 +53,6 @@ pub struct Servers {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
 }
-
-/// Marks a refusal that the server has caused, and not this site's set-up.
-#[derive(Clone)]
-pub(crate) struct ServerFailure;
 
 struct Outgoing {
     server: String,

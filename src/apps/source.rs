@@ -2,9 +2,11 @@
 
 use sourcemap::DecodedMap;
 
-use crate::package::{CODE, SOURCE_MAP};
 use ringfort_engine::PRELUDE;
 use ringfort_engine::wire::{TOO_LARGE, Thrown};
+
+pub const CODE: &str = ringfort_engine::wire::MODULE;
+pub const SOURCE_MAP: &str = "app.js.map";
 
 /// Replaces a text that may come from a device.
 pub(crate) const WITHHELD: &str = "[withheld]";

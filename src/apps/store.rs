@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 
 use crate::package::{Package, Trust};
 use crate::unsuitable;
+use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, time};
-use ringfort_features::backup::app::AppPackages;
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
 use ringfort_kv::list::Range;
 use ringfort_proto::app::{AppCommand, BUCKET, PackageId};

@@ -7,12 +7,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use crate::call::{Call, Role, Work};
-use crate::host::{Api, CallError, Shared, does_not_load};
+use crate::call::{Call, CallError, Role, Work};
+use crate::host::{Api, does_not_load};
 use crate::log::Entry;
 use crate::package::Package;
-use crate::process::Process;
 use crate::version::Version;
+use crate::version::process::Process;
+use crate::version::shared::Shared;
 use ringfort_base::time;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

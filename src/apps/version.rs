@@ -1,6 +1,9 @@
 //! One version of the app on this node. The processes of a role take calls from one queue, so calls simply wait while one is
 //! replaced. When the last sender of the queue is dropped, the processes finish their calls and end.
 
+pub(crate) mod process;
+pub(crate) mod shared;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -14,12 +17,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::call::{Call, Outcome, QUEUE_TIME, Role, Work};
+use crate::call::{BARRED_TIME, Call, CallError, Outcome, QUEUE_TIME, Role, Work};
 use crate::failure::Failure;
-use crate::host::{BARRED_TIME, CallError, Nested, Shared};
 use crate::package::Package;
-use crate::process::Process;
-use crate::status::AppExport;
+use crate::version::process::Process;
+use crate::version::shared::{Nested, Shared};
+use crate::view::AppExport;
 use crate::{messages, servers};
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};

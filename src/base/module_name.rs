@@ -2,15 +2,17 @@
 //! (`ringfort::store::journal`). Log filters, stored log lines and crash fingerprints use the second form, so they do not
 //! depend on how the code is divided into crates.
 
+const ROOT: &str = "ringfort";
 const IN_CODE: &str = "ringfort_";
 const FOR_USERS: &str = "ringfort::";
 
 /// Modules whose name for users does not follow from their crate. The first row that fits decides.
-const RENAMED: [(&str, &str); 12] = [
+const RENAMED: [(&str, &str); 13] = [
+    ("ringfort::daemon", "ringfort::app"),
     ("ringfort_observe", "ringfort::proto::diagnostics"),
-    ("ringfort_features::import", "ringfort::node::kv::import"),
-    ("ringfort_features::export", "ringfort::node::kv::export"),
-    ("ringfort_features::backup", "ringfort::node::kv::backup"),
+    ("ringfort_transfer::import", "ringfort::node::kv::import"),
+    ("ringfort_transfer::export", "ringfort::node::kv::export"),
+    ("ringfort_backup", "ringfort::node::kv::backup"),
     ("ringfort_runtime::admission", "ringfort::node::kv::admission"),
     ("ringfort_runtime::drill", "ringfort::node::diagnostics::drill"),
     ("ringfort_runtime", "ringfort::node"),
@@ -30,13 +32,14 @@ fn is_in_name(c: char) -> bool {
 pub fn for_users(text: &str) -> String {
     let mut shown = String::with_capacity(text.len() + 8);
     let mut rest = text;
-    while let Some((before, path)) = rest.find(IN_CODE).map(|at| rest.split_at(at)) {
+    while let Some((before, path)) = rest.find(ROOT).map(|at| rest.split_at(at)) {
         shown.push_str(before);
         let begins_with = |name| path.strip_prefix(name).is_some_and(|after| !after.starts_with(is_in_name));
         let (in_code, public) = if shown.ends_with(|c: char| is_in_name(c) || c == ':') {
-            (IN_CODE, IN_CODE)
+            (ROOT, ROOT)
         } else {
-            RENAMED.into_iter().find(|(in_code, _)| begins_with(*in_code)).unwrap_or((IN_CODE, FOR_USERS))
+            let plain = if path.starts_with(IN_CODE) { (IN_CODE, FOR_USERS) } else { (ROOT, ROOT) };
+            RENAMED.into_iter().find(|(in_code, _)| begins_with(*in_code)).unwrap_or(plain)
         };
         shown.push_str(public);
         rest = path.strip_prefix(in_code).unwrap_or_default();
@@ -76,6 +79,8 @@ mod tests {
             for_users("3: <ringfort_store::A as ringfort_base::B>::c"),
             "3: <ringfort::store::A as ringfort::base::B>::c"
         );
+        assert_eq!(for_users("ringfort::daemon::launch"), "ringfort::app::launch");
+        assert!(filter_for_code("ringfort::app=debug").contains(",ringfort::daemon=debug"));
         for same in ["ringfort::app", "h2::proto", "other::ringfort_x", "my_ringfort_x::y"] {
             assert_eq!(for_users(same), same);
         }
@@ -91,7 +96,7 @@ mod tests {
     fn the_parts_of_a_node_keep_their_names() {
         assert_eq!(for_users("ringfort_runtime::worker"), "ringfort::node::worker");
         assert_eq!(for_users("ringfort_kv"), "ringfort::node::kv");
-        assert_eq!(for_users("ringfort_features::import::csv"), "ringfort::node::kv::import::csv");
+        assert_eq!(for_users("ringfort_transfer::import::csv"), "ringfort::node::kv::import::csv");
         assert_eq!(for_users("ringfort_features::imports"), "ringfort::node::imports");
     }
 
@@ -108,7 +113,7 @@ mod tests {
                 .1
         };
         assert_eq!(level_of("ringfort_kv::mint"), "debug");
-        assert_eq!(level_of("ringfort_features::import"), "debug");
+        assert_eq!(level_of("ringfort_transfer::import"), "debug");
         assert_eq!(level_of("ringfort_features::sinks::push"), "trace");
         assert_eq!(level_of("ringfort_cluster::repair"), "warn");
         assert_eq!(level_of("ringfort_node::open"), "warn");

@@ -21,7 +21,7 @@ use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::{Line, LogView};
 use ringfort_apps::package;
 use ringfort_apps::servers::Address;
-use ringfort_apps::status::{AppExport, AppMachine, AppServer, AppStatus};
+use ringfort_apps::view::{AppExport, AppMachine, AppServer, AppStatus};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_net::client::full;

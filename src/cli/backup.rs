@@ -8,23 +8,21 @@ use std::path::PathBuf;
 use clap::Args;
 
 use crate::client::{Client, escape};
-use crate::output::Failure;
-use crate::output::{Done, read};
-use crate::secret;
+use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
 use crate::transfer::source::Source;
 use crate::transfer::{Receiving, Sending};
-use crate::{output, transfer};
+use crate::{output, secret, transfer};
 use ringfort_api::backup::Backups;
 use ringfort_api::config::Configuration;
 use ringfort_api::s3_backups::{S3Backups, S3RestoreRequest};
+use ringfort_backup::encryption;
+use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{time, units, user_file};
 use ringfort_diagnostics::status::Status;
-use ringfort_features::backup::encryption;
-use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_proto::kv::backup;
 
 /// `ringfort backup`.

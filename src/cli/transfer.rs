@@ -27,12 +27,12 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
-use ringfort_features::export::table::as_formula;
-use ringfort_features::import::rows::Format;
-use ringfort_features::import::{ImportProgress, ImportReport, RowError};
 use ringfort_http::lines::Line;
 use ringfort_net::client::{RequestBody, full};
 use ringfort_proto::kv::backup;
+use ringfort_transfer::export::table::as_formula;
+use ringfort_transfer::import::rows::Format;
+use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 
 pub mod source;
 

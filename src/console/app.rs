@@ -13,7 +13,7 @@ use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{Cursor, LogView};
 use ringfort_apps::package;
 use ringfort_apps::servers::Address;
-use ringfort_apps::status::AppStatus;
+use ringfort_apps::view::AppStatus;
 use ringfort_base::units;
 use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
 use ringfort_http::body;

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::history::{HistoryFile, Stored};
+use crate::history::HistoryFile;
 use ringfort_base::busy::Busy;
 use ringfort_base::limits::SAMPLE_EVERY;
 use ringfort_base::{tasks, time};

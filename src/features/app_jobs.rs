@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 
-use crate::tasks::lease::LeaseWatch;
+use ringfort_runtime::lease::LeaseWatch;
 
 pub struct Job<'j> {
     /// Of the task or sink.

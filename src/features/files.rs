@@ -147,19 +147,21 @@ fn is_unknown(error: &NodeError) -> bool {
 }
 
 /// The pauses between the tries of one step.
-pub(crate) struct Retries {
+pub struct Retries {
     backoff: Backoff,
     deadline: std::time::Instant,
 }
 
-impl Retries {
-    pub(crate) fn new() -> Self {
+impl Default for Retries {
+    fn default() -> Self {
         let backoff = Backoff::new(Duration::from_millis(4), Duration::from_millis(250));
         Self { backoff, deadline: time::mono() + OPERATION_BUDGET }
     }
+}
 
+impl Retries {
     /// Waits for the next try. Returns the error if it is lasting, or the time is over.
-    pub(crate) async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
+    pub async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !may_pass(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
@@ -264,7 +266,7 @@ impl Files {
     /// Returns the row before and after the edit. It does not check for free space, because deletes need it too.
     async fn compare_and_set(&self, file: &FileRef, edit: &Edit) -> Result<(Row, Row), NodeError> {
         let key = file.row_key();
-        let mut retries = Retries::new();
+        let mut retries = Retries::default();
         loop {
             let value = Box::pin(self.keys.strong().read(&key)).await?;
             let old = row_of(value.as_ref())?;
@@ -286,7 +288,7 @@ impl Files {
         let key = chunk.key(&file.key)?;
         let chunks = &file.bucket.chunks;
         let _turn = self.writes.acquire().await;
-        let mut retries = Retries::new();
+        let mut retries = Retries::default();
         loop {
             // The store refuses all writes when its index is too far behind, so files give way long before.
             let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {

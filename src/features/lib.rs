@@ -1,15 +1,12 @@
 //! The features that users see beside plain keys. Each is a struct that builds on `runtime` and `kv`. They share one crate
-//! because tasks, sources and backups call each other.
+//! because tasks, sources and sinks call each other.
 
 pub mod app_jobs;
-pub mod backup;
 pub mod cache;
 pub mod documents;
 pub mod due;
-pub mod export;
 pub mod files;
 pub mod fleets;
-pub mod import;
 pub mod indexes;
 pub mod presence;
 pub mod queues;

@@ -6,8 +6,6 @@ use std::sync::atomic::AtomicU64;
 
 use tokio::sync::watch;
 
-use crate::import::Imports;
-use crate::import::text::Encoding;
 use crate::tasks::TaskAction;
 use ringfort_base::codec;
 use ringfort_proto::access::scope::Need;
@@ -22,6 +20,8 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::settings::Settings;
+use ringfort_transfer::import::Imports;
+use ringfort_transfer::import::text::Encoding;
 
 pub mod fetch;
 mod health;

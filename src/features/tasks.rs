@@ -9,9 +9,9 @@ use tokio::sync::{RwLock, Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::AppJobs;
-use crate::backup::format::SavedTask;
 use crate::sources::Sources;
 use crate::tasks::dispatcher::Dispatcher;
+use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK};
 use ringfort_base::time;
@@ -37,9 +37,9 @@ use ringfort_runtime::stopping::Stopping;
 
 mod dispatcher;
 mod health;
-pub mod lease;
 pub mod ledger;
 mod runner;
+pub mod saved;
 pub mod view;
 
 /// Workers that wait at one node: a quarter of its requests, so that devices still get in.

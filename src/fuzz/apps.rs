@@ -10,9 +10,9 @@ use ringfort_admin::access::session::sign_on::Flow;
 use ringfort_admin::access::session::sign_on::tokens::IdToken;
 use ringfort_apps::manifest::{self, Manifest};
 use ringfort_apps::package::{self, Entries, Package, Trust};
+use ringfort_backup::file_buckets::FileHead;
 use ringfort_base::proxy::Proxy;
 use ringfort_engine::wire::{self, ToNode};
-use ringfort_features::backup::file_buckets::FileHead;
 use ringfort_features::fleets::jwt;
 use ringfort_features::sinks::verdict;
 use ringfort_features::sources::fetch;
@@ -84,7 +84,7 @@ pub fn answers(bytes: &[u8]) {
         let names = ["authorization", "proxy-status", "digest"].map(HeaderName::from_static);
         let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
         let _any = (ringfort_http::peer::token(&headers), call::proxy_error::of(503, &headers));
-        ringfort_api::kv::read_request(&Uri::default(), &headers);
+        ringfort_api::fuzz::read_request(&Uri::default(), &headers);
     }
 
     let values = text.lines().filter_map(|line| line.parse().ok());

@@ -13,7 +13,6 @@ use axum::Extension;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::Response;
-use http_body_util::BodyExt;
 
 use crate::activity::{Activity, CACHE_LOOKUPS, DOWNLOADS, FETCHES, READS, ROUTED, TURNS};
 use crate::count::download::Download;

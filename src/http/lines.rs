@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::problem::Problem;
-use ringfort_features::import::ImportProgress;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_transfer::import::ImportProgress;
 
 const NDJSON: &str = "application/x-ndjson";
 

@@ -29,6 +29,7 @@ pub mod disk;
 pub mod drill;
 pub mod error;
 pub mod join;
+pub mod lease;
 pub mod outcomes;
 pub mod procfs;
 pub mod program;

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-const LINES_MAX: usize = 620;
+/// Blank lines and comments do not count, so that the limit never argues against an explanation.
+const CODE_LINES_MAX: usize = 560;
 
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 21] = [
+const LAYERS: [(&str, &str); 23] = [
     ("base", ""),
     ("proto", "base"),
     ("observe", "base proto"),
@@ -17,18 +18,26 @@ const LAYERS: [(&str, &str); 21] = [
     ("control", "base proto store"),
     ("runtime", "base config control net observe proto store"),
     ("kv", "base proto runtime store"),
-    ("features", "base config control kv net observe proto runtime store"),
+    ("transfer", "base kv proto runtime store"),
+    ("features", "base control kv net observe proto runtime store transfer"),
+    ("backup", "base config features kv net observe proto runtime store transfer"),
     ("engine", ""),
-    ("apps", "base control engine features kv net observe proto runtime store"),
+    ("apps", "backup base control engine features kv net observe proto runtime store transfer"),
     ("cluster", "base control kv net observe proto runtime store"),
     ("admin", "base cluster control features net observe proto runtime store"),
-    ("diagnostics", "admin base cluster config control features kv net observe proto runtime store"),
-    ("node", "admin apps base cluster config control diagnostics features kv net proto runtime store"),
-    ("http", "admin apps base diagnostics features node observe proto runtime"),
-    ("api", "admin apps base cluster diagnostics features http kv node observe proto runtime"),
+    ("diagnostics", "admin backup base cluster config control features kv net observe proto runtime store"),
+    ("node", "admin apps backup base cluster config control diagnostics features kv net proto runtime store transfer"),
+    ("http", "admin apps base diagnostics features node observe proto runtime transfer"),
+    ("api", "admin apps backup base cluster diagnostics features http kv node observe proto runtime transfer"),
     ("manual", ""),
-    ("console", "admin apps base cluster config diagnostics features http kv manual node observe proto runtime"),
-    ("cli", "admin api apps base cluster config diagnostics features http kv manual net observe proto runtime store"),
+    (
+        "console",
+        "admin apps backup base cluster config diagnostics features http kv manual node observe proto runtime transfer",
+    ),
+    (
+        "cli",
+        "admin api apps backup base cluster config diagnostics features http kv manual net observe proto runtime store transfer",
+    ),
 ];
 
 fn sources() -> Vec<(String, String)> {
@@ -84,7 +93,8 @@ fn the_pure_cores_do_no_io_and_read_no_clock() {
 fn every_file_says_what_it_owns_and_fits_a_sitting() {
     for (file, text) in sources() {
         assert!(text.starts_with("//!"), "{file} does not begin with what it owns");
-        assert!(text.lines().count() <= LINES_MAX, "{file} has {} lines", text.lines().count());
+        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//")).count();
+        assert!(lines <= CODE_LINES_MAX, "{file} has {lines} lines of code");
         assert!(!file.ends_with("/mod.rs"), "{file}: modules are named, not mod.rs");
     }
 }
@@ -97,19 +107,27 @@ fn node_only_holds_its_parts_and_dispatches_messages() {
 }
 
 #[test]
-fn the_modules_of_http_import_each_other_in_no_circle() {
+fn the_modules_of_http_api_and_apps_import_each_other_in_no_circle() {
+    assert_no_circle("src/http/", ("gate", "route"));
+    assert_no_circle("src/api/", ("kv", "value"));
+    assert_no_circle("src/apps/", ("host", "version"));
+}
+
+/// `known` is one import that the search must find.
+fn assert_no_circle(dir: &str, known: (&str, &str)) {
     let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
     for (file, text) in sources() {
-        let Some(module) = file.strip_prefix("src/http/").and_then(|name| name.split(['.', '/']).next()) else {
+        let Some(module) = file.strip_prefix(dir).and_then(|name| name.split(['.', '/']).next()) else {
             continue;
         };
+        let text: String = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
         let used = text.split("crate::").skip(1).flat_map(|path| match path.strip_prefix('{') {
             Some(list) => list.split('}').next().unwrap().split(',').map(str::trim).collect(),
             None => vec![path.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()],
         });
         imports.entry(module.to_owned()).or_default().extend(used.filter(|used| *used != module).map(str::to_owned));
     }
-    assert!(imports["gate"].contains("route"), "{imports:?}");
+    assert!(imports[known.0].contains(known.1), "{imports:?}");
     while let Some(leaf) = imports.iter().find(|(_, used)| !used.iter().any(|it| imports.contains_key(it))) {
         let leaf = leaf.0.clone();
         imports.remove(&leaf);

@@ -7,9 +7,9 @@ use axum::response::{IntoResponse, Response};
 
 use crate::describe::{self, Content, Described};
 use crate::endpoint::{Describe, Routes};
-use crate::kv;
 use crate::parameter::{self, Form};
-use ringfort_apps::host::{BARRED_TIME, CallError};
+use crate::value;
+use ringfort_apps::call::{BARRED_TIME, CallError};
 use ringfort_http::path::APP;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -73,7 +73,7 @@ async fn begin(node: &Node, request: Request) -> Result<Response, Problem> {
     Ok(long_poll::without_slot(Box::pin(async {
         match response.await {
             Ok(mut response) => {
-                kv::never_executed(response.headers_mut());
+                value::never_executed(response.headers_mut());
                 response.map(Body::from)
             }
             Err(error) => problem_of(error).into_response(),

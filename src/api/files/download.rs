@@ -12,9 +12,9 @@ use futures_util::stream;
 
 use super::{EXAMPLE_ETAG, describe_file, if_match};
 use crate::describe::{Content, Described};
-use crate::kv::{self, header_value};
+use crate::headers::header_value;
 use crate::parameter::{self, Form, Parameter};
-use crate::ranges;
+use crate::{ranges, value};
 use ringfort_base::codec::{self, Blob};
 use ringfort_features::files::{self, FileRef};
 use ringfort_features::watch::waiter::Waiter;
@@ -128,7 +128,7 @@ impl FileRequest {
     }
 
     async fn content(&self, version: Version, bytes: Range<u64>) -> Result<Response, NodeError> {
-        let mut response = kv::harmless(&version.content_type, "", &Blob::default());
+        let mut response = value::harmless(&version.content_type, "", &Blob::default());
         range::advertise(&mut response);
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();

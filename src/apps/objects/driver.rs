@@ -11,8 +11,7 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
 use super::{INPUT_BYTES, Located, Objects, busy, unavailable};
-use crate::call::Work;
-use crate::host::CallError;
+use crate::call::{CallError, Work};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIME, cut};

@@ -4,6 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Objects;
+use crate::view::ObjectFailure;
 use ringfort_base::{schema, time};
 use ringfort_proto::app::AppQuestion;
 use ringfort_proto::app::call::ObjectError;
@@ -35,14 +36,6 @@ pub struct ObjectView {
     pub last_failure: Option<ObjectFailure>,
     /// These machines may know of a later failure.
     pub unanswered: Vec<Unanswered>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "AppObjectFailure")]
-pub struct ObjectFailure {
-    #[schemars(transform = schema::time)]
-    pub at: String,
-    pub error: String,
 }
 
 impl Objects {

@@ -8,8 +8,7 @@ use tokio::time::timeout;
 
 use super::Workers;
 use crate::blame::Attempt;
-use crate::call::{Role, Work};
-use crate::host::CallError;
+use crate::call::{CallError, Role, Work};
 use crate::manifest::Worker;
 use ringfort_base::{pulse, time, units};
 use ringfort_features::app_jobs::JobError;

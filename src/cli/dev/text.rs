@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::client::escape;
 use crate::transfer::ImportArguments;
-use ringfort_features::import::ImportReport;
+use ringfort_transfer::import::ImportReport;
 
 /// What begins: with new nodes, with those that were there, or with both.
 pub(super) fn beginning(dir: &Path, there: &[String], new: &[String]) -> String {
@@ -64,7 +64,7 @@ pub(super) fn read(url: &str, token: &str, bucket: &str, key: &str) -> String {
 mod tests {
     use std::path::Path;
 
-    use ringfort_features::import::{ImportReport, RowError};
+    use ringfort_transfer::import::{ImportReport, RowError};
 
     use super::{beginning, imported, read, together};
     use crate::transfer::ImportArguments;

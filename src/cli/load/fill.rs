@@ -12,7 +12,7 @@ use crate::client::{Client, escape};
 use crate::output;
 use crate::output::{Failure, read};
 use ringfort_base::exit::Exit;
-use ringfort_features::import::ImportReport;
+use ringfort_transfer::import::ImportReport;
 
 /// Rows sent in one piece.
 const ROWS_AT_ONCE: u64 = 500;

@@ -7,8 +7,8 @@ use crate::output::Failure;
 use crate::transfer::{FileFormat, ImportArguments, by_name};
 use ringfort_base::exit::Exit;
 use ringfort_base::{compressed, user_file};
-use ringfort_features::import::rows::Format;
-use ringfort_features::import::text::ZIP_MAGIC;
+use ringfort_transfer::import::rows::Format;
+use ringfort_transfer::import::text::ZIP_MAGIC;
 
 /// Bytes that are read to recognise a format.
 const SAMPLE_BYTES: u64 = 4096;

@@ -16,12 +16,12 @@ use tokio::sync::mpsc;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::time;
-use ringfort_features::export::table;
-use ringfort_features::import::{Import, ImportProgress, ImportReport, RowError};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_runtime::worker;
+use ringfort_transfer::export::table;
+use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
 
 const IMPORT_PARAM: Param = Param::at("/data/{bucket}/import/{id}");
 

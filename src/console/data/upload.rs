@@ -15,13 +15,13 @@ use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
 
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
-use ringfort_features::import::ImportOptions;
-use ringfort_features::import::rows::{Format, Shape};
-use ringfort_features::import::text::Encoding;
 use ringfort_http::problem::Problem;
 use ringfort_http::{body, host};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
+use ringfort_transfer::import::ImportOptions;
+use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::text::Encoding;
 
 pub async fn import(
     State(node): State<Node>,

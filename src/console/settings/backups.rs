@@ -3,17 +3,17 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
-use ringfort_features::backup::view::MachineBackups;
+use ringfort_backup::view::MachineBackups;
 
 use super::shared::{Forms, Outcome};
 use crate::data::upload::without_flags;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
+use ringfort_backup::restore::{RestoreOptions, RestoreReport};
+use ringfort_backup::s3::{DetachedRestore, S3Backup};
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::redact::Redacted;
-use ringfort_features::backup::restore::{RestoreOptions, RestoreReport};
-use ringfort_features::backup::s3::{DetachedRestore, S3Backup};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;

@@ -4,7 +4,6 @@ use std::io::Read;
 
 use serde::de::IgnoredAny;
 
-use crate::import::text::Text;
 use ringfort_base::codec::Blob;
 use ringfort_base::message;
 use ringfort_proto::control::rejection::Reason;
@@ -12,6 +11,7 @@ use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{BODY_BYTES_MAX, Content, routes};
 use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::error::NodeError;
+use ringfort_transfer::import::text::Text;
 
 const JSON: &str = "application/json";
 

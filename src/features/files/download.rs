@@ -159,7 +159,7 @@ impl Download {
         if let Some(chunk) = local {
             return Ok(chunk);
         }
-        let mut retries = Retries::new();
+        let mut retries = Retries::default();
         let mut found = loop {
             let turn = self.files.reads.remote.acquire().await;
             let read = Box::pin(self.files.keys.read_key(&key, None)).await;

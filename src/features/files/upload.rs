@@ -232,7 +232,7 @@ impl Upload {
     }
 
     async fn commit(&mut self, commit: &Edit) -> Result<(), NodeError> {
-        let mut retries = Retries::new();
+        let mut retries = Retries::default();
         self.phase = Phase::InDoubt;
         while let Err(error) = self.files.edit(&self.file, commit).await {
             retries.after(error).await?;

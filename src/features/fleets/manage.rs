@@ -341,7 +341,7 @@ fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand
 }
 
 /// Tries a restore on a copy of the state: the fleets of a backup may clash with those that are here.
-pub(crate) fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
+pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeError> {
     let mut copy = state.clone();
     for command in plan_restore(state, saved)?.0 {
         copy.apply(Command::Fleet(command))?;

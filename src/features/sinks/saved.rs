@@ -177,7 +177,7 @@ impl SinkService {
     }
 
     /// Adds restored buckets to a sink, and keeps all that an admin has changed meanwhile.
-    pub(crate) async fn attach(&self, caller: &Caller, name: &str, more: &[String]) -> Result<(), NodeError> {
+    pub async fn attach(&self, caller: &Caller, name: &str, more: &[String]) -> Result<(), NodeError> {
         let sink = self.control.state().sink(name)?.clone();
         let buckets = sink.feeds.keys().filter(|bucket| !more.contains(bucket)).chain(more).cloned().collect();
         let command = SinkCommand::Put {
@@ -191,7 +191,7 @@ impl SinkService {
     }
 
     /// Logs these changes again, under new ids.
-    pub(crate) async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
+    pub async fn restore_changes(&self, changes: Vec<SavedChange>) -> Result<(), NodeError> {
         let view = &self.control.view();
         let restore = |SavedChange { sink, bucket, entry }| async move {
             let unfit = || NodeError::Unsuitable(format!("an undelivered change of sink `{sink}` cannot be read"));

@@ -12,7 +12,6 @@ use rustix::fs::OFlags;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::import::text::Encoding;
 use crate::sources::run::Failure;
 use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
@@ -24,6 +23,7 @@ use ringfort_proto::sources::state::{FileHash, Source};
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
+use ringfort_transfer::import::text::Encoding;
 
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// How long a server may send nothing.

@@ -5,10 +5,6 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use crate::import::rows::Entry;
-use crate::import::storing::{Progress, Storing};
-use crate::import::{FileKeys, ImportReport, Imports};
-use crate::tasks::lease::LeaseWatch;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time;
 use ringfort_kv::list::Range;
@@ -20,7 +16,11 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
+use ringfort_transfer::import::rows::Entry;
+use ringfort_transfer::import::storing::{Progress, Storing};
+use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 
 /// Walks the keys that a file lacks.
 pub(super) struct Vanished<'f> {

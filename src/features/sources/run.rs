@@ -6,13 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::import::rows::{Format, Shape};
-use crate::import::text::{Encoding, is_web_page};
-use crate::import::{FileKeys, ImportOptions, RowError, Surveyed};
 use crate::sources::fetch::Facts;
 use crate::sources::mirror::Vanished;
 use crate::sources::{Sources, fetch, mirror};
-use crate::tasks::lease::LeaseWatch;
 use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
@@ -26,7 +22,11 @@ use ringfort_proto::tasks::ledger::{End, Outcome};
 use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::outcomes;
+use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::text::{Encoding, is_web_page};
+use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, Surveyed};
 
 /// The control state keeps one with each run.
 const DETAIL_BYTES_MAX: usize = 500;
@@ -244,7 +244,8 @@ async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     const DOING: &str = "reading the file of a source";
     let failed = |source| NodeError::Io { doing: DOING, source };
     let file = file.try_clone().map_err(failed)?;
-    ringfort_runtime::worker::block(DOING, move || crate::import::needs_no_encoding(&file).map_err(failed)).await
+    ringfort_runtime::worker::block(DOING, move || ringfort_transfer::import::needs_no_encoding(&file).map_err(failed))
+        .await
 }
 
 fn shape(definition: &Definition, head: &[u8]) -> Result<Shape, Failure> {

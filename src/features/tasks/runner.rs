@@ -12,7 +12,6 @@ use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::{Job, JobError};
 use crate::tasks::TaskService;
-use crate::tasks::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
 use ringfort_base::time;
 use ringfort_proto::tasks::definition::{Definition, On};
@@ -21,6 +20,7 @@ use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_proto::tasks::scheduler::{Lease, over_limit};
 use ringfort_proto::tasks::state::Tasks;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::{LeaseRenewer, LeaseWatch};
 use ringfort_runtime::worker;
 
 /// The longest pause of a node whose program refuses connections.

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use hyper::Method;
-use ringfort::app;
 use ringfort::cli::client::Client;
+use ringfort::daemon;
 use ringfort::http::route::Route;
 use ringfort::proto::access::scope::Scope;
 use serde_json::{Value, json};
@@ -167,7 +167,7 @@ fn offers(html: &str) -> BTreeSet<(&'static str, String)> {
 async fn no_page_offers_people_what_they_may_not() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir).await;
-    let rows: Vec<&'static Route> = app::route_sets().iter().flat_map(|face| face.rows).collect();
+    let rows: Vec<&'static Route> = daemon::route_sets().iter().flat_map(|face| face.rows).collect();
     let pages = [
         "/",
         "/members",

@@ -17,7 +17,7 @@ use ringfort::node::Node;
 use ringfort::proto::access::rights::Rights;
 use ringfort::proto::access::scope::{Need, Scope};
 use ringfort::runtime::caller::Caller;
-use ringfort::{api, app, console};
+use ringfort::{api, console, daemon};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -373,7 +373,7 @@ async fn nothing_gets_through_any_route_that_must_not() {
     let dir = tempfile::tempdir().unwrap();
     let opened = node::open_in_process(dir.path()).await;
     let node = opened.node.clone();
-    let faces = app::route_sets();
+    let faces = daemon::route_sets();
     let of_face = |face: &RouteSet| {
         let for_browsers = face.under != "/v1/";
         face.rows.iter().map(move |route| Row { route, for_browsers }).collect::<Vec<_>>()

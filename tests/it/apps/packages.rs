@@ -3,8 +3,8 @@
 use std::io::Write;
 
 use flate2::write::GzEncoder;
+use ringfort_backup::format::{Line, Part, Reader, Writer};
 use ringfort_base::codec;
-use ringfort_features::backup::format::{Line, Part, Reader, Writer};
 use ringfort_features::fleets::keys;
 use serde_json::{Value, json};
 

@@ -1,0 +1,24 @@
+//! The entry point of the fuzzer for a request's query and headers.
+
+use axum::http::{HeaderMap, Uri};
+
+use crate::parameter;
+use ringfort_http::etag;
+use ringfort_runtime::caller::Caller;
+
+use crate::headers::{content_type, header_value};
+use crate::kv::{WRITE_PARAMETERS, options};
+use crate::value::is_executable;
+
+/// Reads what a request says beside its key and body, without a node.
+pub fn read_request(uri: &Uri, headers: &HeaderMap) {
+    let _options = parameter::parse(uri, WRITE_PARAMETERS)
+        .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
+    let _known = etag::is_known(headers, b"\"\"");
+    let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
+    let _condition = crate::files::precondition(headers);
+    let _digest = crate::files::named_digests(uri, headers);
+    if let Ok(content_type) = content_type(headers) {
+        let _served = (is_executable(&content_type), header_value(&content_type));
+    }
+}

@@ -1,0 +1,210 @@
+//! Builds the response for a stored value: its siblings, its headers, and the protection of browsers from its content.
+
+use axum::Json;
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::codec::Blob;
+use ringfort_base::{codec, schema, time};
+use ringfort_http::etag;
+use ringfort_http::problem::Problem;
+use ringfort_kv::requests::Value;
+use ringfort_proto::kv::object::Sibling;
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_runtime::error::NodeError;
+
+use crate::headers::{CONTEXT, header_value};
+use crate::ranges;
+
+/// The stored type of a value that goes out as a download.
+pub const CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
+/// How old an answer may be.
+pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
+/// How long a value with a TTL still lives. An expiry is no event of the watch, so a cache needs this. It is a duration
+/// because the reader's clock may differ.
+const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
+/// The strong fields that the answer to a read lacks.
+pub(crate) const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavailable-fields");
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Siblings {
+    pub siblings: Vec<SiblingView>,
+    pub context: String,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct SiblingView {
+    pub sibling: usize,
+    pub content_type: String,
+    pub size: usize,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    #[schemars(transform = schema::base64)]
+    pub value_b64: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_encoding: Option<String>,
+}
+
+pub(crate) fn absent() -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value")
+}
+
+pub(crate) fn one_of(value: &Value, number: usize) -> Result<Response, Problem> {
+    let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
+    let mut response = raw(sibling, value.now_ms);
+    response.headers_mut().insert(CONTEXT, header_value(&value.context));
+    Ok(response)
+}
+
+pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
+    with_etag(value, request, &value.object.etag(value.now_ms))
+}
+
+pub(crate) fn with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Result<Response, Problem> {
+    let mut live = value.object.live(value.now_ms);
+    let first = live.next();
+    let several = live.next().is_some();
+    let etag = header_value(etag);
+    let mut response = match first {
+        None => {
+            // Deleted or expired: the context lets the next writer replace the tombstone.
+            absent().into_response()
+        }
+        Some(_) if !ranges::fits_if_match(request, &etag) => {
+            Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
+        }
+        Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
+        Some(only) if !several => ranges::of_value(raw(only, value.now_ms), only, value.now_ms, request, &etag),
+        Some(_) => {
+            let mut response = (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
+            never_executed(response.headers_mut());
+            response
+        }
+    };
+    let headers = response.headers_mut();
+    headers.insert(CONTEXT, header_value(&value.context));
+    if first.is_some() {
+        headers.insert(header::ETAG, etag);
+    }
+    if let Some(ends_ms) = value.object.live(value.now_ms).filter_map(|sibling| sibling.expires_ms).min() {
+        headers.insert(EXPIRES_IN_MS, ends_ms.saturating_sub(value.now_ms).into());
+    }
+    if !value.unavailable.is_empty() {
+        headers.insert(UNAVAILABLE_FIELDS, header_value(&value.unavailable.join(", ")));
+    }
+    Ok(response)
+}
+
+/// The concurrent values and the context that replaces them all.
+pub(crate) fn siblings(value: &Value) -> Siblings {
+    let one = |(number, sibling): (usize, &Sibling)| {
+        let (content_type, body) =
+            sibling.live(value.now_ms).unwrap_or_else(|| unreachable!("only live ones are listed"));
+        SiblingView {
+            sibling: number,
+            content_type: content_type.to_owned(),
+            size: body.0.len(),
+            at: time::rfc3339(sibling.at_ms()),
+            value_b64: codec::base64(&body.0),
+            content_encoding: Some(sibling.coding().to_owned()).filter(|coding| !coding.is_empty()),
+        }
+    };
+    let siblings = value.object.live(value.now_ms).enumerate().map(one).collect();
+    Siblings { siblings, context: value.context.clone() }
+}
+
+/// A value as it was stored, in a form that no browser executes.
+pub(crate) fn raw(sibling: &Sibling, now_ms: u64) -> Response {
+    let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
+    harmless(content_type, sibling.coding(), body)
+}
+
+/// Any bytes of users under their type, in a form that no browser executes.
+pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Response {
+    let mut response = Response::new(Body::from(body.0.clone()));
+    let headers = response.headers_mut();
+    // The gate and the server add theirs: the table would grow on every read.
+    headers.reserve(12);
+    if !coding.is_empty() {
+        headers.insert(header::CONTENT_ENCODING, header_value(coding));
+    }
+    let executable = is_executable(content_type);
+    let served = if executable || content_type.is_empty() {
+        HeaderValue::from_static("application/octet-stream")
+    } else {
+        header_value(content_type)
+    };
+    headers.insert(header::CONTENT_TYPE, served);
+    if executable {
+        headers.insert(CONTENT_TYPE, header_value(content_type));
+        headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
+    }
+    never_executed(headers);
+    response
+}
+
+pub(crate) fn never_executed(headers: &mut HeaderMap) {
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
+    headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
+}
+
+/// Types that a browser might run, or that are not types at all: they go out as downloads.
+pub(crate) fn is_executable(content_type: &str) -> bool {
+    if matches!(content_type, "application/json" | "application/octet-stream" | "text/plain") {
+        return false;
+    }
+
+    // A browser takes the last type of a list. A quoted parameter can have commas too, as that of a video's codecs.
+    let mut members = content_type.split(',');
+    members.next().into_iter().chain(members.filter(|member| member.contains('/'))).any(is_executable_type)
+}
+
+fn is_executable_type(content_type: &str) -> bool {
+    let essence = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    let Some((kind, name)) = essence.split_once('/') else { return !essence.is_empty() };
+    let token = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
+    let malformed = kind.is_empty() || name.is_empty() || !kind.chars().all(token) || !name.chars().all(token);
+    let runs = ["html", "xml", "svg", "xsl", "javascript", "ecmascript", "jscript", "livescript", "vbscript", "wasm"];
+    let shows_others = ["application/pdf", "application/x-shockwave-flash", "text/css", "text/cache-manifest"];
+    malformed
+        || runs.iter().any(|word| name.contains(word))
+        || shows_others.contains(&essence.as_str())
+        || matches!(kind, "multipart" | "message")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_executable;
+
+    #[test]
+    fn what_a_browser_could_run_is_a_download_and_nothing_else_is() {
+        for runs in [
+            "text/html",
+            "TEXT/HTML; charset=utf-8",
+            " application/xhtml+xml",
+            "image/svg+xml",
+            "text/xml",
+            "a/b+xml",
+            "text/javascript",
+            "application/x-javascript",
+            "application/pdf",
+            "multipart/related",
+            "text",
+            "/",
+            "a/b c",
+            "text/html/",
+            "application/wasm",
+            "text/xsl",
+            "text/plain;a=b,text/html",
+        ] {
+            assert!(is_executable(runs), "{runs}");
+        }
+        for shows in ["", "application/json", "application/senml+json", "audio/ogg", "image/png", "text/plain;x=<b>"] {
+            assert!(!is_executable(shows), "{shows}");
+        }
+    }
+}

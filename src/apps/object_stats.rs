@@ -1,0 +1,51 @@
+//! What one node remembers about objects for operators. A failed call changes nothing, so its error is only here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::view::{AppTimers, ObjectFailure};
+use ringfort_base::time;
+use ringfort_features::due::Finder;
+use ringfort_proto::app::call::ObjectCall;
+
+const FAILURES_MAX: usize = 1000;
+const LATE_AFTER_MS: u64 = 2_000;
+
+#[derive(Default)]
+pub(crate) struct ObjectStats {
+    /// By class.
+    pub(crate) finders: Mutex<BTreeMap<String, Arc<Finder>>>,
+    timers: Mutex<AppTimers>,
+    /// Each with its class and id.
+    failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
+}
+
+impl ObjectStats {
+    pub(crate) fn note_timer(&self, lag_ms: u64) {
+        let mut timers = self.timers.lock();
+        timers.fired += 1;
+        timers.late += u64::from(lag_ms > LATE_AFTER_MS);
+    }
+
+    pub(crate) fn timers(&self) -> AppTimers {
+        let lag_ms = self.finders.lock().values().map(|finder| finder.lag_ms()).max().unwrap_or(0);
+        AppTimers { lag_ms, ..*self.timers.lock() }
+    }
+
+    pub(crate) fn note_failure(&self, call: &ObjectCall, error: &str, at_ms: u64) {
+        let mut failures = self.failures.lock();
+        failures.retain(|(class, id, _)| (id, class) != (&call.id, &call.class));
+        failures.push_front((
+            call.class.clone(),
+            call.id.clone(),
+            ObjectFailure { at: time::rfc3339(at_ms), error: error.to_owned() },
+        ));
+        failures.truncate(FAILURES_MAX);
+    }
+
+    pub(crate) fn last_failure(&self, class: &str, id: &str) -> Option<ObjectFailure> {
+        self.failures.lock().iter().find(|it| it.0 == class && it.1 == id).map(|it| it.2.clone())
+    }
+}

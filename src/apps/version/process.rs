@@ -1,0 +1,471 @@
+//! One engine process: starts it, passes calls to it, and answers its nested requests. A process that breaks the protocol
+//! is killed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use http::Response;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::time::{Interval, MissedTickBehavior, timeout};
+
+use crate::blame::Obstacle;
+use crate::call::{Call, CallError, Outcome, Role};
+use crate::failure::Failure;
+use crate::messages;
+use crate::version::{Queue, Version};
+use ringfort_base::{program, time};
+use ringfort_engine::wire::{
+    self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
+};
+use ringfort_observe::crash;
+use ringfort_proto::app::SERVERS_MAX;
+
+/// Twice what can wait for one object.
+const OPEN_CALLS_MAX: usize = 512;
+const ALL_REQUESTS_MAX: usize = REQUESTS_MAX[0] + REQUESTS_MAX[1] + SERVERS_MAX * REQUESTS_MAX[2];
+const SIGKILL: i32 = 9;
+const READ_BYTES: usize = 16 << 10;
+/// A buffer that a large body has grown beyond this is freed at the next tick.
+const BUFFER_BYTES_KEPT: usize = 256 << 10;
+const TICK: Duration = Duration::from_secs(2);
+/// The engine ends each call in time by itself. Ticks are counted, so that a frozen machine is not blamed on the app.
+const SILENT_TICKS_MAX: u64 = CALL_TIME.as_secs() / TICK.as_secs() + 1;
+/// On a busy machine, the processor time of a job takes far longer.
+const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU.as_secs() / TICK.as_secs();
+const DRAIN_TIME: Duration = CALL_TIME.saturating_add(TICK);
+
+pub(crate) struct Process {
+    version: Arc<Version>,
+    role: Role,
+    child: Child,
+    socket: UnixStream,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    written: usize,
+    calls: BTreeMap<u64, Open>,
+    last_call: u64,
+    requests: FuturesUnordered<BoxFuture<'static, (Sent, Response<Bytes>)>>,
+    /// Replies in `output`. They count as requests, or a process that does not read could fill the node.
+    reply_ends: Vec<usize>,
+    phase: Phase,
+    ticks: Interval,
+    silent_ticks: u64,
+    /// As the process knows it; see [`time::move_wall`].
+    clock_moved_ms: i64,
+    /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
+    has_cancelled: bool,
+    /// False while too many replaced processes still finish their jobs.
+    is_replaceable: bool,
+    /// The latest ones, each with its call. Calls can share a promise, such as that of a sign-in, and then fail together.
+    obstacles: VecDeque<(u64, Obstacle)>,
+}
+
+/// A nested request.
+#[derive(Clone, Copy)]
+struct Sent {
+    request: u64,
+    call: u64,
+    is_write: bool,
+}
+
+struct Open {
+    call: Call,
+    /// It has sent a nested request that may change something.
+    may_have_written: bool,
+    /// Those of its writes that Ringfort has not refused.
+    effects: u64,
+    obstacle: Option<Obstacle>,
+    /// At the last tick nobody waited for this job. It has had its time to clean up.
+    was_over: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Loading,
+    Serving,
+    /// Its version takes no more calls.
+    Retired,
+    /// It has broken a limit or died, which is reported once.
+    Broken,
+}
+
+impl Open {
+    fn note(&mut self, obstacle: Obstacle) {
+        if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt())
+            && !self.call.reply.is_closed()
+        {
+            attempt.refusal.get_or_init(|| detail.clone());
+        }
+        self.obstacle = Some(obstacle);
+    }
+
+    /// The status, if its last obstacle was a refusal by Ringfort.
+    fn refusal(&self) -> Option<u16> {
+        if let Some(Obstacle::Refusal { status, .. }) = self.obstacle { Some(status) } else { None }
+    }
+}
+
+impl Process {
+    /// Returns once the code is loaded.
+    pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
+        let (child, socket) =
+            spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
+        let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut process = Self {
+            version: Arc::clone(version),
+            role,
+            child,
+            socket,
+            input: Vec::new(),
+            output: version.load_message(role),
+            written: 0,
+            calls: BTreeMap::new(),
+            last_call: wire::LOAD,
+            requests: FuturesUnordered::new(),
+            reply_ends: Vec::new(),
+            phase: Phase::Loading,
+            ticks,
+            silent_ticks: 0,
+            clock_moved_ms: 0,
+            has_cancelled: false,
+            is_replaceable: true,
+            obstacles: VecDeque::new(),
+        };
+        while process.phase == Phase::Loading {
+            process.step(None).await?;
+        }
+        Ok(process)
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id().unwrap_or(0)
+    }
+
+    /// Takes calls for as long as it can. Returns whether another process must follow it.
+    pub(crate) async fn serve(&mut self, queue: &Queue, is_replaceable: impl Fn() -> bool) -> bool {
+        while self.phase == Phase::Serving {
+            self.is_replaceable = is_replaceable();
+            if self.has_cancelled && self.is_replaceable {
+                break;
+            }
+            if let Err(failure) = self.step(Some(queue)).await {
+                self.end(failure);
+            }
+        }
+        self.phase != Phase::Retired
+    }
+
+    pub(crate) async fn run_once(mut self, call: Call) {
+        self.send_call(call, time::mono());
+        self.drain().await;
+    }
+
+    /// Lets the open calls finish, and ends the process.
+    pub(crate) async fn drain(mut self) {
+        let began = time::mono();
+        while !self.calls.is_empty()
+            && (began.elapsed() < DRAIN_TIME || (self.role.runs_jobs() && self.phase != Phase::Broken))
+        {
+            if let Err(failure) = self.step(None).await {
+                self.end(failure);
+            }
+        }
+        self.abandon_calls();
+        let _already_dead = self.child.kill().await;
+        while self.requests.next().await.is_some() {}
+    }
+
+    fn end(&mut self, failure: Failure) {
+        if matches!(failure, Failure::Killed(_)) {
+            let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
+            attempts.for_each(|attempt| attempt.was_killed.store(true, Ordering::Relaxed));
+        }
+        self.note_broken(failure, None);
+        self.abandon_calls();
+    }
+
+    fn note_broken(&mut self, failure: Failure, call: Option<u64>) {
+        if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
+            self.version.note_death(self.role, failure, call.and_then(|call| Some(&self.calls.get(&call)?.call)));
+        }
+    }
+
+    fn abandon_calls(&mut self) {
+        for Open { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
+            self.version.finish(
+                call,
+                Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }),
+                false,
+            );
+        }
+    }
+
+    /// Handles one event. An error means that the process is lost.
+    async fn step(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
+        let room = OPEN_CALLS_MAX - self.calls.len();
+        let mut new = Vec::new();
+        let take = async { Some(queue?.lock().await.recv_many(&mut new, room).await) };
+        let unwritten = self.output.split_at(self.written).1;
+        let (mut reader, mut writer) = self.socket.split();
+        self.input.reserve(READ_BYTES);
+        // Writing comes after all that adds to the output, so that those messages share it.
+        tokio::select! {
+            biased;
+            Some(count) = take, if room > 0 => {
+                if count == 0 {
+                    self.phase = Phase::Retired;
+                }
+                let now = time::mono();
+                new.into_iter().for_each(|call| self.send_call(call, now));
+            }
+            Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
+            written = writer.write(unwritten), if !unwritten.is_empty() => {
+                // After an error, the read finds the process's last words and its end.
+                self.note_written(written.unwrap_or(self.output.len() - self.written));
+            }
+            read = reader.read_buf(&mut self.input) => match read {
+                Ok(0) | Err(_) => return Err(self.cause_of_death().await),
+                Ok(_) => self.read_messages()?,
+            },
+            _ = self.ticks.tick() => self.tick()?,
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<(), Failure> {
+        self.input.shrink_to(BUFFER_BYTES_KEPT);
+        self.output.shrink_to(BUFFER_BYTES_KEPT);
+        self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
+        let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
+        if has_jobs {
+            for (&call, open) in &mut self.calls {
+                if std::mem::replace(&mut open.was_over, open.call.reply.is_closed()) {
+                    wire::write(&mut self.output, &ToEngine::Cancel { call });
+                    self.has_cancelled = true;
+                }
+            }
+            wire::write(&mut self.output, &ToEngine::Ping);
+        }
+        if self.silent_ticks > if has_jobs { JOB_SILENT_TICKS_MAX } else { SILENT_TICKS_MAX } {
+            return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
+        }
+        Ok(())
+    }
+
+    fn note_written(&mut self, bytes: usize) {
+        self.written += bytes;
+        self.reply_ends.retain(|end| *end > self.written);
+        if 2 * self.written >= self.output.len() {
+            self.reply_ends.iter_mut().for_each(|end| *end -= self.written);
+            self.output.drain(..std::mem::take(&mut self.written));
+        }
+    }
+
+    fn send_call(&mut self, call: Call, now: Instant) {
+        if call.sender.is_some_and(|device| self.version.is_barred(device, now)) {
+            return call.refuse(CallError::Barred);
+        }
+        if call.is_stale(now) {
+            return call.refuse(CallError::Busy);
+        }
+        // Such a job is about to be cancelled.
+        if self.role.runs_jobs() && self.is_replaceable && self.calls.values().any(|open| open.call.reply.is_closed()) {
+            self.has_cancelled = true;
+            return self.version.requeue(call);
+        }
+
+        // Any further open calls are marked already.
+        if self.has_cancelled || !self.calls.is_empty() {
+            let other = self.calls.last_key_value().map(|(_, open)| &open.call);
+            let attempts = other.into_iter().chain([&call]).filter_map(|call| call.work.attempt());
+            attempts.for_each(|attempt| attempt.had_neighbour.store(true, Ordering::Relaxed));
+        }
+
+        let by_ms = time::moved_ms();
+        if std::mem::replace(&mut self.clock_moved_ms, by_ms) != by_ms {
+            wire::write(&mut self.output, &ToEngine::MoveClock { by_ms });
+        }
+
+        self.last_call += 1;
+        wire::write(&mut self.output, &call.message(self.last_call));
+        self.calls.insert(
+            self.last_call,
+            Open { call, may_have_written: false, effects: 0, obstacle: None, was_over: false },
+        );
+    }
+
+    fn send_reply(&mut self, Sent { request, call, is_write }: Sent, response: &Response<Bytes>) {
+        if let Some(obstacle) = Obstacle::of(response) {
+            if self.obstacles.len() == OPEN_CALLS_MAX {
+                self.obstacles.pop_front();
+            }
+            self.obstacles.push_back((call, obstacle.clone()));
+            if let Some(open) = self.calls.get_mut(&call) {
+                open.note(obstacle);
+                // The outcome of a 504 is unknown.
+                open.effects -= u64::from(is_write && open.refusal().is_some_and(|status| status != 504));
+            }
+        }
+
+        let content = Content { headers: &messages::headers_for_engine(response.headers()), body: response.body() };
+        wire::write(&mut self.output, &ToEngine::Reply { request, status: response.status().as_u16(), content });
+        self.reply_ends.push(self.output.len());
+    }
+
+    fn read_messages(&mut self) -> Result<(), Failure> {
+        self.silent_ticks = 0;
+        let mut input = std::mem::take(&mut self.input);
+        let mut rest = input.as_slice();
+        while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX).map_err(|_garbage| broke_protocol())? {
+            self.handle(message)?;
+        }
+        input.drain(..input.len() - rest.len());
+        self.input = input;
+        Ok(())
+    }
+
+    fn handle(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
+        let is_loading = self.phase == Phase::Loading;
+        match message {
+            ToNode::Log { level, parts } => self.version.log(level, &parts),
+            ToNode::Unconfined { why } if is_loading => {
+                return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
+            }
+            ToNode::Pong => {}
+            ToNode::SharesError { call, of } => {
+                let obstacle = self.obstacles.iter().rfind(|(call, _)| *call == of);
+                if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).zip(obstacle) {
+                    open.note(obstacle.clone());
+                }
+            }
+            ToNode::Responded { content, .. } if is_loading => {
+                let methods = serde_json::from_slice(content.body).map_err(|_garbage| broke_protocol())?;
+                self.version.methods.get_or_init(|| methods);
+                self.phase = Phase::Serving;
+            }
+            ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
+            ToNode::Stuck { call } => return Err(self.give_up(call)),
+            ToNode::Returned { call } => {
+                self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
+            }
+            ToNode::Responded { call, status, content } => match messages::response_of(status, content) {
+                Some(response) => self.finish(call, Ok(response)),
+                None => {
+                    self.version
+                        .note_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
+                    self.finish(call, Err(CallError::Failed(String::new())));
+                }
+            },
+            ToNode::Failed { call, cause, thrown } => self.fail(call, cause, thrown),
+            ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
+            ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
+            ToNode::Request { request, call, method, path, content }
+                if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_REQUESTS_MAX =>
+            {
+                let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
+                let sent = Sent { request, call, is_write: method != "GET" };
+                open.may_have_written |= sent.is_write;
+                open.effects += u64::from(sent.is_write);
+                let response = self.version.request(&open.call, method, path, content);
+                self.requests.push(Box::pin(async move { (sent, response.await) }));
+            }
+            ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
+        }
+        Ok(())
+    }
+
+    /// Ends a call that has not caught the error of a nested request.
+    fn fail_by_obstacle(&mut self, call: u64, status: u16) {
+        let shares_error = |open: &&mut Open| open.obstacle.is_none() && status != 500;
+        if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).filter(shares_error).zip(self.obstacles.back()) {
+            open.note(obstacle.clone());
+        }
+        self.finish(call, Err(CallError::Store { status }));
+    }
+
+    fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
+        let open = self.calls.get(&call).filter(|_| self.role != Role::Handlers);
+        let failure =
+            Failure::Call(cause, Thrown { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
+        let why = failure.in_one_line(&self.version.package);
+        let refusal = self.calls.get(&call).and_then(Open::refusal);
+        let error = match (self.role, cause, refusal) {
+            (Role::Methods, Cause::Threw, Some(status)) => CallError::Store { status },
+            // Another job may hold the memory.
+            (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
+            _ => CallError::Failed(why.clone()),
+        };
+
+        match cause {
+            // Neither needs a crash report.
+            Cause::Status500 if refusal.is_some() => return,
+            Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
+            Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
+            Cause::Threw => self.version.note_failure(failure),
+            // After a call that never ended, a promise that later calls need may be stuck too.
+            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.blame(call, failure),
+        }
+        self.finish(call, Err(error));
+    }
+
+    fn blame(&mut self, call: u64, failure: Failure) {
+        let device = self.calls.get(&call).and_then(|open| open.call.sender);
+        if let Some(device) = device.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) {
+            self.version.bar(device);
+        }
+        self.note_broken(failure, Some(call));
+    }
+
+    /// The process has ended because of this call. The others get a second try unless they may have written.
+    fn give_up(&mut self, call: u64) -> Failure {
+        let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
+        let failure = Failure::Process(why.to_owned());
+        if self.phase != Phase::Loading {
+            self.blame(call, failure.clone());
+        }
+        self.finish(call, Err(CallError::Failed(why.to_owned())));
+        self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
+        failure
+    }
+
+    fn finish(&mut self, call: u64, outcome: Outcome) {
+        let Some(open) = self.calls.remove(&call) else { return };
+        let can_wait = self.role == Role::Tasks && open.refusal().is_some() && open.effects == 0;
+        let outcome = outcome.map_err(|error| if can_wait { CallError::Deferred } else { error });
+        self.version.finish(open.call, outcome, open.obstacle.is_some());
+    }
+
+    async fn cause_of_death(&mut self) -> Failure {
+        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return broke_protocol() };
+        let Some(signal) = status.signal() else { return Failure::Process(format!("its process ended with {status}")) };
+        let how = format!("its process ended by {}", crash::signal_in_words(signal));
+        if signal == SIGKILL { Failure::Killed(how) } else { Failure::Process(how) }
+    }
+}
+
+fn broke_protocol() -> Failure {
+    Failure::Process("its process sent an invalid message, and was killed".to_owned())
+}
+
+/// The process ends by itself when this end of the socket closes.
+fn spawn() -> io::Result<(Child, UnixStream)> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    let mut command = Command::new(program::own()?);
+    // The node's environment may hold secrets. Every machine gives the app the same time zone.
+    command.arg(ringfort_engine::COMMAND).env_clear().env("TZ", "UTC0").envs([ringfort_base::allocator::settings()]);
+    let child = command.stdin(OwnedFd::from(theirs)).kill_on_drop(true).spawn()?;
+    ours.set_nonblocking(true)?;
+    Ok((child, UnixStream::from_std(ours)?))
+}

@@ -1,0 +1,156 @@
+//! The app's status as the API and the console show it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::schema;
+use ringfort_runtime::cluster::questions::Unanswered;
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppStatus {
+    /// Null if the cluster has no app.
+    pub name: Option<String>,
+    /// Rises with each deployment, rollback and removal.
+    pub revision: u64,
+    /// The version in force, then those that rollbacks reach.
+    pub versions: Vec<AppVersion>,
+    /// Until then a failing version is rolled back by itself.
+    #[schemars(transform = schema::time)]
+    pub on_trial_until: Option<String>,
+    /// The last rollback since the last deployment.
+    pub rolled_back: Option<String>,
+    /// A restore holds the app until `POST /v1/app/start`.
+    #[serde(default)]
+    pub held: bool,
+    /// What an admin must do before all work of the app can run.
+    #[serde(default)]
+    pub to_do: Vec<String>,
+    /// Where the cluster differs from the manifest.
+    pub differences: Vec<String>,
+    /// The names of the app's alarms that are on.
+    pub alarms: Vec<String>,
+    pub classes: Vec<AppClass>,
+    pub servers: Vec<AppServer>,
+    pub machines: Vec<AppMachine>,
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppVersion {
+    pub version: String,
+    pub sha256: String,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+}
+
+/// The counts begin when the machine starts the version.
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppMachine {
+    pub machine: String,
+    pub version: Option<String>,
+    pub sha256: Option<String>,
+    /// Why it does not run the version in force.
+    pub problem: Option<String>,
+    pub pids: Vec<u32>,
+    pub calls: u64,
+    pub failures: u64,
+    /// Processes that died or broke a limit.
+    pub restarts: u64,
+    /// The time of all calls together, including their waits.
+    pub time_us: u64,
+    pub causes: Vec<AppFailure>,
+    pub exports: Vec<AppExport>,
+    pub timers: AppTimers,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppExport {
+    /// `fetch`, `Class.method`, or the function of a task or consumer.
+    pub name: String,
+    pub calls: u64,
+    pub failures: u64,
+    pub time_us: u64,
+    pub longest_us: u64,
+}
+
+/// The counts begin when the machine starts.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AppTimers {
+    pub fired: u64,
+    /// By more than 2 s.
+    pub late: u64,
+    /// How long the oldest due object has waited.
+    pub lag_ms: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppClass {
+    pub name: String,
+    pub bucket: String,
+    pub format: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppServer {
+    pub name: String,
+    /// From the manifest; null if that does not declare it.
+    pub about: Option<String>,
+    /// Its URL without the path; null until an admin sets it.
+    pub origin: Option<String>,
+    pub has_secret: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppFailure {
+    pub count: u64,
+    pub reason: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppObjectFailure")]
+pub struct ObjectFailure {
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    pub error: String,
+}
+
+impl AppExport {
+    pub(crate) fn count(&mut self, has_failed: bool, took: Duration) {
+        let time_us = took.as_micros().try_into().unwrap_or(0);
+        self.add(&Self { name: String::new(), calls: 1, failures: has_failed.into(), time_us, longest_us: time_us });
+    }
+
+    pub(crate) fn add(&mut self, more: &Self) {
+        self.calls += more.calls;
+        self.failures += more.failures;
+        self.time_us += more.time_us;
+        self.longest_us = self.longest_us.max(more.longest_us);
+    }
+
+    #[must_use]
+    pub fn mean_us(&self) -> u64 {
+        self.time_us / self.calls.max(1)
+    }
+}
+
+impl AppStatus {
+    /// Of all machines together.
+    #[must_use]
+    pub fn exports(&self) -> Vec<AppExport> {
+        let mut all = BTreeMap::<_, AppExport>::new();
+        for export in self.machines.iter().flat_map(|machine| &machine.exports) {
+            all.entry(&export.name).and_modify(|sum| sum.add(export)).or_insert_with(|| export.clone());
+        }
+        all.into_values().collect()
+    }
+}
+
+impl AppMachine {
+    #[must_use]
+    pub fn mean_us(&self) -> u64 {
+        self.time_us / self.calls.max(1)
+    }
+}

@@ -1,0 +1,246 @@
+//! Closes the buckets of a restore for one attempt, and opens them as they are filled. `proto::control::restore` has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use ringfort_proto::control::schemas::SchemaCommand;
+
+use crate::format::BucketHead;
+use crate::{Backups, refused};
+use ringfort_base::time;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
+use ringfort_proto::control::{Applied, Bucket, Command};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::kv::bucket::Definition;
+use ringfort_proto::register;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::control::buckets::BucketOptions;
+use ringfort_runtime::error::NodeError;
+
+/// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
+const TAKEOVER_POLL: Duration = Duration::from_millis(100);
+
+/// The numbers of the attempts that run in this process.
+#[derive(Debug, Default)]
+pub(super) struct Attempts(Mutex<BTreeSet<u64>>);
+
+impl Backups {
+    /// Whether no node is working on a restore any more, as far as this node knows.
+    pub(crate) fn is_interrupted(&self, restore: &Unfinished) -> bool {
+        let Some(Attempt { node, number }) = restore.attempt else { return true };
+        if node == self.cluster.who.node {
+            return !self.attempts.0.lock().contains(&number);
+        }
+        let peer_status = self.cluster.peer_status();
+        let runner = peer_status.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
+        runner.is_none_or(|peer| {
+            peer.news.as_ref().is_some_and(|news| news.alarms.iter().any(|code| code == Code::RestoreUnfinished))
+        })
+    }
+}
+
+/// The right to fill some buckets. If it is dropped before [`Claim::finish`], some stay closed and an alarm is raised.
+pub(super) struct Claim {
+    backups: Arc<Backups>,
+    caller: Caller,
+    attempt: Attempt,
+    /// `None` for [`Start::Unrecorded`].
+    marker: Option<String>,
+    /// Buckets that an earlier attempt may have filled in part.
+    leftovers: BTreeSet<String>,
+    /// An earlier attempt has restored the definitions and all other buckets.
+    pub(super) is_resumed: bool,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.backups.attempts.0.lock().remove(&self.attempt.number);
+    }
+}
+
+impl Claim {
+    /// Closes the buckets `targets` for the backup of the time `made`.
+    pub(super) async fn take(
+        backups: &Arc<Backups>,
+        caller: &Caller,
+        made: &str,
+        marker: String,
+        mut targets: BTreeSet<String>,
+    ) -> Result<Self, NodeError> {
+        let what = format!("restores a backup of {made}");
+        let start = plan(backups, &marker, made, &targets).await?;
+        backups.control.recheck(caller)?;
+        let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
+        backups.attempts.0.lock().insert(attempt.number);
+        let mut claim = Self {
+            backups: Arc::clone(backups),
+            caller: caller.clone(),
+            attempt,
+            marker: None,
+            leftovers: BTreeSet::new(),
+            is_resumed: false,
+        };
+
+        let earlier = match start {
+            Start::Unrecorded => {
+                return backups.control.note(caller, AuditAction::Restore, what).await.map(|_| claim);
+            }
+            Start::Again(earlier) => earlier,
+            Start::New => {
+                let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
+                if backups
+                    .control
+                    .order_as(caller, AuditAction::Internal, "prepares a restore".to_owned(), create)
+                    .await?
+                    != Applied::Made
+                {
+                    return Err(refused("the same restore has just been started elsewhere"));
+                }
+                Unfinished { marker: marker.clone(), attempt: None, closed: BTreeSet::new(), opened_from: None }
+            }
+        };
+        claim.leftovers.clone_from(&earlier.closed);
+        claim.is_resumed = earlier.opened_from.is_some();
+
+        targets.retain(|name| claim.includes(name));
+        targets.extend(claim.leftovers.iter().cloned());
+        let level = backups.control.state().level();
+        let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
+        backups.control.order_as(caller, AuditAction::Restore, what, record.clone().replacing(&earlier, level)).await?;
+
+        // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
+        backups.control.group.catch_up().await?;
+        let state = backups.control.state();
+        if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
+            let undo = record.retaining(|name| claim.leftovers.contains(name), level);
+            backups.control.order_as(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo).await?;
+            return Err(refused(Obstacle::Taken(name.clone())));
+        }
+        claim.marker = Some(marker);
+        Ok(claim)
+    }
+
+    /// False for a bucket that an earlier attempt has finished, or that was given up since.
+    pub(super) fn includes(&self, bucket: &str) -> bool {
+        !self.is_resumed || self.leftovers.contains(bucket)
+    }
+
+    /// Whether clients are kept out of the buckets.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.marker.is_some()
+    }
+
+    /// Creates the buckets empty. Each gets a new number, so no late row of an earlier attempt reaches it.
+    pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
+        let Self { backups, caller, .. } = self;
+        for name in &self.leftovers {
+            self.check(Some(name)).await?;
+            if backups.control.bucket_here(name).is_ok() {
+                backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
+            }
+        }
+        let mut buckets = Vec::new();
+        for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
+            self.check(Some(&name)).await?;
+            let options = BucketOptions {
+                strong_fields: Some(strong_fields),
+                partition_by: Some(partition_by),
+                ..BucketOptions::default()
+            };
+            backups.control.order(caller, options.command(&name, definition)).await?;
+            for (called, index) in indexes {
+                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: called, index };
+                backups.control.order(caller, Command::Schema(create)).await?;
+            }
+            if let Some(saved) = fence_floor {
+                let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
+                backups.control.order(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
+            }
+            if !columns.is_empty() {
+                backups.control.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+            }
+            buckets.push(backups.control.bucket_view(&name).await?);
+        }
+        Ok(buckets)
+    }
+
+    /// Lets clients into some buckets. They are from the backup of the time `made`.
+    pub(super) async fn open(&self, made: &str, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+        self.check(None).await?;
+        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
+
+        let old = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
+        let old = old.filter(|old| old.attempt == Some(self.attempt)).ok_or_else(superseded)?;
+        let mut new = Unfinished { opened_from: Some(made.to_owned()), ..old.clone() };
+        new.closed.retain(|name| !filled.contains_key(name));
+        // The other buckets were given up.
+        if new.closed.is_empty() {
+            return self.finish(filled).await;
+        }
+
+        let what = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
+        self.backups
+            .control
+            .order_as(&self.caller, AuditAction::Internal, what, new.replacing(&old, Level::THREE))
+            .await
+            .map(drop)
+    }
+
+    /// Opens the last buckets, and ends the restore.
+    pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+        self.check(None).await?;
+        filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
+        let Some(name) = self.marker.clone() else { return Ok(()) };
+        let what = "finishes the restore".to_owned();
+        self.backups
+            .control
+            .order_as(&self.caller, AuditAction::Internal, what, Command::RemoveBucket { name })
+            .await
+            .map(drop)
+    }
+
+    /// Fails when the bucket is gone, or the caller has lost its access.
+    pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
+        self.backups.control.recheck(&self.caller)?;
+        self.backups.control.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
+    }
+
+    /// Fails unless this is still the latest attempt, and `bucket` is still closed.
+    async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+        self.backups.control.recheck(&self.caller)?;
+        let Some(marker) = &self.marker else { return Ok(()) };
+        self.backups.control.group.catch_up().await?;
+        let holds = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
+            record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
+        });
+        if holds { Ok(()) } else { Err(superseded()) }
+    }
+}
+
+fn superseded() -> NodeError {
+    NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
+}
+
+/// Plans by the leader's state, once no earlier attempt runs.
+async fn plan(backups: &Backups, marker: &str, made: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+    let deadline = time::mono() + TAKEOVER_WAIT;
+    loop {
+        backups.control.group.catch_up().await?;
+        let start = backups.control.state().plan_restore(marker, made, targets).map_err(refused)?;
+        let Start::Again(earlier) = &start else { return Ok(start) };
+        if backups.is_interrupted(earlier) {
+            return Ok(start);
+        }
+        if time::mono() >= deadline {
+            return Err(refused("the same restore is still running; wait for it to finish"));
+        }
+        tokio::time::sleep(TAKEOVER_POLL).await;
+    }
+}

@@ -1,0 +1,240 @@
+//! Saves and restores the files of a bucket. A backup follows each row to its chunks. Without a snapshot, it begins a
+//! file again if they are deleted meanwhile. A restore uploads each file like a client.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::format::{Part, Writer};
+use super::{Output, failed, refused};
+use ringfort_base::checksum::Running;
+use ringfort_base::id::BucketId;
+use ringfort_base::limits::LIST_PAGE_MAX;
+use ringfort_base::{codec, time};
+use ringfort_features::files::{FileBucket, FileRef, Files, Retries, UploadOptions};
+use ringfort_kv::list::Range;
+use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::files::Version;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_transfer::export::retries::PageRetries;
+
+/// Files that a restore stores at a time, so that small ones share syncs.
+const UPLOADS_AT_ONCE: usize = 16;
+
+/// A file; its bytes follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileHead {
+    #[serde(flatten)]
+    key: SavedKey,
+    size: u64,
+    sha256: String,
+    content_type: String,
+    at: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum SavedKey {
+    Key(String),
+    KeyB64(String),
+}
+
+impl FileHead {
+    fn of(key: &Key, version: &Version) -> Self {
+        let encoded = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
+        Self {
+            key: key.as_text().map_or_else(encoded, |text| SavedKey::Key(text.to_owned())),
+            size: version.size,
+            sha256: codec::hex(&version.sha256),
+            content_type: version.content_type.clone(),
+            at: time::rfc3339(version.at_ms),
+        }
+    }
+
+    pub fn parse(self) -> Result<(Key, UploadOptions), NodeError> {
+        let key = match self.key {
+            SavedKey::Key(text) => text.into_bytes(),
+            SavedKey::KeyB64(text) => decode(&text)?,
+        };
+        let options = UploadOptions {
+            content_type: self.content_type,
+            size: Some(self.size),
+            sha256: Some(codec::from_hex(&self.sha256).ok_or_else(damaged)?),
+            at_ms: time::parse_rfc3339(&self.at),
+            ..UploadOptions::default()
+        };
+        Ok((Key::new(key)?, options))
+    }
+}
+
+fn damaged() -> NodeError {
+    refused("the backup is damaged: one of its files does not match its SHA-256")
+}
+
+fn decode(text: &str) -> Result<Vec<u8>, NodeError> {
+    codec::from_base64(text).ok_or_else(damaged)
+}
+
+pub(super) async fn save(
+    mut writer: Writer,
+    head: Part,
+    files: &Arc<Files>,
+    snapshot: Option<&Arc<Snapshot>>,
+    (name, id): (&str, BucketId),
+    output: &Output<'_>,
+) -> Result<Writer, NodeError> {
+    let bucket = &files.bucket_by_id(name, id).ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?;
+    writer.part(&head).map_err(failed)?;
+    let mut next = Some(Vec::new());
+    while let Some(after) = next {
+        let range = Range { prefix: Vec::new(), after, way: Way::Forward };
+        let mut retries = PageRetries::default();
+        let page = loop {
+            let listed = match snapshot {
+                Some(snapshot) => files.list_at(snapshot, bucket, range.clone(), LIST_PAGE_MAX).await,
+                None => files.list(bucket, range.clone(), LIST_PAGE_MAX).await,
+            };
+            match listed {
+                Ok(page) => break page,
+                Err(error) => retries.after(error).await?,
+            }
+        };
+
+        for (file, version) in page.files {
+            writer = save_file(writer, files, snapshot, &file, version, output).await?;
+        }
+        next = page.next;
+    }
+    Ok(writer)
+}
+
+async fn save_file(
+    mut writer: Writer,
+    files: &Arc<Files>,
+    snapshot: Option<&Arc<Snapshot>>,
+    file: &FileRef,
+    listed: Version,
+    output: &Output<'_>,
+) -> Result<Writer, NodeError> {
+    let mut wanted = Some(listed);
+    let mut is_pinned = false;
+    while let Some(version) = wanted.take() {
+        writer.part(&Part::File(FileHead::of(file.key(), &version))).map_err(failed)?;
+        let mut download = files.download(file.clone(), version.clone(), 0..version.size).at(snapshot);
+        let mut retries = PageRetries::default();
+        loop {
+            let began = time::mono();
+            match download.next().await {
+                Ok(Some(bytes)) => {
+                    let write = move |writer: &mut Writer| writer.part(&Part::Bytes(codec::base64(&bytes)));
+                    writer = output.write(writer, began, write).await?;
+                    retries = PageRetries::default();
+                }
+                Ok(None) => break,
+                // Without the pin, a client that replaces the file in a loop would make every backup fail.
+                Err(NodeError::FileChanged) if !is_pinned => {
+                    writer.part(&Part::Abandoned {}).map_err(failed)?;
+                    wanted = files.pin(file).await?;
+                    is_pinned = true;
+                    break;
+                }
+                Err(error) => retries.after(error).await?,
+            }
+        }
+    }
+    Ok(writer)
+}
+
+/// Checks each file of a backup against its digest, before the restore changes anything.
+#[derive(Default)]
+pub(super) struct Verifier(Option<(UploadOptions, Running)>);
+
+impl Verifier {
+    pub(super) fn take(&mut self, part: &Part) -> Result<(), NodeError> {
+        if let Part::Bytes(text) = part {
+            self.0.as_mut().ok_or_else(damaged)?.1.add(&decode(text)?);
+            return Ok(());
+        }
+        self.0.take_if(|_| matches!(part, Part::Abandoned {}));
+        self.end_file()?;
+        if let Part::File(head) = part {
+            self.0 = Some((head.clone().parse()?.1, Running::default()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_file(&mut self) -> Result<(), NodeError> {
+        let is_whole = self.0.take().is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
+        if is_whole { Ok(()) } else { Err(damaged()) }
+    }
+}
+
+/// Uploads the files of a backup. Its methods block.
+pub(super) struct Uploader {
+    files: Arc<Files>,
+    /// The body of the last upload.
+    body: Option<mpsc::Sender<io::Result<Bytes>>>,
+    uploads: VecDeque<JoinHandle<Result<Version, NodeError>>>,
+    stored: u64,
+}
+
+impl Uploader {
+    pub(super) fn new(files: Arc<Files>) -> Self {
+        Self { files, body: None, uploads: VecDeque::new(), stored: 0 }
+    }
+
+    pub(super) fn take(&mut self, bucket: &Arc<FileBucket>, part: &Part) -> Result<(), NodeError> {
+        if let Part::Bytes(text) = part {
+            let sent = self.body.as_ref().ok_or_else(damaged)?.blocking_send(Ok(decode(text)?.into()));
+            // An upload that has ended early has an error.
+            return sent.or_else(|_ended| self.wait_until(0));
+        }
+        self.body = None;
+        if let Part::Abandoned {} = part {
+            // It fails for its missing bytes, and removes the others.
+            self.uploads.pop_back();
+        }
+        if let Part::File(head) = part {
+            self.wait_until(UPLOADS_AT_ONCE - 1)?;
+            let (key, options) = head.clone().parse()?;
+            let (body, pieces) = mpsc::channel(2);
+            let files = Arc::clone(&self.files);
+            let file = bucket.file(key);
+            self.body = Some(body);
+            self.uploads.push_back(worker::spawn("file-restore", async move {
+                let mut retries = Retries::default();
+                loop {
+                    match files.begin_upload(&Caller::local(), file.clone(), options.clone()).await {
+                        Ok(upload) => return upload.receive(pieces).await,
+                        Err(error) => retries.after(error).await?,
+                    }
+                }
+            }));
+        }
+        Ok(())
+    }
+
+    /// Waits for all uploads, and returns their number.
+    pub(super) fn finish(mut self) -> Result<u64, NodeError> {
+        self.body = None;
+        self.wait_until(0).map(|()| self.stored)
+    }
+
+    fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
+        for upload in self.uploads.drain(..self.uploads.len().saturating_sub(left)) {
+            Handle::current().block_on(upload).unwrap_or(Err(NodeError::Unknown))?;
+            self.stored += 1;
+        }
+        Ok(())
+    }
+}

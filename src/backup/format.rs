@@ -1,0 +1,316 @@
+//! The backup file format: gzipped JSON lines, so that standard tools can always read it (`gunzip -c FILE | less`).
+//!
+//! ```text
+//! {"backup":{"format":1,"release":"0.2.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
+//! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
+//! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
+//! {"version":{"document":"tariff","number":1,…}}                    format 2
+//! {"app":"…"}                                                       format 3; the next 64 KiB of the app's package, in base64
+//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any
+//! order
+//! {"key":"a","value":1}
+//! {"versions":{"highest_ms":1797768000000}}                         format 4; the time in that bucket's highest version
+//! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
+//! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
+//! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
+//! {"abandoned":{}}                                                  that file was deleted or replaced; ignore it
+//! {"undelivered":{"sink":"erp","bucket":"devices","entry":"…"}}     format 2
+//! {"end":{"lines":4,"sha256":"…"}}                                  covers all earlier lines
+//! ```
+//! A reader must not trust a file until it has checked the last line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::io::{BufRead, BufReader, Read, Write};
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use ringfort_proto::kv::index;
+use serde::{Deserialize, Serialize};
+
+use super::file_buckets::FileHead;
+use ringfort_base::checksum::Running;
+use ringfort_base::limits::MERGED_BYTES_MAX;
+use ringfort_base::{codec, compressed};
+use ringfort_features::documents::backup::SavedVersion;
+use ringfort_features::fleets::manage::SavedFleet;
+use ringfort_features::sinks::saved::SavedChange;
+use ringfort_features::tasks::saved::SavedTask;
+use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::members::LayoutCommit;
+use ringfort_proto::control::{Token, User};
+use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
+use ringfort_proto::log::sink;
+use ringfort_proto::sources;
+
+/// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
+/// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
+/// bucket's `partition_by` and `left_out`.
+pub const FORMAT: u32 = of_level(Level::NEWEST);
+
+/// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
+#[must_use]
+pub const fn of_level(level: Level) -> u32 {
+    level.0 as u32 + 1
+}
+
+/// Room for the largest object that a merge can produce, in base64.
+const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// The first line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// See [`FORMAT`].
+    pub format: u32,
+    /// The release that wrote it.
+    pub release: String,
+    pub cluster: String,
+    /// The name of the node that wrote it.
+    pub node: String,
+    pub at: String,
+}
+
+/// Users, tokens and other cluster-wide configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Access {
+    /// By name, with hashes of their passwords.
+    pub users: BTreeMap<String, User>,
+    /// With hashes of their secrets.
+    pub tokens: Vec<Token>,
+    pub layout_commit: LayoutCommit,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tasks: BTreeMap<String, SavedTask>,
+    /// Without their secrets. Their tasks are not among `tasks`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sources: BTreeMap<String, sources::definition::Document>,
+    /// Without their secrets.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sinks: BTreeMap<String, sink::Document>,
+    /// Without passwords, and without addresses that have a secret in them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
+    /// The buckets for which objects may hold puts of an earlier version of the app.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub app_outputs: BTreeSet<String>,
+}
+
+/// A bucket; its values follow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketHead {
+    pub name: String,
+    pub definition: Definition,
+    /// The order of its columns in a CSV export.
+    pub columns: Vec<String>,
+    /// Only for a register: see `proto::register`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence_floor: Option<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub strong_fields: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
+    pub partition_by: PartitionBy,
+    /// A restore builds their rows again.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: BTreeMap<String, index::Definition>,
+    /// The backup has none of its values, because of `backup_without`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub left_out: bool,
+}
+
+impl BucketHead {
+    /// Whether it holds jobs or an app's objects.
+    pub(super) fn holds_work(&self) -> bool {
+        let kind = self.definition.kind;
+        kind == Kind::Queue || (kind == Kind::Strong && self.indexes.contains_key(ALARMS_INDEX))
+    }
+}
+
+/// The last line.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    pub lines: u64,
+    pub sha256: String,
+}
+
+/// A line that is not a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Part {
+    /// The first line.
+    Backup(Head),
+    /// The second line.
+    Access(Access),
+    /// These follow the second line.
+    Fleet(SavedFleet),
+    /// One version of a document. These come before the first bucket.
+    Version(SavedVersion),
+    /// The next bytes of the app's package, in base64. These come before the documents.
+    App(String),
+    /// Before the values of a bucket.
+    Bucket(BucketHead),
+    /// After the values of a bucket.
+    Versions {
+        highest_ms: u64,
+    },
+    /// After the rows of a register, before its refused states.
+    Refused {
+        register: String,
+    },
+    File(FileHead),
+    /// The next bytes of the last file, in base64.
+    Bytes(String),
+    /// The last file is incomplete. Its new version follows, if it has one.
+    Abandoned {},
+    /// These follow the last bucket.
+    Undelivered(SavedChange),
+    End(End),
+}
+
+/// Writes a backup into a buffer that the caller drains with [`Writer::take`].
+pub struct Writer {
+    gzip: GzEncoder<Vec<u8>>,
+    lines: u64,
+    sum: Running,
+}
+
+impl Default for Writer {
+    fn default() -> Self {
+        // Stronger compression would cost a serving node more than it saves on disk.
+        Self { gzip: GzEncoder::new(Vec::new(), Compression::fast()), lines: 0, sum: Running::default() }
+    }
+}
+
+impl Writer {
+    pub fn part(&mut self, part: &Part) -> io::Result<()> {
+        let mut line = serde_json::to_vec(part)?;
+        line.push(b'\n');
+        self.lines(&line)
+    }
+
+    /// Writes complete lines of an export.
+    pub fn lines(&mut self, lines: &[u8]) -> io::Result<()> {
+        self.lines += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
+        self.sum.add(lines);
+        self.gzip.write_all(lines)
+    }
+
+    pub(super) fn line_count(&self) -> u64 {
+        self.lines
+    }
+
+    /// Takes the compressed bytes that are ready.
+    pub fn take(&mut self) -> Vec<u8> {
+        std::mem::take(self.gzip.get_mut())
+    }
+
+    /// Writes the last line and returns the remaining bytes.
+    pub fn end(mut self) -> io::Result<Vec<u8>> {
+        let end = End { lines: self.lines, sha256: codec::hex(&self.sum.sum()) };
+        self.part(&Part::End(end))?;
+        self.gzip.finish()
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Line<'l> {
+    Part(Box<Part>),
+    /// A line in the export format.
+    Value(&'l [u8]),
+}
+
+/// A position between two lines of the unpacked file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Mark {
+    pub bytes: u64,
+    pub lines: u64,
+    /// A fast hash of all earlier lines, with which a later pass checks a part of the file.
+    digest: u64,
+}
+
+/// Reads and verifies a backup. Its errors are sentences for the user.
+pub struct Reader<'r> {
+    from: BufReader<Box<dyn Read + 'r>>,
+    line: Vec<u8>,
+    mark: Mark,
+    /// `None` once lines were skipped.
+    sum: Option<Running>,
+}
+
+fn damaged(error: io::Error) -> String {
+    let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
+    if is_cut { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
+}
+
+impl<'r> Reader<'r> {
+    /// Also accepts a backup that was unpacked or compressed again.
+    pub fn open(from: impl Read + 'r) -> Result<Self, String> {
+        let plain = compressed::unpacked(from).map_err(|error| {
+            if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
+        })?;
+        let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
+        Ok(Self { from, line: Vec::new(), mark: Mark::default(), sum: Some(Running::default()) })
+    }
+
+    /// The number of the line that was read last, from 1.
+    pub fn number(&self) -> u64 {
+        self.mark.lines
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    /// Moves ahead to a mark of an earlier pass. The last line can no longer be read.
+    pub(super) fn skip_to(&mut self, mark: Mark) -> Result<(), String> {
+        let skipped = mark.bytes.saturating_sub(self.mark.bytes);
+        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(damaged)?;
+        self.mark = mark;
+        self.sum = None;
+        Ok(())
+    }
+
+    /// Returns `None` after the last line, once the checksum has matched.
+    pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
+        self.line.clear();
+        let most = LINE_BYTES_MAX;
+        (&mut self.from).take(most).read_until(b'\n', &mut self.line).map_err(damaged)?;
+        if self.line.last() != Some(&b'\n') {
+            let is_long = self.line.len() as u64 == most;
+            let what = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
+            return Err(what.to_owned());
+        }
+        let Mark { bytes, lines, digest } = self.mark;
+        let digest = xxhash_rust::xxh3::xxh3_64(&self.line).wrapping_add(digest.rotate_left(1));
+        self.mark = Mark { bytes: bytes + self.line.len() as u64, lines: lines + 1, digest };
+
+        // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
+        // JSON.
+        if self.line.ends_with(b"\r\n") {
+            self.line.remove(self.line.len() - 2);
+        }
+        if lines == 0 && self.line.starts_with(BYTE_ORDER_MARK) {
+            self.line.drain(..BYTE_ORDER_MARK.len());
+        }
+
+        if self.line.starts_with(b"{\"key") {
+            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
+            return Ok(Some(Line::Value(self.line.trim_ascii_end())));
+        }
+        let part: Part = serde_json::from_slice(&self.line)
+            .map_err(|error| format!("line {} is damaged, or of a newer release: {error}", lines + 1))?;
+        let Part::End(end) = &part else {
+            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
+            return Ok(Some(Line::Part(Box::new(part))));
+        };
+
+        if end.lines != lines || self.sum.as_ref().is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256) {
+            return Err("the file is damaged: its checksum is not that of its lines".to_owned());
+        }
+        match self.from.fill_buf().map_err(damaged)? {
+            [] => Ok(None),
+            _ => Err("the file is damaged: something follows its end".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Streams a backup of everything that users and devices have stored, from any node and while it serves. It asks as
+//! many owners of each key as a read does, so it contains every write that was acknowledged before it began. With an
+//! app or a queue it reads a snapshot, because work then moves between keys.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use ringfort_proto::control::{Bucket, Refused, State};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::claim::Attempts;
+use crate::format::{Access, BucketHead, Head, Part, Writer};
+use crate::pace::Pace;
+use crate::plan::Planned;
+use crate::progress::{Job, Jobs, Step};
+use ringfort_base::{release, time};
+use ringfort_features::documents::DocumentService;
+use ringfort_features::files::Files;
+use ringfort_features::fleets::manage;
+use ringfort_features::sinks::{SinkService, saved};
+use ringfort_features::tasks::TaskService;
+use ringfort_features::tasks::saved::SavedTask;
+use ringfort_kv::Keys;
+use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::documents::Documents;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::Stamp;
+use ringfort_proto::register::refused_bucket;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::{DataDisk, Pieces};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::{Configuration, shared};
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+use ringfort_store::partition::open::DiskStore;
+use ringfort_transfer::export;
+use ringfort_transfer::export::Lines;
+use ringfort_transfer::export::retries::PageRetries;
+
+pub mod app;
+mod claim;
+pub mod encryption;
+pub mod file_buckets;
+mod files;
+pub mod format;
+mod health;
+mod pace;
+mod plan;
+pub mod progress;
+pub mod restore;
+mod room;
+pub mod s3;
+pub mod scheduler;
+pub mod view;
+
+const DOING: &str = "writing a backup";
+
+/// Pieces waiting for a slow reader.
+const PIECES_AHEAD: usize = 2;
+
+/// A backup that is being made.
+pub struct NewBackup {
+    /// The name for its file.
+    pub name: String,
+    pub pieces: Pieces,
+    /// Set once a value is saved.
+    has_values: Arc<OnceLock<()>>,
+    /// Keeps the backup listed as running until it is stored.
+    _job: Arc<Job>,
+    /// An estimate of the values before compression.
+    raw_bytes: u64,
+}
+
+/// Makes backups, on request and by a schedule, and restores them.
+pub struct Backups {
+    control: Arc<Control>,
+    cluster: Arc<Cluster>,
+    keys: Keys,
+    tasks: Arc<TaskService>,
+    documents: Arc<DocumentService>,
+    sinks: Arc<SinkService>,
+    files: Arc<Files>,
+    packages: Arc<dyn app::AppPackages>,
+    disk: Arc<DataDisk>,
+    store: Arc<DiskStore>,
+    permits: Arc<Permits>,
+    stopping: Stopping,
+    configuration: Arc<Configuration>,
+    /// When the current schedule began, by the steady clock.
+    scheduled_ms: AtomicU64,
+    /// Why the last scheduled backup failed.
+    failed: Mutex<Option<String>>,
+    /// When this node was last up to date with its backups, by the steady clock.
+    good_ms: AtomicU64,
+    attempts: Attempts,
+    jobs: Jobs,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupFile {
+    pub name: String,
+    pub bytes: u64,
+    pub at: String,
+}
+
+fn failed(source: io::Error) -> NodeError {
+    NodeError::Io { doing: DOING, source }
+}
+
+fn refused(what: impl std::fmt::Display) -> NodeError {
+    NodeError::Unsuitable(format!("{what}; nothing was changed"))
+}
+
+impl Backups {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        tasks: Arc<TaskService>,
+        documents: Arc<DocumentService>,
+        sinks: Arc<SinkService>,
+        files: Arc<Files>,
+        packages: Arc<dyn app::AppPackages>,
+    ) -> Self {
+        Self {
+            control: runtime.control.clone(),
+            cluster: runtime.cluster.clone(),
+            keys,
+            tasks,
+            documents,
+            sinks,
+            files,
+            packages,
+            disk: runtime.disk.clone(),
+            store: runtime.store.clone(),
+            permits: runtime.permits.clone(),
+            stopping: runtime.stopping.clone(),
+            configuration: runtime.configuration.clone(),
+            scheduled_ms: AtomicU64::new(time::steady_ms().0),
+            failed: Mutex::default(),
+            good_ms: AtomicU64::new(time::steady_ms().0),
+            attempts: Attempts::default(),
+            jobs: Jobs::default(),
+        }
+    }
+
+    /// Writes what comes before the documents.
+    async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
+        let head = Head {
+            format: format::of_level(state.level()),
+            release: release::own().to_owned(),
+            cluster: self.cluster.who.cluster.to_string(),
+            node: self.cluster.who.name.clone(),
+            at: time::rfc3339(at_ms),
+        };
+        let mut writer = Writer::default();
+        writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access_of(state)))).map_err(failed)?;
+        manage::saved(state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+        let Some(current) = state.sections.app.current() else { return Ok(writer) };
+        let package = self.packages.read(current.package).await?;
+        worker::block(DOING, move || app::save(writer, &package).map_err(failed)).await
+    }
+
+    /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
+    pub async fn make(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
+        self.make_without(caller, BTreeSet::new()).await
+    }
+
+    async fn make_automatic(&self) -> Result<NewBackup, NodeError> {
+        self.make_without(&Caller::local(), self.left_out()).await
+    }
+
+    /// The buckets whose values automatic backups lack. An older release would restore them empty without a word.
+    pub fn left_out(&self) -> BTreeSet<String> {
+        let state = self.control.state();
+        let mut names = self.configuration.now().backup_without.clone();
+
+        // Objects that began anew would number their puts anew, and overwrite what they had put before.
+        let is_optional = |bucket: &Bucket| {
+            !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
+        };
+        names.retain(|name| state.level() >= Level::THREE && state.buckets.get(name).is_some_and(is_optional));
+        names
+    }
+
+    /// The size of an automatic backup before compression, as an estimate.
+    fn planned_bytes(&self) -> u64 {
+        let buckets = plan::buckets(&self.control.view(), &self.store, self.cluster.who.node, &self.left_out());
+        buckets.iter().map(|planned| planned.size.bytes).sum()
+    }
+
+    async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+        let mut made = Box::pin(self.stream(caller, without)).await?;
+
+        // The key may have been set at another machine a moment ago.
+        self.configuration.change_machine(|_| {});
+        let keys = &self.configuration.now().backup_keys;
+        if !keys.is_empty() {
+            made.pieces = encryption::encrypted(keys, made.pieces).map_err(failed)?;
+            made.name += ringfort_proto::kv::backup::ENCRYPTED;
+        }
+        Ok(made)
+    }
+
+    /// Whether the cluster may be waiting for a restore.
+    fn is_cluster_empty(&self) -> bool {
+        let state = self.control.state();
+        state.visible_buckets().next().is_none() && state.tasks.all.is_empty()
+    }
+
+    /// `None` if the cluster has no work that moves between keys.
+    async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
+        let state = self.control.state();
+        let has_queue = state.visible_buckets().any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
+        if !has_queue && state.sections.app.current().is_none() {
+            return Ok(None);
+        }
+
+        let why = "a backup of an app or a queue needs release 0.5.0 on most machines; let the update reach them";
+        self.keys.snapshot().await?.ok_or_else(|| Refused::Level(why.to_owned()).into()).map(Some)
+    }
+
+    async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+        let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
+        let place = Arc::new(self.permits.long_job()?);
+        // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
+        // runs.
+        if self.control.group.catch_up().await.is_ok() {
+            let lacking: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
+            self.control.note(caller, AuditAction::Inspect, format!("makes a backup{lacking}")).await?;
+        }
+
+        let at_ms = self.cluster.time_ms();
+        let snapshot = Box::pin(self.snapshot()).await?;
+        let view = snapshot.as_ref().map_or_else(|| self.control.view(), |snapshot| Arc::clone(&snapshot.view));
+        let state = Arc::clone(&view.state);
+        if state.is_being_restored() {
+            state
+                .unfinished_restores()
+                .flat_map(|restore| restore.closed)
+                .try_for_each(|name| view.check_open(&name))?;
+        }
+        let writer = self.begin_file(&state, at_ms).await?;
+
+        let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
+        let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(Planned::weight).sum());
+        let has_values = Arc::new(OnceLock::new());
+        let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
+        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let made = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
+
+        let keys = self.keys.clone();
+        let documents = Arc::clone(&self.documents);
+        let sinks = Arc::clone(&self.sinks);
+        let pace = Pace::new(Arc::clone(&self.permits), Arc::clone(&self.store));
+        let files = Arc::clone(&self.files);
+        worker::feed("backup", to.clone(), async move {
+            let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&place));
+            let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
+            for planned @ Planned { bucket, head: BucketHead { name, left_out, .. }, .. } in &buckets {
+                let Ok(mut writer) = saved else { break };
+                let head = Part::Bucket(planned.head.clone());
+                if *left_out {
+                    saved = writer.part(&head).map(|()| writer).map_err(failed);
+                    continue;
+                }
+
+                let row_weight = planned.row_weight();
+                let output = Output { to: &to, pace: &pace, has_values: &has_values, job: &job, row_weight };
+                let versions_from =
+                    (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
+                saved = if bucket.definition.kind == Kind::File {
+                    Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
+                        .await
+                } else {
+                    save(writer, head, rows_of(bucket), versions_from, &output).await
+                };
+                if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
+                    let Ok(writer) = saved else { break };
+                    let head = Part::Refused { register: name.clone() };
+                    saved = save(writer, head, rows_of(refused), None, &output).await;
+                }
+            }
+            let walks = saved::walks(&state, snapshot.as_ref());
+            let last = match async { save_undelivered(saved?, &sinks, walks, &to).await }.await {
+                Ok(writer) => writer.end().map(Into::into),
+                // The client has gone.
+                Err(_) if to.is_closed() => return,
+                Err(error) => {
+                    tracing::error!(%error, "a backup broke off");
+                    Err(io::Error::other(error))
+                }
+            };
+            let _gone = to.send(last).await;
+        });
+        Ok(made)
+    }
+}
+
+/// Where the buckets of a backup go.
+struct Output<'o> {
+    to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
+    pace: &'o Pace,
+    job: &'o Job,
+    row_weight: u64,
+    has_values: &'o OnceLock<()>,
+}
+
+impl Output<'_> {
+    /// Compresses and sends one piece.
+    async fn write(
+        &self,
+        mut writer: Writer,
+        began: Instant,
+        piece: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
+    ) -> Result<Writer, NodeError> {
+        let lines_before = writer.line_count();
+        writer = worker::block(DOING, move || piece(&mut writer).map(|()| writer).map_err(failed)).await?;
+        self.has_values.get_or_init(|| ());
+        self.job.advance((writer.line_count() - lines_before) * self.row_weight);
+
+        let ready = writer.take();
+        let took = began.elapsed();
+        if !ready.is_empty() && self.to.send(Ok(ready.into())).await.is_err() {
+            return Err(NodeError::Unknown);
+        }
+        self.pace.yield_after(took).await;
+        Ok(writer)
+    }
+}
+
+/// Writes a bucket of values. With `versions_from` it also records the highest stamp, which is at least that one.
+async fn save(
+    mut writer: Writer,
+    head: Part,
+    mut lines: Lines,
+    versions_from: Option<Stamp>,
+    output: &Output<'_>,
+) -> Result<Writer, NodeError> {
+    writer.part(&head).map_err(failed)?;
+    loop {
+        let began = time::mono();
+        let (piece, rest) = lines.next().await?;
+        let Some(piece) = piece else {
+            if let Some(Stamp(highest)) = versions_from.and(versions_from.max(rest.highest_stamp())) {
+                writer.part(&Part::Versions { highest_ms: highest >> 16 }).map_err(failed)?;
+            }
+            return Ok(writer);
+        };
+        lines = rest;
+        writer = output.write(writer, began, move |writer| writer.lines(&piece)).await?;
+    }
+}
+
+async fn save_undelivered(
+    mut writer: Writer,
+    sinks: &SinkService,
+    walks: Vec<saved::Undelivered>,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for mut walk in walks {
+        while let Some(changes) = next_undelivered(sinks, &mut walk).await? {
+            let write = move || {
+                changes
+                    .into_iter()
+                    .try_for_each(|change| writer.part(&Part::Undelivered(change)))
+                    .map(|()| writer)
+                    .map_err(failed)
+            };
+            writer = worker::block(DOING, write).await?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
+}
+
+async fn next_undelivered(
+    sinks: &SinkService,
+    walk: &mut saved::Undelivered,
+) -> Result<Option<Vec<saved::SavedChange>>, NodeError> {
+    let mut retries = PageRetries::default();
+    loop {
+        match sinks.undelivered(walk).await {
+            Err(error) => retries.after(error).await?,
+            page => return page,
+        }
+    }
+}
+
+async fn save_documents(
+    mut writer: Writer,
+    service: &DocumentService,
+    documents: &Documents,
+    to: &mpsc::Sender<io::Result<bytes::Bytes>>,
+) -> Result<Writer, NodeError> {
+    for (name, document) in &documents.all {
+        for version in &document.versions {
+            writer.part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?)).map_err(failed)?;
+            let ready = writer.take();
+            if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
+                return Err(NodeError::Unknown);
+            }
+        }
+    }
+    Ok(writer)
+}
+
+/// Users, tokens, settings and the definitions of jobs, as a backup holds them.
+fn access_of(state: &State) -> Access {
+    let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
+    Access {
+        users: (*state.users).clone(),
+        tokens: state.tokens.values().cloned().collect(),
+        layout_commit: state.layout_commit,
+        app_outputs: state.sections.app_site.outputs.clone(),
+        sinks: saved::documents(state),
+        settings: shared::for_backup(state),
+        tasks: tasks
+            .map(|(name, task)| (name.clone(), SavedTask::of(task, state.sections.app.paused.contains(name))))
+            .collect(),
+        sources: state
+            .sources()
+            .map(|(name, source, task)| {
+                let mut document = source.definition.document(&task.definition);
+                document.from = ringfort_base::redact::secret_parameters(&document.from);
+                (name.clone(), document)
+            })
+            .collect(),
+    }
+}

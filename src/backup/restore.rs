@@ -1,0 +1,451 @@
+//! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
+//! anything changes, and existing data is never replaced. Clients get 503 for each bucket until its values are back.
+
+mod contents;
+mod definitions;
+mod stages;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use crate::claim::Claim;
+use crate::format::Access;
+use crate::progress::{Job, Step};
+use crate::{Backups, refused};
+use contents::{Contents, Section, Upload};
+use ringfort_base::limits::CLOCK_SKEW_MAX;
+use ringfort_base::redact::Redacted;
+use ringfort_base::time;
+use ringfort_features::fleets::manage;
+use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Command, Refused, State, restore};
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_runtime::admission::Permit;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_transfer::import::storing::{Progress, Storing};
+use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
+use stages::{Cursor, Target};
+
+const OLD_OBJECTS_WARNING: &str = "the app's objects are as old as the backup; if they number their puts, they will \
+    overwrite the newer values of a bucket that you fill from elsewhere, so advance their counters first";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Restore only this bucket. `None` restores everything into a new cluster.
+    pub bucket: Option<String>,
+    /// The bucket's new name. `None` keeps the saved one.
+    pub called: Option<String>,
+    pub without_app: bool,
+    /// These buckets come back empty.
+    pub without: BTreeSet<String>,
+    /// The app waits until an admin starts it.
+    pub hold_app: bool,
+    /// The text of a key file, for an encrypted backup.
+    pub key: Option<Redacted<String>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RestoreReport {
+    /// When the backup began.
+    pub made: String,
+    pub buckets: Vec<String>,
+    /// Values and files stored durably.
+    pub stored: u64,
+    /// Values skipped because they had expired.
+    pub expired: u64,
+    pub users: u64,
+    pub tokens: u64,
+    /// Users, tokens, tasks and documents whose names were already taken, and settings that kept their current values.
+    pub kept: Vec<String>,
+    /// What the operator has to add.
+    #[serde(default)]
+    pub notes: Vec<String>,
+}
+
+impl RestoreReport {
+    fn note_removed(&mut self, what: &str, address: &str) {
+        let names = ringfort_base::redact::removed_parameters(address).join("`, `");
+        if !names.is_empty() {
+            self.notes
+                .push(format!("the address of {what} lacks the secret `{names}`; set it again before you resume it"));
+        }
+    }
+}
+
+/// A backup that was checked and can be restored here.
+pub struct Restore {
+    backups: Arc<Backups>,
+    caller: Caller,
+    file: Upload,
+    options: RestoreOptions,
+    contents: Contents,
+    _place: Permit,
+    claim: Claim,
+    job: Arc<Job>,
+}
+
+struct SavedApp {
+    package: Vec<u8>,
+    /// Its jobs that the version in force lacked.
+    paused: BTreeSet<String>,
+    outputs: BTreeSet<String>,
+}
+
+/// A backup does not say which secrets it has left out, but its settings tell which there may have been.
+fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
+    let signs = [
+        ("mail_user", "`mail_password`"),
+        ("oidc_client", "`oidc_secret`"),
+        ("backup_s3_access_key", "`backup_s3_secret`"),
+        (if settings.contains_key("may_call") { "may_call" } else { "backup_s3_url" }, "a `call_proxy` with a login"),
+        ("may_call", "and the secrets of sinks and sources"),
+    ];
+    let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
+    let likely: Vec<_> = signs
+        .into_iter()
+        .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
+        .map(|(_, it)| it)
+        .collect();
+    (!likely.is_empty()).then(|| {
+        format!("a backup has no secrets for other servers; set those that you use again: {}", likely.join(", "))
+    })
+}
+
+impl RestoreOptions {
+    /// Reads `without` from names that are separated by commas or spaces.
+    #[must_use]
+    pub fn names_in(list: &str) -> BTreeSet<String> {
+        list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// The bucket that is restored; `None` for a whole backup.
+    pub(super) fn target(&self) -> Option<&str> {
+        self.called.as_deref().or(self.bucket.as_deref())
+    }
+
+    fn check(&self) -> Result<(), NodeError> {
+        if self.bucket.is_some() && (self.hold_app || !self.without.is_empty()) {
+            return Err(refused("only the restore of a whole backup can leave buckets out or hold the app"));
+        }
+        let Some(called) = &self.called else { return Ok(()) };
+        if self.bucket.is_none() {
+            return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
+        }
+        if restore::is_marker(called) {
+            return Err(refused("this name is reserved for restores"));
+        }
+        check_bucket_name(called).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))
+    }
+
+    fn wants(&self, bucket: &str) -> bool {
+        // Release 0.2.0 saves the record of an unfinished restore like any bucket.
+        !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+    }
+
+    /// The name under which a bucket is restored.
+    fn name_of(&self, bucket: &str) -> String {
+        self.called.clone().unwrap_or_else(|| bucket.to_owned())
+    }
+}
+
+impl Backups {
+    /// Receives a backup, checks it and closes its buckets. Stores no values.
+    pub async fn begin_restore(
+        self: &Arc<Self>,
+        caller: &Caller,
+        options: RestoreOptions,
+        body: Pieces,
+    ) -> Result<Restore, NodeError> {
+        let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
+        self.begin_restore_as(job, caller, options, body).await
+    }
+
+    pub(super) async fn begin_restore_as(
+        self: &Arc<Self>,
+        job: Arc<Job>,
+        caller: &Caller,
+        options: RestoreOptions,
+        body: Pieces,
+    ) -> Result<Restore, NodeError> {
+        options.check()?;
+        self.check_clock().await?;
+        drop(self.permits.long_job()?);
+        let file = self.disk.take_in(body).await;
+        self.control.recheck(caller)?;
+        let file = Upload { file: file?, key: options.key.clone() };
+        let place = self.permits.long_job()?;
+        let wanted = options.clone();
+        let read = move || Contents::of(&file, &wanted, &job).map(|contents| (file, contents, job));
+        let (file, contents, job) = worker::block("reading a backup", read).await?;
+
+        let wanted: Vec<_> = contents.wanted(&options).into_iter().map(|section| section.head).collect();
+        let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
+            let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
+            return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
+        }
+        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.iter().any(|head| head.left_out)) {
+            return Err(refused(format!(
+                "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
+            )));
+        }
+
+        // Before the saved settings apply, so that a backup cannot vouch for its own app.
+        let state = self.control.state();
+        let has_definitions = state.is_being_restored() && !state.awaits_first_buckets();
+        if !contents.app.is_empty() && !has_definitions {
+            self.packages.check(contents.app.clone().into()).await?;
+        }
+        if options.bucket.is_none() && !has_definitions {
+            let fits = manage::check_restore(&self.control.state(), &contents.fleets);
+            fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
+            self.control.require_level(caller, Level::TWO).await?;
+        }
+        let has_outputs = !contents.app.is_empty() && !contents.access.app_outputs.is_empty();
+        let has_floors = !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty();
+        if options.hold_app || has_outputs || has_floors || wanted.iter().any(|head| !head.partition_by.is_key()) {
+            self.control.require_level(caller, Level::THREE).await?;
+        }
+
+        let names = wanted.into_iter().map(|head| head.name).collect();
+        let claim = Claim::take(self, caller, &contents.made(), restore::marker_of(options.target()), names).await?;
+        Ok(Restore {
+            backups: Arc::clone(self),
+            caller: caller.clone(),
+            file,
+            options,
+            contents,
+            _place: place,
+            claim,
+            job,
+        })
+    }
+
+    /// A restore drops the values that have expired by this node's clock, and takes fences and versions from it.
+    async fn check_clock(&self) -> Result<(), NodeError> {
+        let agreed = self.cluster.wait_for_time().await?;
+        if agreed.doubt_ms + agreed.now_ms.abs_diff(time::wall_ms()) > time::millis(CLOCK_SKEW_MAX) {
+            return Err(NodeError::ClockDisputed);
+        }
+        Ok(())
+    }
+}
+
+impl Restore {
+    /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
+    /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
+    pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
+        let (report, rows) = self.fill(to).await.map_err(|error| {
+            // A line number would not help the user of a restore.
+            let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
+            NodeError::RestoreStopped(error)
+        })?;
+        if rows.rejected == 0 {
+            return Ok(report);
+        }
+        let named = rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}"));
+        Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
+    }
+
+    async fn fill(mut self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
+        let now_ms = self.backups.cluster.time_ms();
+        self.contents.advance_fences(now_ms, self.options.bucket.is_none());
+        let mut report = RestoreReport { made: self.contents.made(), ..RestoreReport::default() };
+
+        if self.restores_definitions() {
+            self.backups.control.order(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
+
+            // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
+            // buckets that are half full.
+            if self.claim.is_exclusive() {
+                self.backups.restore_access(&self.caller, &self.contents, &mut report).await?;
+            }
+            self.file = self.backups.restore_documents(&self.caller, self.file, &mut report).await?;
+        } else if self.claim.is_resumed && self.backups.control.state().sections.app.current().is_some() {
+            if self.options.hold_app {
+                self.backups.hold_app(&self.caller, &mut report).await?;
+            }
+            report.kept.push("the app".to_owned());
+        }
+        let targets = self.create_buckets().await?;
+
+        // The attempt lasts as long as this thread, even if the request is gone.
+        worker::block("restoring a backup", move || {
+            let rows = self.store_and_open(targets, to, &mut report)?;
+            report.stored += rows.stored + rows.unchanged;
+            report.expired = rows.expired;
+            self.report_buckets(&mut report);
+            Ok((report, rows))
+        })
+        .await
+    }
+
+    /// Once the site is in service, a second attempt must not bring back what an admin has removed since.
+    fn restores_definitions(&self) -> bool {
+        self.options.bucket.is_none() && !self.claim.is_resumed
+    }
+
+    async fn create_buckets(&self) -> Result<Vec<Target>, NodeError> {
+        let Self { backups, caller, options, contents, claim, .. } = self;
+        let mut sections = contents.wanted(options);
+        sections.retain(|section| claim.includes(&section.head.name));
+        let buckets = claim.create(sections.iter().map(|section| section.head.clone()).collect()).await?;
+
+        for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()) {
+            if claim.includes(&bucket) {
+                backups.control.order(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
+            }
+        }
+        Ok(sections.into_iter().zip(buckets).map(|(section, bucket)| Target { section, bucket }).collect())
+    }
+
+    /// Blocks.
+    fn store_and_open(
+        &self,
+        targets: Vec<Target>,
+        to: mpsc::Sender<ImportProgress>,
+        report: &mut RestoreReport,
+    ) -> Result<ImportReport, NodeError> {
+        let Self { backups, caller, contents, claim, job, .. } = self;
+        let runtime = tokio::runtime::Handle::current();
+        let mut cursor = Cursor::new(&self.file);
+        job.begin(Step::Restoring, targets.iter().map(Target::weight).sum());
+
+        let rows = targets.iter().map(|it| it.section.lines.end.lines - it.section.lines.start.lines).sum();
+        let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+        let mut storing = targets.first().map(|first| {
+            Storing::new(
+                backups.keys.clone(),
+                first.bucket.clone(),
+                existing,
+                ImportReport::default(),
+                Progress::new(to, rows),
+            )
+        });
+
+        let is_whole = self.options.bucket.is_none();
+        let opens_early = is_whole && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
+        let stages = if opens_early { stages::in_stages(targets) } else { vec![targets] };
+
+        for (number, stage) in stages.iter().enumerate() {
+            for target in stage {
+                report.stored +=
+                    cursor.store(backups, claim, job, storing.as_mut().ok_or(NodeError::Unknown)?, target)?;
+            }
+            let filled = stage.iter().map(|it| (it.section.head.name.clone(), it.bucket.clone())).collect();
+
+            // After the values, or each of them would be logged as a change.
+            if is_whole {
+                let feeds = runtime.block_on(backups.restore_sinks(caller, &contents.access.sinks, &filled, report))?;
+                if !feeds.is_disjoint(&contents.undelivered_feeds) {
+                    cursor.store_undelivered(backups, &contents.undelivered, &feeds)?;
+                }
+            }
+            if number == 0 && self.restores_definitions() {
+                runtime.block_on(Box::pin(self.restore_definitions(report)))?;
+            }
+
+            if number + 1 < stages.len() {
+                runtime.block_on(claim.open(&report.made, &filled))?;
+                job.opened(filled.into_keys());
+            } else {
+                runtime.block_on(claim.finish(&filled))?;
+            }
+        }
+        storing.map_or_else(|| Ok(ImportReport::default()), Storing::finish)
+    }
+
+    /// Restores the jobs, the settings and the app.
+    async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
+        let Self { backups, caller, options, contents, .. } = self;
+        let Access { tasks, sources, settings, app_outputs, .. } = &contents.access;
+        if !self.claim.is_exclusive() {
+            backups.restore_access(caller, contents, report).await?;
+        }
+
+        for (name, task) in tasks {
+            if backups.control.state().tasks.all.contains_key(name) {
+                report.kept.push(format!("task {name}"));
+            }
+            backups.control.recheck(caller)?;
+            if backups.control.state().source(name).is_err() {
+                backups.tasks.restore(caller, name, task).await?;
+            }
+        }
+        for (name, source) in sources {
+            backups.restore_source(caller, name.clone(), source, report).await?;
+        }
+
+        report.kept.extend(backups.configuration.restore(caller, settings).await?);
+        if contents.app.is_empty() {
+            return Ok(());
+        }
+
+        let paused = tasks.iter().filter(|(_, task)| task.paused_by_app).map(|(name, _)| name.clone()).collect();
+        let app = SavedApp { package: contents.app.clone(), paused, outputs: app_outputs.clone() };
+        backups.restore_app(caller, app, options, report).await
+    }
+
+    fn report_buckets(&self, report: &mut RestoreReport) {
+        let Self { options, contents, claim, .. } = self;
+        if options.bucket.is_none() {
+            report.notes.extend(missing_secrets(&contents.access.settings, &self.backups.control.state()));
+        }
+        let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
+        if !contents.app.is_empty() && lacks_values {
+            report.notes.push(OLD_OBJECTS_WARNING.to_owned());
+        }
+
+        for Section { head, .. } in contents.wanted(options) {
+            let name = head.name;
+            report.notes.extend(self.missing_sinks(&name));
+            if head.left_out {
+                report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
+            } else if !claim.includes(&name) {
+                report.kept.extend(self.backups.control.bucket_here(&name).ok().map(|_| format!("bucket {name}")));
+            } else if options.without.contains(&name) {
+                report.notes.push(format!("bucket `{name}` was left out, and is empty"));
+            } else {
+                report.buckets.push(name);
+            }
+        }
+
+        if claim.is_resumed {
+            report.users = contents.access.users.len() as u64;
+            report.tokens = contents.access.tokens.len() as u64;
+            let note =
+                "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
+            report.notes.push(note.to_owned());
+        }
+    }
+
+    /// Only a whole restore brings a bucket's sinks back, and not for a bucket that was given up.
+    fn missing_sinks(&self, bucket: &String) -> Vec<String> {
+        let state = self.backups.control.state();
+        let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
+        saved
+            .filter(|(name, _)| !state.sink(name).is_ok_and(|sink| sink.feeds.contains_key(bucket)))
+            .map(|(name, _)| {
+                format!(
+                    "bucket `{bucket}` no longer feeds sink `{name}`, and its undelivered changes were not restored; \
+                     add it to that sink if you still need it"
+                )
+            })
+            .collect()
+    }
+
+    /// Like [`Restore::run`], without progress events.
+    pub async fn finish(self) -> Result<RestoreReport, NodeError> {
+        let (to, mut told) = mpsc::channel(1);
+        let listen = async { while told.recv().await.is_some() {} };
+        tokio::join!(self.run(to), listen).0
+    }
+}

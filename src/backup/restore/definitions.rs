@@ -1,0 +1,179 @@
+//! Restores what a backup holds beside buckets: the app, documents, sources, sinks, users and tokens.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::contents::{Contents, Upload};
+use super::{RestoreOptions, RestoreReport, SavedApp};
+use crate::format::{Line, Part};
+use crate::{Backups, refused};
+use ringfort_features::fleets::manage;
+use ringfort_proto::app::AppCommand;
+use ringfort_proto::control::members::Change;
+use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::log::sink;
+use ringfort_proto::sources::definition::Document;
+use ringfort_proto::sources::state::{Put, SourceCommand};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+impl Backups {
+    pub(super) async fn hold_app(&self, caller: &Caller, report: &mut RestoreReport) -> Result<(), NodeError> {
+        self.control.order(caller, Command::App(AppCommand::Hold(true))).await?;
+        report.notes.push("the app is held until you run `ringfort app start`, or start it on its page".to_owned());
+        Ok(())
+    }
+
+    pub(super) async fn restore_app(
+        &self,
+        caller: &Caller,
+        app: SavedApp,
+        options: &RestoreOptions,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        if options.hold_app {
+            self.hold_app(caller, report).await?;
+        }
+        if !self.packages.restore(caller, app.package.into(), app.paused).await? {
+            report.kept.push("the app".to_owned());
+        } else if !app.outputs.is_empty() {
+            self.control.order(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
+        }
+
+        let note = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
+        report.notes.push(note.to_owned());
+        Ok(())
+    }
+
+    /// Reads the versions one by one, because all bodies together may be large.
+    pub(super) async fn restore_documents(
+        self: &Arc<Self>,
+        caller: &Caller,
+        file: Upload,
+        report: &mut RestoreReport,
+    ) -> Result<Upload, NodeError> {
+        let backups = Arc::clone(self);
+        let caller = caller.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let read = worker::block("restoring documents", move || {
+            let mut reader = file.read()?;
+            let mut kept = Vec::new();
+            let mut last_numbers = BTreeMap::new();
+            while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
+                if matches!(*part, Part::Bucket(_)) {
+                    break;
+                }
+                let Part::Version(saved) = *part else { continue };
+                let named = format!("document {}", saved.document);
+                let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
+                backups.control.recheck(&caller)?;
+                let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
+                if !kept.contains(&named) && !runtime.block_on(restore)? {
+                    kept.push(named);
+                }
+            }
+            drop(reader);
+            Ok((file, kept))
+        });
+        let (file, kept) = read.await?;
+        report.kept.extend(kept);
+        Ok(file)
+    }
+
+    /// A source comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.
+    pub(super) async fn restore_source(
+        &self,
+        caller: &Caller,
+        name: String,
+        saved: &Document,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        self.control.recheck(caller)?;
+        if self.control.state().tasks.all.contains_key(&name) {
+            report.kept.push(format!("source {name}"));
+            return Ok(());
+        }
+        report.note_removed(&format!("source {name}"), &saved.from);
+        report.notes.push(format!("source `{name}` is paused until you run `ringfort source resume {name}`"));
+        let definition = saved.parse()?;
+        let task = saved.task(&name)?;
+        let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
+        self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
+    }
+
+    /// A sink gets each of its buckets just before that one opens. Returns the new pairs of sink and bucket.
+    pub(super) async fn restore_sinks(
+        &self,
+        caller: &Caller,
+        sinks: &BTreeMap<String, sink::Document>,
+        filled: &BTreeMap<String, Bucket>,
+        report: &mut RestoreReport,
+    ) -> Result<BTreeSet<(String, String)>, NodeError> {
+        let mut feeds = BTreeSet::new();
+        for (name, saved) in sinks {
+            let buckets: Vec<_> = saved.buckets.iter().filter(|it| filled.contains_key(*it)).cloned().collect();
+            if buckets.is_empty() {
+                continue;
+            }
+
+            self.control.recheck(caller)?;
+            match self.control.state().sink(name) {
+                Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
+                    self.sinks.attach(caller, name, &buckets).await?;
+                }
+                Ok(_) => {
+                    report.kept.push(format!("sink {name}"));
+                    continue;
+                }
+                Err(_) => {
+                    report.note_removed(&format!("sink {name}"), &saved.to);
+                    self.sinks
+                        .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
+                        .await?;
+                    report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
+                }
+            }
+            feeds.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));
+        }
+        Ok(feeds)
+    }
+
+    /// Existing users and tokens are not overwritten, so that the operator keeps access.
+    pub(super) async fn restore_access(
+        &self,
+        caller: &Caller,
+        Contents { access, fleets, .. }: &Contents,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
+        let here = self.control.state();
+        for (name, user) in access.users.clone() {
+            self.control.recheck(caller)?;
+            match here.users.get(&name) {
+                // An earlier attempt restored it.
+                Some(known) if *known == user => report.users += 1,
+                Some(_) => report.kept.push(format!("user {name}")),
+                None => {
+                    self.control.order(caller, Command::PutUser { name, user }).await?;
+                    report.users += 1;
+                }
+            }
+        }
+        for token in access.tokens.iter().cloned() {
+            self.control.recheck(caller)?;
+            match here.tokens.values().find(|known| known.name == token.name) {
+                Some(known) if *known == token => report.tokens += 1,
+                Some(_) => report.kept.push(format!("token {}", token.name)),
+                None => {
+                    self.control.order(caller, Command::AddToken(token)).await?;
+                    report.tokens += 1;
+                }
+            }
+        }
+        if here.layout_commit != access.layout_commit {
+            self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,181 @@
+//! The later passes of a restore store the buckets in stages, and open each stage when it is whole. All calls block.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::contents::{Section, Upload};
+use crate::claim::Claim;
+use crate::file_buckets::Uploader;
+use crate::format::{Line, Mark, Part, Reader};
+use crate::plan::ROW_WEIGHT;
+use crate::progress::Job;
+use crate::{Backups, refused};
+use ringfort_base::{sort, time};
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::queue::row::Row;
+use ringfort_proto::register::refused_bucket;
+use ringfort_runtime::error::NodeError;
+use ringfort_transfer::import::storing::Storing;
+use ringfort_transfer::import::{RowError, exported};
+
+/// Small buckets join the first stage up to this weight, or one part in so many of the whole.
+const SMALL_WEIGHT: u64 = 10_000_000;
+const SMALL_SHARE: u64 = 200;
+const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
+
+/// A created bucket and the lines that fill it.
+pub(super) struct Target {
+    pub section: Section,
+    pub bucket: Bucket,
+}
+
+impl Target {
+    pub fn weight(&self) -> u64 {
+        let Range { start, end } = &self.section.lines;
+        end.bytes - start.bytes + (end.lines - start.lines) * ROW_WEIGHT
+    }
+}
+
+/// The first stage has objects, queues and small buckets. Each other bucket is a stage, the smaller ones first.
+pub(super) fn in_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
+    let mut room = SMALL_WEIGHT.max(targets.iter().map(Target::weight).sum::<u64>() / SMALL_SHARE);
+    sort::by_key(&mut targets, Target::weight);
+    let (mut first, mut later): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| {
+        target.section.head.holds_work() || room.checked_sub(target.weight()).map(|rest| room = rest).is_some()
+    });
+
+    // Going back in the file means unpacking it from its start, so buckets of one magnitude keep their order.
+    sort::by_key(&mut first, |target| target.section.lines.start.bytes);
+    sort::by_key(&mut later, |target| (target.weight().checked_ilog10(), target.section.lines.start.bytes));
+    let first = (!first.is_empty() || later.is_empty()).then_some(first);
+    first.into_iter().chain(later.into_iter().map(|target| vec![target])).collect()
+}
+
+/// Reads parts of a file that the first pass has verified.
+pub(super) struct Cursor<'f> {
+    file: &'f Upload,
+    reader: Option<Reader<'f>>,
+}
+
+impl<'f> Cursor<'f> {
+    pub fn new(file: &'f Upload) -> Self {
+        Self { file, reader: None }
+    }
+
+    /// Visits each line with its number. Fails at the end if they differ from what the first pass has read.
+    fn read(
+        &mut self,
+        lines: &Range<Mark>,
+        mut visit: impl FnMut(u64, Line<'_>) -> Result<(), NodeError>,
+    ) -> Result<(), NodeError> {
+        if lines.start == lines.end {
+            return Ok(());
+        }
+
+        let behind = self.reader.take().filter(|reader| reader.mark().bytes <= lines.start.bytes);
+        let reader = self.reader.insert(behind.map_or_else(|| self.file.read(), Ok)?);
+        reader.skip_to(lines.start).map_err(refused)?;
+
+        let changed = || refused("this machine's copy of the file has changed since its check");
+        for number in lines.start.lines + 1..=lines.end.lines {
+            visit(number, reader.next_line().map_err(refused)?.ok_or_else(changed)?)?;
+        }
+        if reader.mark() == lines.end { Ok(()) } else { Err(changed()) }
+    }
+
+    /// Returns when the bucket is on disk, with the number of its files.
+    pub fn store(
+        &mut self,
+        backups: &Backups,
+        claim: &Claim,
+        job: &Job,
+        storing: &mut Storing,
+        target: &Target,
+    ) -> Result<u64, NodeError> {
+        let Target { section: Section { head, lines }, bucket } = target;
+        let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
+        let mut uploader = Uploader::new(Arc::clone(&backups.files));
+
+        // Each value has its own expiry. One written before its bucket got a `ttl` has none, and must not get one.
+        let mut without_ttl = bucket.clone();
+        without_ttl.definition.ttl_ms = None;
+        storing.turn_to(without_ttl)?;
+
+        self.read(lines, |number, line| {
+            claim.check_writable(bucket)?;
+            job.advance(line_weight);
+
+            match line {
+                Line::Value(text) => store_value(storing, target, number, text),
+                Line::Part(part) if bucket.definition.kind == Kind::File => {
+                    uploader
+                        .take(&backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?, &part)?;
+                    storing.count()
+                }
+                Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
+                    let states = backups.control.state().buckets.get(&refused_bucket(bucket.id)).cloned();
+                    storing.turn_to(states.ok_or(NodeError::Unknown)?)
+                }
+                Line::Part(_) => Ok(()),
+            }
+        })?;
+
+        storing.flush()?;
+        uploader.finish()
+    }
+
+    /// Logs the saved changes of these pairs of sink and bucket again.
+    pub fn store_undelivered(
+        &mut self,
+        backups: &Backups,
+        lines: &Range<Mark>,
+        feeds: &BTreeSet<(String, String)>,
+    ) -> Result<(), NodeError> {
+        let log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
+        let mut page = Vec::new();
+        let mut bytes = 0;
+
+        self.read(lines, |_, line| {
+            if let Line::Part(part) = line
+                && let Part::Undelivered(change) = *part
+                && feeds.contains(&(change.sink.clone(), change.bucket.clone()))
+            {
+                bytes += change.entry.len();
+                page.push(change);
+            }
+            if bytes > UNDELIVERED_BYTES_AT_ONCE {
+                bytes = 0;
+                log(std::mem::take(&mut page))?;
+            }
+            Ok(())
+        })?;
+        log(page)
+    }
+}
+
+fn store_value(storing: &mut Storing, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {
+    let mut entry = match exported::read(text, time::wall_ms()) {
+        Ok((entry, _)) => entry,
+        Err((column, reason)) => return storing.rejected(RowError { line, column, reason }, &String::new),
+    };
+
+    if target.bucket.definition.kind == Kind::Queue {
+        entry.values.iter_mut().for_each(release_running_job);
+    }
+    storing.restored(line, &target.section.head.name, entry)
+}
+
+fn release_running_job(value: &mut Action) {
+    if let Action::Put { body, .. } = value
+        && let Some(mut row) = Row::decode(&body.0)
+        && row.release_after_restore()
+        && let Some(released) = row.encode()
+    {
+        body.0 = released.into();
+    }
+}

@@ -1,0 +1,363 @@
+//! Backups in S3-compatible storage: their names, the list, the test of the settings, and the restore from there.
+//!
+//! ```text
+//! FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]
+//! ```
+//! The name has all that pruning needs, because the node cannot read an encrypted backup.
+
+mod client;
+mod error;
+mod scheduler;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use self::client::{Client, Object, Upload, within};
+use self::error::S3Error;
+use self::scheduler::Announcement;
+use super::progress::Step;
+use super::restore::{RestoreOptions, RestoreReport};
+use super::room::Room;
+use super::{Backups, encryption, refused};
+use ringfort_base::{sort, time, units};
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::restore::{self, Obstacle};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::kv::backup::{self, ENCRYPTED, Saved};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::s3::S3Folder;
+use ringfort_runtime::subsystem::{BundlePart, Subsystem};
+use ringfort_runtime::telemetry::Gauge;
+use ringfort_runtime::worker;
+use ringfort_transfer::import::ImportProgress;
+
+/// How long a request of a transfer is repeated, and one that is cheap to start again.
+const RETRY_FOR: Duration = Duration::from_secs(120);
+const RETRY_BRIEFLY: Duration = Duration::from_secs(2);
+/// A page of the console waits for the list.
+const LIST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Enough for the header of an encrypted file.
+const HEADER_BYTES: usize = 64 * 1024;
+/// Proxies close a response that stays silent.
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
+const PIECES_AHEAD: usize = 16;
+const EMPTY: &str = ".empty";
+
+pub struct S3Backups {
+    backups: Arc<Backups>,
+    status: Mutex<Status>,
+    /// The upload that this node has begun and not completed.
+    unfinished: Mutex<Option<(S3Folder, Upload)>>,
+    detached: Mutex<Option<DetachedRestore>>,
+    uploads: AtomicU64,
+    failures: AtomicU64,
+}
+
+/// Since the settings last changed.
+struct Status {
+    announcement: Announcement,
+    failure: Option<String>,
+    /// When the cluster was last up to date with its backups, by the steady clock.
+    good_ms: u64,
+}
+
+impl Status {
+    fn new() -> Self {
+        Self { announcement: Announcement::default(), failure: None, good_ms: time::steady_ms().0 }
+    }
+
+    fn succeed(&mut self) {
+        *self = Self { announcement: self.announcement, ..Self::new() };
+    }
+}
+
+/// The last restore that was started here without a client that waits for it.
+#[derive(Clone)]
+pub enum DetachedRestore {
+    Running,
+    Ended(Result<RestoreReport, String>),
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct S3Backup {
+    pub name: String,
+    pub bytes: u64,
+    pub at: String,
+    /// The id of the cluster that made it.
+    pub cluster: String,
+    pub of_this_cluster: bool,
+    pub encrypted: bool,
+}
+
+struct Name {
+    cluster: String,
+    saved: Saved,
+    is_encrypted: bool,
+}
+
+impl Name {
+    fn parse(name: &str) -> Option<Self> {
+        let at_ms = backup::time_of(name)?;
+        let (maker, _) = name.split_once('-')?.1.rsplit_once('-')?;
+        let cluster = maker.strip_suffix(EMPTY).unwrap_or(maker);
+        let saved = Saved { at_ms, has_values: cluster == maker };
+        Some(Self { cluster: cluster.to_owned(), saved, is_encrypted: name.ends_with(ENCRYPTED) })
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let maker = format!("{}{}", self.cluster, if self.saved.has_values { "" } else { EMPTY });
+        write!(f, "{}{}", backup::name_of(&maker, self.saved.at_ms), if self.is_encrypted { ENCRYPTED } else { "" })
+    }
+}
+
+impl S3Backups {
+    pub fn new(backups: Arc<Backups>) -> Self {
+        Self {
+            backups,
+            status: Mutex::new(Status::new()),
+            unfinished: Mutex::default(),
+            detached: Mutex::default(),
+            uploads: AtomicU64::default(),
+            failures: AtomicU64::default(),
+        }
+    }
+
+    fn client(&self, folder: S3Folder, retry_for: Duration) -> Client {
+        let Backups { cluster, configuration, .. } = &*self.backups;
+        Client { folder, cluster: Arc::clone(cluster), configuration: Arc::clone(configuration), retry_for }
+    }
+
+    fn folder(&self) -> Option<S3Folder> {
+        self.backups.configuration.now().s3_backups.clone().map(|schedule| schedule.dir)
+    }
+
+    /// The backups of all clusters in the folder, the newest first. `None` if S3 is not set up.
+    pub async fn list(&self) -> Result<Option<Vec<S3Backup>>, NodeError> {
+        let Some(folder) = self.folder() else { return Ok(None) };
+        let mut listed = within(LIST_TIMEOUT, self.client(folder, RETRY_BRIEFLY).list()).await?;
+        sort::by_key(&mut listed, |object| Reverse(backup::time_of(&object.name)));
+
+        let view = |Object { name, bytes }| {
+            let Name { cluster, saved, is_encrypted } = Name::parse(&name)?;
+            let of_this_cluster = cluster == self.backups.cluster.who.cluster.to_string();
+            Some(S3Backup {
+                name,
+                bytes,
+                at: time::rfc3339(saved.at_ms),
+                cluster,
+                of_this_cluster,
+                encrypted: is_encrypted,
+            })
+        };
+        Ok(Some(listed.into_iter().filter_map(view).collect()))
+    }
+
+    /// Uploads, reads and deletes a small object.
+    pub async fn test(&self) -> Result<String, String> {
+        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, RETRY_BRIEFLY);
+        let cannot = |what| move |error: S3Error| format!("it cannot {what}: {}", error.text);
+        let who = &self.backups.cluster.who;
+        let name = format!("ringfort-{}-{}.test", who.cluster, who.node);
+        let body = Bytes::from(format!("A test at {}\n", time::rfc3339(time::wall_ms())));
+        let bytes = body.len() as u64;
+
+        client.list().await.map_err(cannot("list the bucket"))?;
+        let upload = client.create_upload(&name).await.map_err(cannot("upload"))?;
+        let sent =
+            async { client.complete(&upload, &[client.upload_part(&upload, 1, body.clone()).await?], bytes).await };
+        if let Err(error) = Box::pin(sent).await {
+            let _reported_below = client.abort(&upload).await;
+            return Err(cannot("upload")(error));
+        }
+
+        let read = read_start(&client, Object { name: name.clone(), bytes }).await.map_err(cannot("read or restore"));
+        if read.as_ref().is_ok_and(|read| *read != body) {
+            return Err("S3 returns other bytes than were uploaded".to_owned());
+        }
+
+        // A key without these permissions still makes good backups.
+        let limits = [
+            read.err(),
+            client.delete(&name).await.err().map(cannot("prune old backups")),
+            client.uploads().await.err().map(cannot("find abandoned uploads")),
+        ];
+        let limits: String = limits.into_iter().flatten().map(|limit| format!(". But {limit}")).collect();
+        Ok(format!("it can upload to S3; {}{limits}", self.backups.describe_contents()))
+    }
+
+    /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.
+    pub async fn restore(
+        &self,
+        caller: &Caller,
+        name: &str,
+        options: RestoreOptions,
+        to: mpsc::Sender<ImportProgress>,
+    ) -> Result<RestoreReport, NodeError> {
+        let begin = async {
+            let folder = self.folder().ok_or_else(|| refused("`backup_s3_url` is not set"))?;
+            let object = self.check_restore(&self.client(folder.clone(), RETRY_BRIEFLY), name, &options).await?;
+            let job =
+                self.backups.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, object.bytes);
+
+            let mut download = self.client(folder, RETRY_FOR).download(object);
+            let (pieces, body) = mpsc::channel::<io::Result<Bytes>>(PIECES_AHEAD);
+            let feed = async {
+                while let Some(piece) = download.next().await? {
+                    job.advance(piece.len() as u64);
+                    if pieces.send(Ok(piece)).await.is_err() {
+                        break;
+                    }
+                }
+                drop(pieces);
+                Ok(())
+            };
+            tokio::try_join!(biased; feed, Box::pin(self.backups.begin_restore_as(Arc::clone(&job), caller, options, body)))
+        };
+        let keep_alive = async {
+            while to.send(ImportProgress::Progress { done: 0, rows: 0 }).await.is_ok() {
+                tokio::time::sleep(KEEP_ALIVE_EVERY).await;
+            }
+        };
+
+        let ((), restore) = tokio::select! {
+            begun = Box::pin(begin) => begun?,
+            () = keep_alive => return Err(NodeError::Unknown),
+        };
+        Box::pin(restore.run(to)).await
+    }
+
+    /// Like [`Self::restore`], without progress events.
+    pub async fn restore_quietly(
+        &self,
+        caller: &Caller,
+        name: &str,
+        options: RestoreOptions,
+    ) -> Result<RestoreReport, NodeError> {
+        let (to, mut events) = mpsc::channel(1);
+        let discard = async { while events.recv().await.is_some() {} };
+        tokio::join!(self.restore(caller, name, options, to), discard).0
+    }
+
+    /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
+    pub fn restore_detached(
+        self: &Arc<Self>,
+        caller: Caller,
+        name: String,
+        options: RestoreOptions,
+    ) -> Result<(), NodeError> {
+        if matches!(self.detached.lock().replace(DetachedRestore::Running), Some(DetachedRestore::Running)) {
+            return Err(refused("this machine is restoring another backup; wait for it to finish"));
+        }
+
+        let this = Arc::clone(self);
+        let restore = worker::spawn("restore", async move { this.restore_quietly(&caller, &name, options).await });
+        let this = Arc::clone(self);
+        worker::spawn("restore", async move {
+            let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
+            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(|error| error.to_string())));
+        });
+        Ok(())
+    }
+
+    pub fn detached_restore(&self) -> Option<DetachedRestore> {
+        self.detached.lock().clone()
+    }
+
+    /// Finds the object, and refuses at once what would otherwise fail after the download.
+    async fn check_restore(&self, client: &Client, name: &str, options: &RestoreOptions) -> Result<Object, NodeError> {
+        let Backups { control, disk, store, .. } = &*self.backups;
+        let targets = options.target().map(str::to_owned).into_iter().collect();
+        control.group.catch_up().await?;
+        match control.state().plan_restore(&restore::marker_of(options.target()), "", &targets) {
+            // Only the file says which backup it is.
+            Ok(_) | Err(Obstacle::OtherBackup(_)) => {}
+            Err(obstacle) => return Err(refused(obstacle)),
+        }
+
+        let object = client.list().await?.into_iter().find(|object| object.name == name);
+        let object = object.ok_or_else(|| {
+            Reason::NotFound
+                .because("S3 has no such backup; give a name that `ringfort backups` lists, without the folder")
+        })?;
+
+        let header = read_start(client, object.clone()).await?;
+        let key = options.key.clone();
+        let room = Room::new(disk.dir(), disk, store);
+        let available = worker::block("checking a backup", move || {
+            encryption::opened(&*header, key.as_ref().map(|key| key.reveal().as_bytes())).map_err(refused)?;
+            room.available().map_err(refused)
+        })
+        .await?;
+
+        if available < object.bytes {
+            let [needed, available] = [object.bytes, available].map(units::size);
+            return Err(refused(format!(
+                "the download needs {needed} on this machine's disk, which can spare {available}"
+            )));
+        }
+        Ok(object)
+    }
+
+    /// The reason, if the upload has failed or is overdue.
+    pub fn failure(&self) -> Option<String> {
+        let settings = self.backups.configuration.now();
+        let schedule = settings.s3_backups.as_ref()?;
+        let status = self.status.lock();
+        let now_ms = time::steady_ms().0;
+
+        let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(status.good_ms) / 60_000);
+        status.failure.clone().or_else(|| schedule.is_too_old(status.good_ms, now_ms).then(too_old))
+    }
+}
+
+async fn read_start(client: &Client, object: Object) -> Result<Vec<u8>, S3Error> {
+    let mut download = client.download(object);
+    let mut bytes = Vec::new();
+    while bytes.len() < HEADER_BYTES
+        && let Some(piece) = download.next().await?
+    {
+        bytes.extend_from_slice(&piece);
+    }
+    Ok(bytes)
+}
+
+impl Subsystem for S3Backups {
+    fn gauges(&self) -> Vec<Gauge> {
+        let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
+        vec![
+            total("ringfort_s3_backups_total", "Backups that this machine has uploaded.", &self.uploads),
+            total("ringfort_s3_backup_failures_total", "Its attempts that have failed.", &self.failures),
+            Gauge {
+                name: "ringfort_s3_backup_timestamp_seconds",
+                help: "When the cluster's newest backup in S3 began; 0 if this machine knows of none.",
+                value: self.announcement().newest_ms / 1000,
+            },
+        ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let to_do = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
+        let finding =
+            |why| Finding::new(Code::BackupFailed, me, format!("It could not upload a backup: {why}."), to_do);
+        Vec::from_iter(self.failure().map(finding))
+    }
+
+    fn bundle_part(&self) -> Option<BundlePart<'_>> {
+        let newest_ms = Some(self.announcement().newest_ms).filter(|ms| *ms > 0);
+        let document = serde_json::json!({ "uploads": self.uploads, "failed": self.failures, "newest": newest_ms.map(time::rfc3339) });
+        Some(BundlePart::new("s3", async { document }))
+    }
+}

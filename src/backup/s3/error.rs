@@ -1,0 +1,119 @@
+//! Turns a refusal of S3 into its cause. The server's own message is never quoted: it may repeat a signed request, and an
+//! admin must not read other servers through it.
+
+use std::time::UNIX_EPOCH;
+
+use hyper::http::response::Parts;
+use hyper::{StatusCode, header};
+use serde::Deserialize;
+
+use ringfort_base::{time, units};
+use ringfort_proto::control::difference::private;
+use ringfort_runtime::error::NodeError;
+
+/// Servers tolerate up to 15 minutes, and report more as an expired or denied request.
+const CLOCK_SKEW_MS: u64 = 5 * 60_000;
+const WORD_BYTES_MAX: usize = 64;
+
+#[derive(Debug, Clone)]
+pub(super) struct S3Error {
+    pub text: String,
+    /// The same request may succeed later.
+    pub is_transient: bool,
+    /// The object or upload does not exist.
+    pub is_absent: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ErrorDocument {
+    code: String,
+    region: String,
+}
+
+impl From<S3Error> for NodeError {
+    fn from(error: S3Error) -> Self {
+        Self::S3(error.text)
+    }
+}
+
+fn word(text: &str) -> Option<&str> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    (is_plain && (1..=WORD_BYTES_MAX).contains(&text.len())).then_some(text)
+}
+
+impl S3Error {
+    pub fn permanent(text: impl Into<String>) -> Self {
+        Self { text: text.into(), is_transient: false, is_absent: false }
+    }
+
+    pub fn connection(why: impl AsRef<str>) -> Self {
+        Self {
+            is_transient: true,
+            ..Self::permanent(format!("the connection to S3 failed: {}", private(why.as_ref())))
+        }
+    }
+
+    pub fn unexpected() -> Self {
+        Self::permanent(
+            "the response is not that of an S3 bucket; `backup_s3_url` must name the bucket, as \
+             https://HOST/BUCKET does",
+        )
+    }
+
+    /// `region` and `now_ms` are those of the signature.
+    pub fn of_response(head: &Parts, document: &ErrorDocument, region: &str, now_ms: u64) -> Self {
+        let text_of = |name: &str| head.headers.get(name)?.to_str().ok();
+        let status = head.status;
+        let code = word(&document.code).unwrap_or_default();
+        let other_region =
+            word(&document.region).or_else(|| word(text_of("x-amz-bucket-region")?)).filter(|it| *it != region);
+
+        let date = text_of(header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
+        let server_ms = date.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map_or(now_ms, time::millis);
+        let skew_ms = server_ms.abs_diff(now_ms);
+
+        let mut is_transient = false;
+        let cause = match (code, status.as_u16(), other_region) {
+            ("InvalidAccessKeyId", ..) => "it does not know the access key; check `backup_s3_access_key`".to_owned(),
+            ("NoSuchBucket", ..) => "there is no such bucket; create it, or check `backup_s3_url`".to_owned(),
+            ("NoSuchKey", ..) => "the file is no longer there".to_owned(),
+            ("NoSuchUpload", ..) => "the upload was aborted at the server".to_owned(),
+            ("QuotaExceeded" | "XMinioAdminBucketQuotaExceeded" | "XMinioStorageFull", ..) | (_, 507, _) => {
+                "the bucket is full; raise its quota, or delete old backups there".to_owned()
+            }
+            ("SignatureDoesNotMatch", _, None) => "the secret key is wrong; check `backup_s3_secret`".to_owned(),
+            ("RequestTimeout" | "BadDigest" | "IncompleteBody", ..) | (_, 408 | 429, _) | ("SlowDown", ..) => {
+                is_transient = true;
+                "it is overloaded, or the connection is unreliable".to_owned()
+            }
+            (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_MS || code == "RequestTimeTooSkewed" => {
+                let side = if server_ms > now_ms { "behind" } else { "ahead of" };
+                // To the nearest minute, because `Date` drops the fraction of a second.
+                let skew = units::duration((skew_ms + 30_000) / 60_000 * 60);
+                format!("the cluster's clock is {skew} {side} that of S3; set the clocks")
+            }
+            (_, 301 | 307 | 400 | 403, Some(other)) => {
+                format!("the bucket is in the region `{other}`; check `backup_s3_region` and `backup_s3_url`")
+            }
+            ("AuthorizationQueryParametersError" | "AuthorizationHeaderMalformed" | "InvalidRegion", ..) => {
+                "it rejects the region; check `backup_s3_region`".to_owned()
+            }
+            (_, 300..400, _) => "it redirects to another address; put that one into `backup_s3_url`".to_owned(),
+            (_, 401 | 403, _) => {
+                "access is denied; the key lacks a permission, or the bucket is locked or full".to_owned()
+            }
+            (_, 200 | 500.., _) if status != StatusCode::NOT_IMPLEMENTED => {
+                is_transient = true;
+                "it has failed or is full; see the log of that server".to_owned()
+            }
+            _ => "it refuses the request; check `backup_s3_url`".to_owned(),
+        };
+
+        Self {
+            text: format!("S3 responds with {}: {cause}", format!("{} {code}", status.as_u16()).trim_end()),
+            is_transient,
+            is_absent: matches!(code, "NoSuchKey" | "NoSuchUpload"),
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The lease of a try, as a thread that writes data sees it. The store checks no fences, so the thread asks before each
+//! write.
+
+use futures_util::FutureExt;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use crate::error::NodeError;
+use ringfort_base::time;
+
+/// The runner's side of the lease. Dropping it ends the try.
+pub struct LeaseRenewer(watch::Sender<u64>);
+
+/// The moment at which the lease lapses, by a clock that also runs while the machine sleeps.
+#[derive(Clone)]
+pub struct LeaseWatch(watch::Receiver<u64>);
+
+impl LeaseRenewer {
+    pub fn new(good_for_ms: u64) -> Self {
+        Self(watch::Sender::new(time::since_boot_ms() + good_for_ms))
+    }
+
+    pub fn renew(&self, good_for_ms: u64) {
+        self.0.send_replace(time::since_boot_ms() + good_for_ms);
+    }
+
+    pub fn watch(&self) -> LeaseWatch {
+        LeaseWatch(self.0.subscribe())
+    }
+}
+
+impl LeaseWatch {
+    /// Waits while the lease has lapsed: a new leader may renew it. Fails when the try is over.
+    pub async fn check(&mut self) -> Result<(), NodeError> {
+        while self.0.has_changed().is_ok() {
+            if time::since_boot_ms() < *self.0.borrow_and_update() {
+                return Ok(());
+            }
+            let _renewed_or_over = self.0.changed().await;
+        }
+        Err(NodeError::Unknown)
+    }
+
+    pub fn check_blocking(&mut self) -> Result<(), NodeError> {
+        self.check().now_or_never().unwrap_or_else(|| Handle::current().block_on(self.check()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_thread_waits_for_a_lapsed_lease_and_stops_when_the_try_is_over() {
+        let renewer = LeaseRenewer::new(0);
+        let check = |mut watch: LeaseWatch| tokio::task::spawn_blocking(move || watch.check_blocking().is_ok());
+        let mut waiting = check(renewer.watch());
+        assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
+        renewer.renew(60_000);
+        assert!(waiting.await.unwrap());
+        let watch = renewer.watch();
+        drop(renewer);
+        assert!(!check(watch).await.unwrap());
+    }
+}

@@ -1,0 +1,296 @@
+//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of owners. Each piece is written on a blocking
+//! thread, and no thread is held while the client reads. An export that cannot be complete aborts instead of skipping a
+//! row. A CSV export reads the bucket twice, because its header lists the columns of all rows.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use crate::export::columns::Columns;
+use crate::export::retries::PageRetries;
+use crate::export::table::CsvStyle;
+use crate::import::exported;
+use crate::import::exported::{Origin, Spacing};
+use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::list::Range;
+use ringfort_kv::list::joined::Joined;
+use ringfort_kv::list::walk::Ready;
+use ringfort_kv::snapshot::Snapshot;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::PartitionBy;
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::{Object, Sibling, Stamp};
+use ringfort_proto::kv::rows::{Depth, Way};
+use ringfort_runtime::admission::{Permit, Permits};
+use ringfort_runtime::cluster::view::now_ms;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::{Runtime, drill, worker};
+
+mod columns;
+pub mod retries;
+pub mod table;
+
+/// Entries that this node reads ahead: enough to enter each partition seldom, and few enough to take only some MiB.
+const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
+
+const PIECE_BYTES: usize = 64 * 1024;
+/// Pieces waiting for a slow reader.
+const PIECES_AHEAD: usize = 1;
+/// Entries to scan before releasing the thread.
+const LOOK_AT: usize = 1000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// One JSON value per line, with everything that an import needs.
+    Ndjson,
+    /// Columns with a header row.
+    Csv(CsvStyle),
+}
+
+pub struct Exports {
+    control: Arc<Control>,
+    keys: Keys,
+    permits: Arc<Permits>,
+}
+
+impl Exports {
+    #[must_use]
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
+    }
+
+    /// Starts an export of the keys that begin with `prefix`. An error in the first piece is returned; a later one
+    /// aborts the stream.
+    pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
+        let bucket = self.control.view_with(name).await?.named(name)?.clone();
+        let place = Arc::new(self.permits.long_job()?);
+        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
+        let text = match form {
+            Form::Ndjson => {
+                let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
+                let origin = Origin {
+                    definition: bucket.definition.clone(),
+                    strong_fields,
+                    partition_by: PartitionBy::of(bucket.id),
+                };
+                Text::Lines {
+                    definition: Some(origin).filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
+                    spacing: Spacing::Flattened,
+                }
+            }
+            Form::Csv(style) => {
+                let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
+                Text::Table { columns: found, style }
+            }
+        };
+        let job = Job::new(text, walk_all(&self.keys, &bucket, prefix, place));
+        let (mut piece, mut job) = gather(job).await?;
+        let name = name.to_owned();
+        worker::feed("export", to.clone(), async move {
+            while let Some(bytes) = piece {
+                drill::meet_feed();
+                if to.send(Ok(bytes)).await.is_err() {
+                    return;
+                }
+                match gather(job).await {
+                    Ok(next) => (piece, job) = next,
+                    Err(error) => {
+                        tracing::error!(%error, bucket = name, "an export broke off");
+                        // Every client notices the missing final chunk.
+                        let _gone = to.send(Err(io::Error::other(error))).await;
+                        return;
+                    }
+                }
+            }
+        });
+        Ok(pieces)
+    }
+
+    /// Collects the columns of all values. Imported columns come first, in their order.
+    async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Result<Columns, NodeError> {
+        let mut walk = walk_all(&self.keys, bucket, prefix, place);
+        let mut columns = Columns::default();
+        loop {
+            let looked = worker::block("exporting", move || {
+                for _ in 0..LOOK_AT {
+                    match walk.ready() {
+                        Ready::Entry(entry) => {
+                            let key = Key::new(entry.key().to_vec())?;
+                            let now_ms = time::wall_ms();
+                            if let Some(body) = only_value(&key, &entry.object, now_ms)? {
+                                columns.note(&key, body)?;
+                            }
+                        }
+                        Ready::Wanting => return Ok((Wants::More, walk, columns)),
+                        Ready::End => return Ok((Wants::Nothing, walk, columns)),
+                    }
+                }
+                Ok((Wants::Thread, walk, columns))
+            });
+            let wants;
+            (wants, walk, columns) = looked.await?;
+            match wants {
+                Wants::More => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                Wants::Thread => {}
+                Wants::Nothing => return Ok(columns.in_order(&bucket.columns)),
+            }
+        }
+    }
+}
+
+/// All values of a bucket that are live at `at_ms`, in any order and without its definition.
+pub fn rows_of(
+    keys: &Keys,
+    snapshot: Option<&Arc<Snapshot>>,
+    bucket: &Bucket,
+    at_ms: u64,
+    place: Arc<Permit>,
+) -> Lines {
+    let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place).in_any_order();
+    Lines(Job {
+        at_ms: Some(at_ms),
+        retries_pages: true,
+        ..Job::new(Text::Lines { definition: None, spacing: Spacing::Exact }, walk)
+    })
+}
+
+fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
+    let range = Range { prefix, after: Vec::new(), way: Way::Forward };
+    Joined::new(keys, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place)
+}
+
+/// The lines of a bucket, for a backup.
+pub struct Lines(Job);
+
+impl Lines {
+    /// Of the keys so far, including deleted ones.
+    pub fn highest_stamp(&self) -> Option<Stamp> {
+        self.0.highest_stamp
+    }
+
+    /// The next piece, or `None` at the end, and the remaining lines.
+    pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
+        gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
+    }
+}
+
+/// The next piece of a job, or `None` at the end. It holds no thread while it waits for other nodes.
+async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
+    let mut piece = Vec::new();
+    loop {
+        let written = worker::block("exporting", move || Ok((job.write(&mut piece)?, job, piece)));
+        let wants;
+        (wants, job, piece) = written.await?;
+        match wants {
+            Wants::More => job.fill().await?,
+            Wants::Thread => {}
+            Wants::Nothing => return Ok(((!piece.is_empty()).then(|| piece.into()), job)),
+        }
+    }
+}
+
+/// The state of an export between pieces.
+struct Job {
+    text: Text,
+    walk: Joined,
+    has_begun: bool,
+    retries_pages: bool,
+    /// Decides which values have expired, in place of this node's clock.
+    at_ms: Option<u64>,
+    highest_stamp: Option<Stamp>,
+}
+
+enum Text {
+    /// The definition goes into the first line.
+    Lines {
+        definition: Option<Origin>,
+        spacing: Spacing,
+    },
+    Table {
+        columns: Columns,
+        style: CsvStyle,
+    },
+}
+
+enum Wants {
+    More,
+    /// Continue on a new blocking task.
+    Thread,
+    /// The piece is full, or all is done.
+    Nothing,
+}
+
+impl Job {
+    fn new(text: Text, walk: Joined) -> Self {
+        Self { text, walk, has_begun: false, retries_pages: false, at_ms: None, highest_stamp: None }
+    }
+
+    /// A failed walk stays behind its last complete key.
+    async fn fill(&mut self) -> Result<(), NodeError> {
+        let mut retries = PageRetries::default();
+        loop {
+            match self.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await {
+                Err(error) if self.retries_pages => retries.after(error).await?,
+                filled => return filled,
+            }
+        }
+    }
+
+    /// Appends the entries that are already fetched to a piece.
+    fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
+        if let Text::Table { columns, style } = &self.text
+            && !std::mem::replace(&mut self.has_begun, true)
+        {
+            style.header(columns, piece)?;
+        }
+        while piece.len() < PIECE_BYTES {
+            match self.walk.ready() {
+                Ready::Entry(entry) => {
+                    let key = Key::new(entry.key().to_vec())?;
+                    let now_ms = self.at_ms.unwrap_or_else(time::wall_ms);
+                    self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
+                    self.line(&key, &entry.object, now_ms, piece)?;
+                }
+                Ready::Wanting => return Ok(Wants::More),
+                Ready::End => break,
+            }
+        }
+        Ok(Wants::Nothing)
+    }
+
+    fn line(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
+        match &mut self.text {
+            Text::Lines { definition, spacing } => {
+                let live: Vec<&Sibling> = object.live(now_ms).collect();
+                let definition = if live.is_empty() { None } else { definition.take() };
+                exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
+                    .map_err(|source| NodeError::Io { doing: "writing an export", source })
+            }
+            Text::Table { columns, style } => match only_value(key, object, now_ms)? {
+                Some(body) => style.row(columns, key, body, to),
+                None => Ok(()),
+            },
+        }
+    }
+}
+
+/// The value of a key for a CSV row. Fails if it has siblings.
+fn only_value<'o>(key: &Key, object: &'o Object, now_ms: u64) -> Result<Option<&'o [u8]>, NodeError> {
+    let mut live = object.live(now_ms);
+    let first = live.next().and_then(|sibling| sibling.live(now_ms)).map(|(_, body)| &*body.0);
+    match live.count() {
+        0 => Ok(first),
+        others => Err(NodeError::Unsuitable(format!(
+            "key `{}` has {} values side by side, which a CSV row cannot hold; export as NDJSON",
+            key.as_bytes().escape_ascii(),
+            others + 1
+        ))),
+    }
+}

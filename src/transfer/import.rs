@@ -1,0 +1,542 @@
+//! Imports the rows of a file into a bucket, one key per row. The whole upload goes into an anonymous file, which is
+//! read twice. The first pass changes nothing, and refuses a file that cannot be read to its end or would silently lose
+//! rows.
+//!
+//! A row whose value is already stored is not written again, so an import can be repeated or resumed with the same
+//! result. If several rows have the same key, the last one wins.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::File;
+use std::io;
+use std::io::Seek;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::import::rows::{Entry, Format, Row, Rows, Shape};
+use crate::import::storing::{Progress, Storing};
+use ringfort_base::{compressed, rng, time};
+use ringfort_kv::Keys;
+use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::{Bucket, Command, Refused};
+use ringfort_proto::kv::bucket::{Definition, Kind};
+use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::resource::ResourceKind;
+use ringfort_runtime::admission::{Permit, Permits};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::control::buckets::BucketOptions;
+use ringfort_runtime::disk::{DataDisk, Pieces};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::LeaseWatch;
+use ringfort_runtime::{Runtime, worker};
+
+mod archive;
+mod columns;
+mod digits;
+mod drift;
+pub mod exported;
+mod layout;
+pub mod rows;
+pub mod storing;
+mod table;
+#[cfg(test)]
+mod tests;
+pub mod text;
+mod totals;
+mod unpack;
+mod values;
+mod workbook;
+mod wrapper;
+
+pub use text::is_web_page;
+
+#[derive(Debug, Clone)]
+pub struct ImportOptions {
+    pub shape: Shape,
+    /// What happens to keys that have a value.
+    pub existing: ExistingRow,
+}
+
+/// A row that was not stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RowError {
+    /// From 1, the header included.
+    pub line: u64,
+    /// CSV: the field, from 1. NDJSON: the character, from 1.
+    pub column: u64,
+    pub reason: String,
+}
+
+/// The result of an import. Each row counts in exactly one of `stored`, `unchanged`, `rejected`, `replaced` and
+/// `expired`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub struct ImportReport {
+    pub bucket: String,
+    /// The import created the bucket.
+    pub bucket_made: bool,
+    pub rows: u64,
+    /// Rows written durably.
+    pub stored: u64,
+    /// Of those, the rows that replaced another value.
+    #[serde(skip)]
+    pub changed: u64,
+    /// Rows whose value was already stored.
+    pub unchanged: u64,
+    /// Invalid rows, which were not stored.
+    pub rejected: u64,
+    /// Rows skipped because a later row has the same key.
+    #[serde(default)]
+    pub replaced: u64,
+    /// Rows skipped because they had expired.
+    #[serde(default)]
+    pub expired: u64,
+    /// The first rejected or replaced rows.
+    pub errors: Vec<RowError>,
+    /// Other remarks about the file.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// How the file's columns differ from those of the rows that it replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub columns: Option<String>,
+}
+
+/// An event of a running import.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportProgress {
+    Progress {
+        done: u64,
+        rows: u64,
+    },
+    Rejected {
+        #[serde(flatten)]
+        error: RowError,
+        row: String,
+    },
+}
+
+/// An import whose file passed the first pass.
+pub struct Import {
+    imports: Imports,
+    /// The lease of the task that runs it.
+    lease: Option<LeaseWatch>,
+    caller: Caller,
+    bucket: Bucket,
+    options: ImportOptions,
+    file: File,
+    survey: Survey,
+    report: ImportReport,
+    place: Permit,
+}
+
+/// Imports files, for requests and for sources.
+#[derive(Clone)]
+pub struct Imports {
+    pub control: Arc<Control>,
+    pub keys: Keys,
+    pub disk: Arc<DataDisk>,
+    pub permits: Arc<Permits>,
+}
+
+/// A file that passed the first pass. Nothing has changed yet.
+pub struct Surveyed {
+    options: ImportOptions,
+    file: File,
+    survey: Survey,
+    place: Permit,
+}
+
+/// The digests of a file's keys.
+pub struct FileKeys {
+    pub rows: u64,
+    pub rejected: u64,
+    seed: u64,
+    digests: HashSet<u64>,
+}
+
+impl FileKeys {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.digests.contains(&xxh3_64_with_seed(key, self.seed))
+    }
+}
+
+impl Surveyed {
+    pub fn take_keys(&mut self) -> FileKeys {
+        let Survey { rows, rejected, seed, .. } = self.survey;
+        FileKeys { rows, rejected, seed, digests: std::mem::take(&mut self.survey.digests) }
+    }
+}
+
+impl Imports {
+    pub fn new(runtime: &Runtime, keys: Keys) -> Self {
+        Self { control: runtime.control.clone(), keys, disk: runtime.disk.clone(), permits: runtime.permits.clone() }
+    }
+
+    /// Receives a file, checks it, and creates the bucket if it is missing. Stores no rows.
+    pub async fn begin(
+        &self,
+        caller: &Caller,
+        name: &str,
+        options: ImportOptions,
+        body: Pieces,
+    ) -> Result<Import, NodeError> {
+        check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
+        self.control.view().check_writable(name)?;
+        self.control.state().check_no_files(name)?;
+        // Refuse early if busy, but do not hold a permit during a slow upload.
+        drop(self.permits.long_job()?);
+        let file = self.disk.take_in(body).await;
+        // First, because lost access is also a reason why an upload breaks off.
+        self.control.recheck(caller)?;
+        let mut surveyed = self.survey(file?, options).await?;
+        // Only a mirror needs them, and they take memory.
+        drop(surveyed.take_keys());
+        // A mirror may have taken the bucket during the upload.
+        self.control.view().check_writable(name)?;
+        let import = self.prepare(caller, name, surveyed, None).await?;
+        // Write the audit entry before the first row, so that no import goes unrecorded.
+        self.control
+            .note(
+                caller,
+                AuditAction::WriteData.on(ResourceKind::Bucket, name),
+                format!("imports into bucket `{name}`"),
+            )
+            .await?;
+        Ok(import)
+    }
+
+    /// The first pass.
+    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
+        let place = self.permits.long_job()?;
+        let shape = options.shape;
+        let disk = Arc::clone(&self.disk);
+        let read = worker::block("reading a file", move || {
+            let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
+            let (shape, mut survey) = Survey::of_any_layout(&file, shape)?;
+            survey.layout_notes.splice(..0, notes);
+            Ok((file, shape, survey))
+        });
+        let (file, shape, survey) = read.await?;
+        let options = ImportOptions { shape, ..options };
+        survey.check(&options.shape)?;
+        Ok(Surveyed { options, file, survey, place })
+    }
+
+    /// Creates the bucket if it is missing. With a lease, the import writes only while that lasts.
+    pub async fn prepare(
+        &self,
+        caller: &Caller,
+        name: &str,
+        surveyed: Surveyed,
+        lease: Option<LeaseWatch>,
+    ) -> Result<Import, NodeError> {
+        let Surveyed { options, file, survey, place } = surveyed;
+        let made = match self.control.view_with(name).await {
+            Ok(_) => false,
+            Err(_missing) if caller.is_limited() => {
+                let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
+                return Err(caller.out_of_reach(&why));
+            }
+            Err(_missing) if survey.options().kind == Some(Kind::Register) => {
+                let why = "this is the export of a register, and an import could make its fences repeat; nothing was stored; \
+                    restore a backup instead, or first create a bucket of another kind";
+                return Err(NodeError::Unsuitable(why.to_owned()));
+            }
+            Err(_missing) if survey.options().kind == Some(Kind::Queue) => {
+                let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
+                    create a bucket of another kind";
+                return Err(NodeError::Unsuitable(why.to_owned()));
+            }
+            Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
+        };
+        self.control.view().check_takes_values(name)?;
+        let bucket = self.control.view_with(name).await?.named(name)?.clone();
+        let report = ImportReport {
+            bucket: name.to_owned(),
+            bucket_made: made,
+            notes: survey.notes(),
+            ..ImportReport::default()
+        };
+        Ok(Import {
+            imports: self.clone(),
+            lease,
+            caller: caller.clone(),
+            bucket,
+            options,
+            file,
+            survey,
+            report,
+            place,
+        })
+    }
+}
+
+impl Import {
+    /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
+    /// the earlier rows are stored, and repeating the import resumes it.
+    pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
+        let Self { imports, lease, caller, bucket, options, file, survey, mut report, place } = self;
+        let columns = merged(&bucket.columns, &survey.columns);
+        let name = report.bucket.clone();
+        let existing = options.existing;
+        if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
+            match survey.sample.compare(&imports.keys, &name, &bucket.columns).await {
+                Ok(columns) => report.columns = columns,
+                Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
+            }
+        }
+        let shape = options.shape;
+        let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
+        let stored = worker::block("importing", move || {
+            let _place = place;
+            store_all(storing, &survey, &file, &shape)
+        });
+        let report = stored.await?;
+        if let Some(columns) = &report.columns {
+            imports
+                .control
+                .note(
+                    &caller,
+                    AuditAction::ChangeColumns.on(ResourceKind::Bucket, &name),
+                    format!("changes the columns of bucket `{name}`: {columns}"),
+                )
+                .await?;
+        }
+        if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {
+            imports.control.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
+        }
+        Ok(report)
+    }
+
+    /// Like [`Import::run`], without progress events.
+    pub async fn finish(self) -> Result<ImportReport, NodeError> {
+        let (to, mut told) = mpsc::channel(1);
+        let listen = async { while told.recv().await.is_some() {} };
+        tokio::join!(self.run(to), listen).0
+    }
+}
+
+/// Appends a file's new columns to those of the bucket. Returns `None` if there are none.
+fn merged(known: &[String], new: &[String]) -> Option<Vec<String>> {
+    let more: Vec<_> = new.iter().filter(|column| !known.contains(column)).cloned().collect();
+    if more.is_empty() {
+        return None;
+    }
+    let all = [known, &more].concat();
+    // An export discovers columns that are not recorded.
+    let fits = rows::check_header(&all).is_ok();
+    Some(if fits { all } else { new.to_vec() })
+}
+
+fn unreadable(error: &io::Error) -> NodeError {
+    NodeError::Unsuitable(format!("{error}; nothing was stored"))
+}
+
+fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
+    file.rewind()?;
+    Rows::open(compressed::gunzipped(file)?, shape, time::wall_ms())
+}
+
+/// The result of the first pass.
+#[derive(Default)]
+struct Survey {
+    rows: u64,
+    rejected: u64,
+    first_error: Option<RowError>,
+    columns: Vec<String>,
+    /// The definition of the bucket that an export came from.
+    definition: Option<exported::Origin>,
+    has_concurrent: bool,
+    sample: drift::Sample,
+    /// Random, so that a digest collision does not recur in the next import.
+    seed: u64,
+    /// The digests of all keys.
+    digests: HashSet<u64>,
+    /// The row number and line of the last row of each repeated key, by digest. One line may hold several rows.
+    repeated: HashMap<u64, (u64, u64)>,
+    /// The first line that repeats a key, and that key.
+    first_repeated: Option<(u64, String)>,
+    /// The number of keys with surrounding spaces, and the line of the first.
+    spaced: Option<(u64, u64)>,
+    /// Which sheet was read, and where its header is.
+    layout_notes: Vec<String>,
+}
+
+impl Survey {
+    /// Looks for rows inside a file that is one JSON object, and no row itself. The shape that it returns reads them.
+    fn of_any_layout(file: &File, shape: Shape) -> Result<(Shape, Self), NodeError> {
+        let plain = Self::of(file, &shape);
+        let key = shape.key.as_deref();
+        let is_one_object = match &plain {
+            Ok(survey) => survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER)),
+            Err(_no_export) => key.is_none(),
+        };
+        if shape.format != Format::Ndjson || !is_one_object || key.is_some_and(|key| key.contains(wrapper::INSIDE)) {
+            return Ok((shape, plain?));
+        }
+        let open = || {
+            let mut file = file;
+            file.rewind()?;
+            rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
+        };
+        let Some(key) = wrapper::key_inside(open, key).map_err(|error| unreadable(&error))? else {
+            return Ok((shape, plain?));
+        };
+        let note = format!("the file is one object, so the rows inside it were read, as with `--key '{key}'`");
+        let shape = Shape { key: Some(key), ..shape };
+        let mut survey = Self::of(file, &shape)?;
+        survey.layout_notes.push(note);
+        Ok((shape, survey))
+    }
+
+    fn of(file: &File, shape: &Shape) -> Result<Self, NodeError> {
+        let failed = |error: io::Error| unreadable(&error);
+        let mut rows = open(file, shape).map_err(failed)?;
+        let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
+        let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
+        let mut seen = HashSet::new();
+        while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
+            survey.rows += 1;
+            match entry {
+                Ok(entry) => survey.note(line, &entry, &mut seen),
+                Err((column, reason)) => {
+                    survey.rejected += 1;
+                    survey.first_error.get_or_insert(RowError { line, column, reason });
+                }
+            }
+        }
+        survey.digests = seen;
+        survey.layout_notes = rows.notes();
+        if let ([first, _, ..], None) = (survey.columns.as_slice(), &shape.key) {
+            survey.layout_notes.push(format!("the keys are from the first column, `{first}`; `--key` chooses another"));
+        }
+        survey.definition = rows.take_definition();
+        Ok(survey)
+    }
+
+    fn note(&mut self, line: u64, entry: &Entry, seen: &mut HashSet<u64>) {
+        self.has_concurrent |= entry.values.len() > 1;
+        let key = entry.key.as_bytes();
+        let digest = self.digest(key);
+        self.sample.offer(digest, entry);
+        if !seen.insert(digest) {
+            self.repeated.insert(digest, (self.rows, line));
+            self.first_repeated.get_or_insert_with(|| (line, key.escape_ascii().to_string()));
+        }
+        if key.trim_ascii() != key {
+            self.spaced.get_or_insert((0, line)).0 += 1;
+        }
+    }
+
+    fn digest(&self, key: &[u8]) -> u64 {
+        xxh3_64_with_seed(key, self.seed)
+    }
+
+    /// Refuses a file with too few valid rows, or whose default key column is not unique.
+    fn check(&self, shape: &Shape) -> Result<(), NodeError> {
+        if let Some(RowError { line, column, reason }) = &self.first_error
+            && let Some(others) = rows::too_few_fit(self.rows, self.rejected, shape.format)
+        {
+            let what = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
+            return Err(NodeError::Unsuitable(what));
+        }
+        match (&self.first_repeated, self.columns.split_first()) {
+            (Some((line, key)), Some((first, others))) if shape.key.is_none() => {
+                let others = others.join(", ");
+                Err(NodeError::Unsuitable(format!(
+                    "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. Choose the column \
+                     with the keys (`--key`): {others}. `--key A,B` joins several columns, and `--key :row` numbers the rows. \
+                     If you choose `{first}`, the last row of each key is stored"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The options for creating a missing bucket.
+    fn options(&self) -> BucketOptions {
+        let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
+        match &self.definition {
+            None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
+            Some(exported::Origin {
+                definition: Definition { kind, n, r, w, ttl_ms, class },
+                strong_fields,
+                partition_by,
+            }) => BucketOptions {
+                strong_fields: Some(strong_fields.clone()),
+                partition_by: Some(*partition_by),
+                kind: Some(*kind),
+                n: Some(*n),
+                r: Some(*r),
+                w: Some(*w),
+                ttl_ms: Some(*ttl_ms),
+                class: Some(*class),
+            },
+        }
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let spaced = self.spaced.map(|(count, line)| {
+            format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
+        });
+        self.layout_notes.iter().cloned().chain(spaced).collect()
+    }
+}
+
+/// The second pass.
+fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) -> Result<ImportReport, NodeError> {
+    let mut rows = open(file, shape).map_err(|error| unreadable(&error))?;
+    let mut number = 0;
+    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| unreadable(&error))? {
+        number += 1;
+        let text = || rows.text();
+        match entry {
+            Ok(entry) => match survey.repeated.get(&survey.digest(entry.key.as_bytes())) {
+                Some((last, at)) if *last != number => storing.replaced(line, *at, &text)?,
+                Some(_) | None => storing.entry(line, entry, &text)?,
+            },
+            Err((column, reason)) => storing.rejected(RowError { line, column, reason }, &text)?,
+        }
+    }
+    storing.finish()
+}
+
+/// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. It blocks.
+pub fn needs_no_encoding(mut file: &File) -> io::Result<bool> {
+    file.rewind()?;
+    let plain = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
+    // The import reads the file again, and reports what else is wrong with it.
+    Ok(text::Text::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
+}
+
+/// Parses a file without a node. Panics if a row's value is not valid JSON.
+pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
+    let key_name = key.map(str::to_owned);
+    let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
+    if format == Format::Ndjson {
+        let _refused = wrapper::key_inside(|| Ok(bytes), key);
+    }
+    let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
+    while let Ok(Some(row)) = rows.next_row() {
+        for value in row.entry.into_iter().flat_map(|entry| entry.values) {
+            if let Action::Put { content_type, body, .. } = value
+                && (format == Format::Csv || key.is_some())
+            {
+                let json = serde_json::from_slice::<&serde_json::value::RawValue>(&body.0);
+                assert!(content_type == "application/json" && json.is_ok(), "a row is one JSON value");
+            }
+        }
+    }
+}
+
+/// Reads bytes as each part of a workbook, and as a number format.
+pub fn read_as_workbook(bytes: &[u8]) {
+    archive::measure_in_all_roles(bytes);
+    let _code = digits::as_code("2035", &String::from_utf8_lossy(bytes));
+}

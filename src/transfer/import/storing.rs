@@ -1,0 +1,313 @@
+//! Writes the entries of a file to their owners, throttled by the disk and the index.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use ringfort_base::codec::Blob;
+use ringfort_proto::kv::map;
+use tokio::sync::mpsc;
+
+use crate::import::rows::Entry;
+use crate::import::{ImportProgress, ImportReport, RowError};
+use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, KEY_BYTES_MAX, OPERATION_BUDGET, RECORD_BYTES_MAX};
+use ringfort_base::time;
+use ringfort_kv::Keys;
+use ringfort_kv::row_write::{Effect, ExistingRow, RowWrite};
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::bucket::{Kind, NO_TTL};
+use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::object::apply::SIBLINGS_MAX;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::lease::LeaseWatch;
+
+/// Errors an import lists; further ones are only counted.
+const IMPORT_ERRORS_MAX: usize = 100;
+
+/// What an object stores for a sibling beside its bytes: the dot, the stamp and the operation.
+const SIBLING_BYTES: usize = 160;
+
+const PROGRESS_EVERY: Duration = Duration::from_millis(200);
+const INDEX_WAIT: Duration = Duration::from_millis(100);
+
+/// Returns the text of a row, to help the user fix the file.
+type RowText<'t> = &'t dyn Fn() -> String;
+
+pub struct Progress {
+    to: mpsc::Sender<ImportProgress>,
+    done: u64,
+    rows: u64,
+    told: Instant,
+}
+
+impl Progress {
+    pub fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
+        Self { to, done: 0, rows, told: time::mono() }
+    }
+
+    /// Counts a row. Fails if the receiver is gone, which ends the import.
+    fn step(&mut self, in_flight: usize) -> Result<(), NodeError> {
+        self.done += 1;
+        if self.told.elapsed() < PROGRESS_EVERY {
+            return Ok(());
+        }
+        self.told = time::mono();
+        let done = self.done.saturating_sub(in_flight as u64);
+        match self.to.try_send(ImportProgress::Progress { done, rows: self.rows }) {
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
+            // The next event has newer numbers.
+            Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
+        }
+    }
+}
+
+/// Stores the entries of one bucket. Blocks.
+pub struct Storing {
+    kv: Keys,
+    bucket: Bucket,
+    existing: ExistingRow,
+    /// The pending writes, with their lines and weights.
+    in_flight: VecDeque<(u64, usize, RowWrite)>,
+    /// The sum of those weights.
+    weight: usize,
+    report: ImportReport,
+    progress: Progress,
+    lease: Option<LeaseWatch>,
+}
+
+impl Storing {
+    pub fn new(kv: Keys, bucket: Bucket, existing: ExistingRow, report: ImportReport, progress: Progress) -> Self {
+        Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress, lease: None }
+    }
+
+    /// Writes only while the lease of a task lasts.
+    pub fn under(self, lease: Option<LeaseWatch>) -> Self {
+        Self { lease, ..self }
+    }
+
+    /// Waits for all pending writes.
+    pub fn finish(mut self) -> Result<ImportReport, NodeError> {
+        self.wait_until(0)?;
+        Ok(self.report)
+    }
+
+    pub fn flush(&mut self) -> Result<(), NodeError> {
+        self.wait_until(0)
+    }
+
+    /// Waits for pending writes, then switches to another bucket.
+    pub fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
+        self.wait_until(0)?;
+        self.bucket = bucket;
+        Ok(())
+    }
+
+    /// Counts an invalid row.
+    pub fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
+        self.count()?;
+        self.report.rejected += 1;
+        self.list(error, text())
+    }
+
+    /// Counts a row whose key a later row repeats.
+    pub fn replaced(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
+        self.count()?;
+        self.report.replaced += 1;
+        let reason = format!("line {last} has the same key, and the last one counts");
+        self.list(RowError { line, column: 1, reason }, text())
+    }
+
+    /// Stores a row of an import, within the limits of a write.
+    pub fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
+        self.count()?;
+        match self.fitted(entry) {
+            Ok((entry, None)) => self.store_values(line, entry),
+            Ok((_, Some(reason))) | Err(reason) => self.reject(line, reason, text()),
+        }
+    }
+
+    /// Stores a row of a backup, even one that only a merge can produce.
+    pub fn restored(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
+        self.count()?;
+        let key = entry.key.clone();
+        match self.fitted(entry) {
+            // A normal write would collapse two equal siblings into one.
+            Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
+            Ok((entry, _)) => {
+                let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
+                let row = self.kv.put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
+                self.started(line, bytes + row.weight(&Action::Delete), row)
+            }
+            Err(reason) => {
+                let reason = format!("key `{}` of bucket `{bucket}`: {reason}", key.as_bytes().escape_ascii());
+                self.reject(line, reason, String::new())
+            }
+        }
+    }
+
+    fn store_values(&mut self, line: u64, Entry { key, values }: Entry) -> Result<(), NodeError> {
+        let mut values = values.into_iter();
+        let Some(first) = values.next() else {
+            self.report.expired += 1;
+            return Ok(());
+        };
+        if values.len() == 0 {
+            return self.store(line, &key, first, self.existing);
+        }
+        self.wait_until(0)?;
+        let unchanged = self.report.unchanged;
+        self.store(line, &key, first, self.existing)?;
+        self.wait_until(0)?;
+        if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged {
+            return Ok(());
+        }
+        let ImportReport { stored, changed, unchanged, .. } = self.report;
+        for value in values {
+            self.store(line, &key, value, ExistingRow::Beside)?;
+            self.wait_until(0)?;
+        }
+        // All siblings count as one row.
+        (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
+        Ok(())
+    }
+
+    /// Normalizes a row to what its bucket would return, so that a second import finds it unchanged. Also returns the
+    /// write limit that it exceeds, if any. Fails if the bucket cannot hold it at all.
+    fn fitted(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
+        let kind = self.bucket.definition.kind;
+        let count = entry.values.len();
+        if count > 1 && kind != Kind::Siblings {
+            return Err(format!(
+                "the key has {count} values side by side, and a bucket of kind {} keeps one",
+                kind.name()
+            ));
+        }
+        let excess = match (kind, entry.values.as_mut_slice()) {
+            (Kind::Strong | Kind::Register, [Action::Put { ttl_ms: Some(_), .. }]) => {
+                return Err(format!("the value expires, but {NO_TTL}"));
+            }
+            (Kind::Map, [record]) => self.fit_record(record)?,
+            (Kind::Siblings, siblings) => excess_of(siblings),
+            _ => None,
+        };
+        Ok((entry, excess))
+    }
+
+    fn fit_record(&self, record: &mut Action) -> Result<Option<String>, String> {
+        let Action::Put { content_type, body, ttl_ms } = record else { return Ok(None) };
+        let view = self.kv.view();
+        if let Some(why) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
+            return Err(format!("the value expires, but {why}"));
+        }
+        let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
+        // The limits apply separately to the merged fields and the strong ones.
+        let within_limits = match view.state.strong_fields(self.bucket.id) {
+            Some((names, _)) => {
+                let (merged, strong) = map::split(&json, names);
+                map::patch_plain(None, &strong).map_err(|refusal| refusal.to_string())?;
+                map::check_put(merged.as_bytes())
+            }
+            None => map::check_put(json.as_bytes()),
+        };
+        map::JSON.clone_into(content_type);
+        *body = Blob(json.into_bytes().into());
+        Ok(within_limits.err().map(|refusal| refusal.to_string()))
+    }
+
+    fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
+        self.report.rejected += 1;
+        self.list(RowError { line, column: 1, reason }, row)
+    }
+
+    pub fn count(&mut self) -> Result<(), NodeError> {
+        if let Some(lease) = &mut self.lease {
+            lease.check_blocking()?;
+        }
+        self.report.rows += 1;
+        self.progress.step(self.in_flight.len())
+    }
+
+    fn store(&mut self, line: u64, key: &Key, action: Action, existing: ExistingRow) -> Result<(), NodeError> {
+        let deadline = time::mono() + OPERATION_BUDGET;
+        let row = loop {
+            match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
+                // Our own rows fill the queue: wait for them and go on.
+                Err(NodeError::Busy) if !self.in_flight.is_empty() => self.wait_until(0)?,
+                // The index is behind: wait for it.
+                Err(NodeError::Busy) if time::mono() < deadline => self.kv.wait_for_index(INDEX_WAIT),
+                other => break other,
+            }
+        };
+        match row {
+            Ok(row) => self.started(line, row.weight(&action), row),
+            Err(error) => self.ended(line, Err(error)),
+        }
+    }
+
+    fn started(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
+        self.weight += weight;
+        self.in_flight.push_back((line, weight, row));
+        if self.weight >= IMPORT_BYTES_IN_FLIGHT {
+            self.wait_until(IMPORT_BYTES_IN_FLIGHT / 2)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the oldest rows until at most `left` weight is in flight.
+    fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
+        // Two passes, so that retries run concurrently.
+        let mut oldest = Vec::new();
+        while self.weight > left
+            && let Some((line, weight, row)) = self.in_flight.pop_front()
+        {
+            self.weight -= weight;
+            oldest.push((line, row.after_first_try(&self.kv)));
+        }
+        oldest
+            .into_iter()
+            .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.kv))))
+    }
+
+    fn ended(&mut self, line: u64, stored: Result<Effect, NodeError>) -> Result<(), NodeError> {
+        match stored {
+            Ok(Effect::Added) => self.report.stored += 1,
+            Ok(Effect::Changed) => {
+                self.report.stored += 1;
+                self.report.changed += 1;
+            }
+            Ok(Effect::Unchanged) => self.report.unchanged += 1,
+            Err(corrupt @ NodeError::Corrupt { .. }) => self.reject(line, corrupt.to_string(), String::new())?,
+            Err(stopped) => return Err(NodeError::Interrupted { line, source: Box::new(stopped) }),
+        }
+        Ok(())
+    }
+
+    fn list(&mut self, error: RowError, row: String) -> Result<(), NodeError> {
+        if self.report.errors.len() < IMPORT_ERRORS_MAX {
+            self.report.errors.push(error.clone());
+        }
+        self.progress.to.blocking_send(ImportProgress::Rejected { error, row }).map_err(|_gone| NodeError::Unknown)
+    }
+}
+
+/// An upper estimate of a value's size in its object.
+fn stored_bytes(value: &Action) -> usize {
+    if let Action::Put { content_type, body, .. } = value {
+        content_type.len() + body.0.len() + SIBLING_BYTES
+    } else {
+        0
+    }
+}
+
+/// Why normal writes could not store these siblings.
+fn excess_of(siblings: &[Action]) -> Option<String> {
+    let count = siblings.len();
+    let bytes = siblings.iter().map(stored_bytes).sum::<usize>();
+    (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX).then(|| {
+        format!(
+            "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} values or {} MiB; \
+             merge them first, or restore a backup",
+            RECORD_BYTES_MAX >> 20
+        )
+    })
+}

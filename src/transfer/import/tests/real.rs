@@ -1,0 +1,145 @@
+//! The shapes of files that institutes, offices and web services publish.
+
+use std::io::Write;
+
+use super::{csv, read, shape};
+use crate::import::Survey;
+use crate::import::rows::{Format, Shape};
+
+fn keyed(key: &str) -> Shape {
+    shape(Format::Csv, Some(key))
+}
+
+/// The rows and notes of a whole import.
+fn imported(text: &str, shape: Shape) -> Result<(Vec<String>, String), String> {
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    let (shape, survey) = Survey::of_any_layout(&file, shape).map_err(|error| error.to_string())?;
+    survey.check(&shape).map_err(|error| error.to_string())?;
+    Ok((read(text.as_bytes(), &shape)?, survey.notes().join("; ")))
+}
+
+#[test]
+fn comment_lines_are_skipped_however_many_and_however_padded() {
+    let table = "id,site\na,north\nb,south\n";
+    for comments in
+        ["# Sites\n", "# Sites,\n#,\n,\n", "\"# of March, 2026\",\n# in a, b, c\n\n", &"# a note\n".repeat(60)]
+    {
+        let line = comments.lines().count() + 2;
+        let rows = csv(format!("{comments}{table}# the end\n").as_bytes()).unwrap();
+        assert_eq!(
+            (rows.len(), rows[0].clone()),
+            (2, format!(r#"{line} a={{"id":"a","site":"north"}}"#)),
+            "{comments}"
+        );
+    }
+    assert_eq!(csv(b"# made today\n# x,y\n1,2\n").unwrap(), [r##"3 1={"# x":"1","y":"2"}"##]);
+    assert_eq!(csv(b"# Sites, all\nid,n\na,1\n").unwrap(), [r#"3 a={"id":"a","n":"1"}"#]);
+    assert_eq!(csv(b"# made by hand, v2\nid,name\na,x\n").unwrap().len(), 1);
+    let list = b"# blocked\nserial\nA1\n";
+    assert!(csv(list).unwrap_err().contains("`--skip-lines 0` or `--skip-lines 1`"));
+    assert_eq!(read(list, &keyed("serial")).unwrap(), [r#"3 A1={"serial":"A1"}"#]);
+    let (rows, notes) = imported("id,n\na,1\n# a note\nb,2\n", shape(Format::Csv, None)).unwrap();
+    assert!(rows.len() == 2 && notes.starts_with("line 3 (`# a note`) is a comment"), "{notes}");
+    let unclear = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
+    assert!(unclear.contains("`--skip-lines 1` or `--skip-lines 2`"), "{unclear}");
+}
+
+#[test]
+fn a_header_or_a_key_may_begin_with_a_hash() {
+    for (file, rows) in [
+        ("#,name\n1,bolt\n", 1),
+        ("#id,name\nb,bolt\nn,nut\n", 2),
+        ("#rgb,name\n#f00,red\n#0f0,green\nnone,clear\n", 3),
+        ("#rgb,name\n#f00,red\n", 1),
+        ("#tag\n#one\ntwo\n", 2),
+        ("#station,2019,2020\nberlin,1,2\nbonn,3,4\n", 2),
+        ("#code,name,level\nA,Anna,unknown\nB,Bob,3\nC,Carl,4\n", 3),
+        ("# of items,name\n#1,red\n#2,green\nmany,clear\n", 3),
+        ("# of items,name\nmany,clear\n", 1),
+    ] {
+        let read = csv(file.as_bytes()).unwrap();
+        assert!(read.len() == rows && read[0].starts_with("2 "), "{file}: {read:?}");
+    }
+}
+
+#[test]
+fn a_column_without_a_name_of_its_own_gets_one() {
+    let (rows, notes) = imported("id,name,name,name_3\n1,a,b,c\n", keyed("id")).unwrap();
+    assert_eq!(rows, [r#"2 1={"id":"1","name":"a","name_3_":"b","name_3":"c"}"#]);
+    assert_eq!(
+        notes,
+        "column 3 repeats the name `name`, so it is stored as `name_3_`; if these are values, the file lacks a \
+         header row"
+    );
+
+    let remark = csv(b"id,n,\na,1,late\nb,2,\nc,3,\n").unwrap();
+    assert_eq!(remark[..2], [r#"2 a={"id":"a","n":"1","column_3":"late"}"#, r#"3 b={"id":"b","n":"2"}"#]);
+
+    let file = format!("{}year,month,mean,\n1958,3,315.7,-1\n1958,4,317.4,-1\n", "# note,,,\n".repeat(51));
+    let (rows, notes) = imported(&file, keyed("year,month")).unwrap();
+    assert_eq!(rows[1], r#"54 1958/4={"year":"1958","month":"4","mean":"317.4","column_4":"-1"}"#);
+    assert!(notes.contains("line 52 is the header") && notes.contains("no name for column 4"), "{notes}");
+}
+
+#[test]
+fn a_key_is_several_columns_or_the_number_of_the_row() {
+    let file = "site,\"a,b\",n\nx,p,1\n\nx,q,2\n";
+    let keys = |key| {
+        let (rows, _) = imported(file, keyed(key)).unwrap();
+        rows.iter().map(|row| row.split('=').next().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    assert_eq!(keys("site, n"), ["2 x/1", "4 x/2"]);
+    assert_eq!(keys(":row"), ["2 1", "4 2"]);
+    assert_eq!(keys("a,b"), ["2 p", "4 q"]);
+    assert!(imported(file, keyed("site,m")).unwrap_err().contains("there is no column `m`"));
+    assert!(imported(file, shape(Format::Csv, None)).unwrap_err().contains("`--key :row`"));
+}
+
+#[test]
+fn a_total_is_left_out_if_it_is_a_sum_and_named_either_way() {
+    let outcome =
+        |file: &str| imported(file, shape(Format::Csv, None)).map(|(rows, notes)| (rows.len(), notes)).unwrap();
+    let left_out =
+        "line 4 (`Summe:`) has the sum of the rows above it, so it was left out; `--skip-lines` keeps such rows";
+    let key = "the keys are from the first column, `id`; `--key` chooses another";
+    assert_eq!(outcome("id;kg\na;1,5\nb;2,25\nSumme:;3,75\n"), (2, format!("{left_out}; {key}")));
+    assert_eq!(outcome("id,n\na,2\nb,2\nSubtotal,4\nc,4\nd,5\nSubtotal,9\nGrand Total,13\n").0, 4);
+    for data in [
+        "brand,id\nShell,1\nAral,2\nTotal,3\n",
+        "brand,n,city\na,4,Bonn\nb,6,Ulm\nTotal,10,Essen\n",
+        "of,n\nused,30\nfree,70\ntotal,100\n",
+    ] {
+        assert_eq!(outcome(data).0, 3, "{data}");
+    }
+    let as_it_is = Shape { skip_lines: Some(0), ..shape(Format::Csv, None) };
+    assert_eq!(imported("id,n\na,2\nb,2\nTotal,4\n", as_it_is).unwrap().0.len(), 3);
+    let (rows, notes) = outcome("limit,n\nsingle,1\ndaily,2\ntotal,100\n");
+    assert!(rows == 3 && notes.starts_with("line 4 (`total`) may be a total"), "{notes}");
+}
+
+#[test]
+fn rows_are_found_inside_an_object() {
+    let json = |text: &str, key| imported(text, shape(Format::Ndjson, key));
+    let answer = "{\"note\":\"a \\\"[{\",\"tags\":[\"x\",{\"id\":0}],\n\"data\":{\"results\":[\n{\"id\":1},\n{\"id\":2}]},\"next\":null}";
+    let (rows, notes) = json(answer, Some("id")).unwrap();
+    assert_eq!(rows, [r#"3 1={"id":1}"#, r#"4 2={"id":2}"#]);
+    assert!(notes.contains("`--key 'data.results[].id'`"), "{notes}");
+    assert_eq!(json(answer, Some(":row")).unwrap().0, rows);
+    assert!(json(answer, None).unwrap_err().contains("the rows in `data.results` have: id"));
+    assert!(json(answer, Some("serial")).unwrap_err().contains("there is no field `serial`"));
+    assert_eq!(json(r#"{"parts":[{"id":1}],"id":7}"#, Some("id")).unwrap().0.len(), 1, "one row with a list");
+
+    assert!(json(r#"{"data":[],"errors":[{"id":"e1"}]}"#, Some("id")).is_err());
+    let two = r#"{"new":[{"id":1}],"old":[{"id":2}]}"#;
+    assert!(json(two, Some("id")).unwrap_err().contains("`--key 'new[].id'` or `--key 'old[].id'`"));
+    assert_eq!(json(&format!("{two}\n{two}"), Some("old[].id")).unwrap().0.len(), 2, "pages");
+    assert!(json(two, Some("all[].id")).unwrap_err().contains("no array `all`"));
+
+    let large =
+        format!(r#"{{"rows":[{}{{"id":0}}]}}"#, format!(r#"{{"id":1,"text":"{}"}},"#, "x".repeat(500_000)).repeat(5));
+    assert_eq!(json(&large, Some("id")).unwrap().0.len(), 6);
+    for cut in 1..answer.len() {
+        assert!(json(&answer[..cut], Some("data.results[].id")).is_err(), "{}", &answer[..cut]);
+    }
+}
