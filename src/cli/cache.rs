@@ -76,6 +76,6 @@ pub async fn cache(client: &Client, CacheArguments { bucket, id, of, ttl, comman
     }
     Err(Failure::new(
         Exit::TryAgain,
-        format!("a source changed during each of {TRIES_MAX} computations; nothing was stored"),
+        format!("a source key changed during each of {TRIES_MAX} computations; nothing was stored"),
     ))
 }

@@ -258,7 +258,7 @@ fn routes() -> Vec<Route> {
         Route::get("/settings/about/notices", Need::Observe, "The licence notices", settings::about::notices),
         Route::get(labels::MAIL, Need::Observe, "Settings of alarm mail", shared::show),
         Route::get(labels::VENDOR, Need::Observe, "The vendor's addresses", shared::show),
-        Route::get(labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the owner allows", shared::show),
+        Route::get(labels::CONNECTIONS, Need::Observe, "SNMP, CORS and what the machine owner allows", shared::show),
         Route::post(shared::CHANGE, Need::Admin, "Save a group of settings, and test it", shared::change),
         Route::get(
             "/settings/configuration",

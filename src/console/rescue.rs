@@ -50,7 +50,7 @@ fn routes() -> Vec<Route<Rescue>> {
     vec![
         Route::get(asset::PATH, Need::Nothing, "Style and icons of the console", asset::show),
         Route::get(OVERVIEW, Need::Observe, "What happened, and how to go on", pages::overview),
-        Route::post(AGAIN, Need::Operate, "Try a worker now", pages::again),
+        Route::post(AGAIN, Need::Operate, "Start the worker process now", pages::again),
         Route::post("/back", Need::Admin, "Go back to the previous release", pages::back),
         Route::get(crashes::LIST, Need::Observe, "Crash reports that this machine keeps", pages::crashes),
         Route::get(crashes::ONE, Need::Observe, "One crash report, to read", pages::crash),

@@ -26,7 +26,7 @@ const ROWS: [(&str, &str, Write); 20] = [
     ("Reads, 99 % within", "get_p99_us", latency),
     ("Writes, 99 % within", "put_p99_us", latency),
     ("Disk syncs, 99 % within", "sync_p99_ms", millis),
-    ("Waits for the index", "overlay_bytes", bytes),
+    ("Waits for the storage index", "overlay_bytes", bytes),
     ("Requests inside", "requests_inside", count),
     ("Waits for other machines", "lanes_bytes", bytes),
     ("Tasks", "tasks", count),
