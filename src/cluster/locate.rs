@@ -129,6 +129,9 @@ impl Ring {
                 Err("it does not take itself for an owner")
             }
             Ok(ResponseFrame { response: Response::Refused(Why::NotYet | Why::BelowFloor), .. }) => Err(NOT_READY),
+            Ok(ResponseFrame { response: Response::Refused(Why::Invalid | Why::Failed), .. }) => {
+                Err("it could not read the key")
+            }
             Ok(_) => Err("its answer is not understood"),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),

@@ -23,6 +23,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::skip_damaged;
 
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
 const PAGE: u32 = 500;
@@ -108,19 +109,23 @@ impl DueRows {
     }
 
     /// Returns the rows with their times, and the rest of the search. Blocks.
-    fn page(&self, mut search: Search) -> Option<Page> {
-        let found = self.candidates(&mut search)?;
-        // The index follows the rows with a delay.
-        let current = |position: &Blob| {
-            let key = IndexKey::new(search.index.bucket, &Key::new(index::key_of(&position.0)?.to_vec()).ok()?);
-            let cell = self.store.read(&key).ok()??;
-            let value = &cell.live(0).next()?.live(0)?.1.0;
-            let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?.parse().ok()?;
-            (self.is_row)(key.user_key(), value).then_some((key, due_ms))
-        };
-        let rows = found.positions.iter().filter_map(current).collect();
+    fn page(&self, mut search: Search) -> Result<Page, NodeError> {
+        let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
+
+        // The index follows the rows with a delay, so each row is read again.
+        let mut rows = Vec::new();
+        for key in found.positions.iter().filter_map(|position| index::key_of(&position.0)) {
+            let key = IndexKey::new(search.index.bucket, &Key::new(key.to_vec())?);
+            let due_ms = skip_damaged(self.store.read(&key))?.and_then(|cell| {
+                let value = &cell.live(0).next()?.live(0)?.1.0;
+                let due_ms = pointer::find(value, &[due::FIELD.to_owned()])?.parse().ok()?;
+                (self.is_row)(key.user_key(), value).then_some(due_ms)
+            });
+            rows.extend(due_ms.map(|due_ms| (key, due_ms)));
+        }
+
         found.reached.iter().for_each(|reached| search.span.pass(&reached.0));
-        Some(Page { rows, rest: found.reached.map(|_| search) })
+        Ok(Page { rows, rest: found.reached.map(|_| search) })
     }
 }
 
@@ -157,8 +162,9 @@ impl Finder {
         let mut next = self.rows.search_for(self.bucket, due::FIELD, &times);
         while let Some(search) = next {
             let rows = self.rows.clone();
-            let page = worker::block("finding due rows", move || Ok::<_, NodeError>(rows.page(search)));
-            let Page { mut rows, rest } = page.await.ok()??;
+            let page = worker::block("finding due rows", move || rows.page(search));
+            let Page { mut rows, rest } =
+                page.await.inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now")).ok()?;
             rows.retain(|(_, due_ms)| due_ms <= times.end());
             *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
             for (key, due_ms) in rows {

@@ -32,6 +32,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::peer_error::PeerError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
@@ -235,7 +236,7 @@ impl Indexes {
                 let _turn = turn;
                 keys.wait_for_whole_index().map(|()| store.search(&search))
             });
-            found.await.map_err(|_too_slow| Why::NotYet)?
+            found.await.map_err(|error| PeerError::from(error).refusal(&self.control.view()))?
         } else {
             IndexResponse::Without(foreign)
         };

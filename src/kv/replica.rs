@@ -16,6 +16,7 @@ use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Respons
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Known, View, now_ms};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::peer_error::PeerError;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::merge::Merging;
@@ -68,16 +69,22 @@ impl Replica {
 
     /// The durable object of a key. Other owners can serve one that is damaged here.
     pub fn object(&self, key: &WireKey) -> Result<Option<Sealed>, Why> {
-        self.store.read_sealed(&key.get().ok_or(Why::NotYet)?).map_err(|_damaged| Why::NotYet)
+        self.store
+            .read_sealed(&key.get().ok_or_else(|| self.refuse(PeerError::MalformedKey))?)
+            .map_err(|error| self.refuse(error.into()))
     }
 
     /// The context of the durable object, for a reader in this epoch.
     pub fn context(&self, view: &View, key: &WireKey, epoch: u64) -> Result<Option<Context>, Why> {
-        let key = key.get().ok_or(Why::NotYet)?;
+        let key = key.get().ok_or_else(|| self.refuse(PeerError::MalformedKey))?;
         if view.assignment(key.partition()).is_over(epoch) {
             return Err(Why::Stale);
         }
-        self.store.read_context(&key).map_err(|_damaged| Why::NotYet)
+        self.store.read_context(&key).map_err(|error| self.refuse(error.into()))
+    }
+
+    fn refuse(&self, error: PeerError) -> Why {
+        error.refusal(&self.control.view())
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.

@@ -152,7 +152,7 @@ impl Node {
                 Box::pin(self.repair.handle_range(&view, from, partition, *range)).await
             }
             Request::PageOfLeaves { partition, leaves, after } => {
-                Box::pin(self.repair.tell_page_of_leaves(&view, from, partition, leaves, after)).await
+                Box::pin(self.repair.handle_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, keys } => {
                 Box::pin(self.repair.handle_digests_of(&view, partition, keys)).await

@@ -338,6 +338,10 @@ pub enum Why {
     NotYet,
     /// The object was read below the floor that the response carries.
     BelowFloor,
+    /// The request is malformed, or exceeds a limit. Needs format level 3, as does the next variant.
+    Invalid,
+    /// The node could not read its data.
+    Failed,
 }
 
 /// What an owner holds of a key, without the values.

@@ -31,6 +31,7 @@ pub mod error;
 pub mod join;
 pub mod lease;
 pub mod outcomes;
+pub mod peer_error;
 pub mod procfs;
 pub mod program;
 pub mod settings;

@@ -74,6 +74,12 @@ pub enum StoreError {
     Unknown,
 }
 
+/// For a scan that must get past a damaged object. The store has reported the damage, and the other replicas process that
+/// key. Any other failure stays an error.
+pub fn skip_damaged<T>(read: Result<Option<T>, StoreError>) -> Result<Option<T>, StoreError> {
+    if matches!(read, Err(StoreError::Corrupt { .. })) { Ok(None) } else { read }
+}
+
 impl From<IndexError> for StoreError {
     fn from(error: IndexError) -> Self {
         match error {

@@ -15,6 +15,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::message::{Response, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::peer_error::{PeerError, respond};
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
@@ -59,7 +60,7 @@ impl Handoff {
             return Response::Refused(Why::NotYet);
         }
         let after = match after.as_ref().map(WireKey::get) {
-            Some(None) => return Response::Refused(Why::NotYet),
+            Some(None) => return respond(view, Err(PeerError::MalformedKey)),
             Some(Some(after)) => Some(after),
             None => None,
         };
@@ -72,7 +73,7 @@ impl Handoff {
             this.keys.wait_for_whole_index()?;
             if whole { this.objects(&walk) } else { this.digests(&walk) }
         });
-        page.await.unwrap_or(Response::Refused(Why::NotYet))
+        respond(view, page.await)
     }
 
     fn objects(&self, walk: &Walk) -> Result<Response, NodeError> {
@@ -107,13 +108,16 @@ impl Handoff {
 
     /// The objects of these keys, up to one page.
     pub async fn these(self: &Arc<Self>, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
-        if !self.may_send_pages(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
+        if keys.len() > HANDOFF_PAGE_OBJECTS {
+            return respond(view, Err(PeerError::TooLarge));
+        }
+        if !self.may_send_pages(view, partition) {
             return Response::Refused(Why::NotYet);
         }
 
         let this = Arc::clone(self);
         let page = worker::block("reading a page of a partition", move || Ok(this.objects_of(&keys)));
-        page.await.unwrap_or(Response::Refused(Why::NotYet))
+        respond(view, page.await)
     }
 
     fn objects_of(&self, keys: &[WireKey]) -> Response {
@@ -121,8 +125,11 @@ impl Handoff {
         let mut bytes = 0;
         let mut more = false;
         for index_key in keys {
-            let Ok(sealed) = self.replica.object(index_key) else { return Response::Refused(Why::NotYet) };
-            let Some(sealed) = sealed else { continue };
+            let sealed = match self.replica.object(index_key) {
+                Ok(Some(sealed)) => sealed,
+                Ok(None) => continue,
+                Err(why) => return Response::Refused(why),
+            };
             if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
                 more = true;
                 break;

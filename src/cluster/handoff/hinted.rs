@@ -14,6 +14,7 @@ use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
+use ringfort_store::partition::skip_damaged;
 
 /// The wait after a partial delivery. An immediate retry would hardly succeed.
 const AGAIN: Duration = Duration::from_secs(2);
@@ -107,8 +108,14 @@ impl Handoff {
             let floor = self.store.floor(key.partition());
             let is_durable = self.store.is_durable(key);
 
+            let Ok(stored) = skip_damaged(self.store.read_sealed(key)) else {
+                // The hint stays for the next round.
+                batch.delivered.push(false);
+                continue;
+            };
+
             // There is nothing to send for a key that is damaged or was dropped here.
-            if let Ok(Some(object)) = self.store.read_sealed(key) {
+            if let Some(object) = stored {
                 if !batch.merges.is_empty() && batch.bytes + object.len() > HANDOFF_PAGE_BYTES {
                     break;
                 }

@@ -15,6 +15,7 @@ use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::peer_error::{PeerError, respond};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
@@ -54,11 +55,15 @@ impl Page {
 
 impl Repair {
     pub async fn handle_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
-        if partitions.len() > PARTITIONS || self.catch_up().await.is_none() {
+        if partitions.len() > PARTITIONS {
+            return respond(view, Err(PeerError::TooLarge));
+        }
+        if self.catch_up().await.is_none() {
             return Response::Refused(Why::NotYet);
         }
+
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
-            self.root(view, to, *partition).filter(|_| view.assignment(*partition).epoch == *epoch)
+            if view.assignment(*partition).epoch == *epoch { self.root(view, to, *partition) } else { None }
         };
         Response::Roots(partitions.iter().map(root).collect())
     }
@@ -75,9 +80,9 @@ impl Repair {
         range: RangeSum,
     ) -> Response {
         match self.page_for_peer(view, to, partition, range.scope, [range.after, range.until]).await {
-            Some(page) if page.cursor.is_none() && page.sum() == range.sum => Response::Received,
-            Some(page) => page.into_response(),
-            None => Response::Refused(Why::NotYet),
+            Ok(page) if page.cursor.is_none() && page.sum() == range.sum => Response::Received,
+            Ok(page) => page.into_response(),
+            Err(error) => respond(view, Err(error)),
         }
     }
 
@@ -89,7 +94,7 @@ impl Repair {
         }
     }
 
-    pub async fn tell_page_of_leaves(
+    pub async fn handle_page_of_leaves(
         self: &Arc<Self>,
         view: &View,
         to: NodeId,
@@ -98,31 +103,44 @@ impl Repair {
         after: Option<WireKey>,
     ) -> Response {
         let page = self.page_for_peer(view, to, partition, in_all_buckets(view, leaves), [after, None]).await;
-        page.map_or(Response::Refused(Why::NotYet), Page::into_response)
+        respond(view, page.map(Page::into_response))
     }
 
     /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
     /// comparison wait.
     pub async fn handle_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
-        if !self.handoff.may_give(view, partition) || keys.len() > HANDOFF_PAGE_OBJECTS {
-            return Response::Refused(Why::NotYet);
-        }
-        let Some(parsed) = keys.iter().map(WireKey::get).collect() else { return Response::Refused(Why::NotYet) };
-        let Some(fingerprints) = self.fingerprints(parsed).await else { return Response::Refused(Why::NotYet) };
-
-        let mut digests = Vec::new();
-        for (key, fingerprint) in keys.into_iter().zip(fingerprints) {
-            let Ok(fingerprint) = fingerprint else { return Response::Refused(Why::NotYet) };
-            digests.extend(fingerprint.map(|fingerprint| (key, fingerprint)));
-        }
-        Response::Digests { digests, more: false }
+        respond(view, self.read_digests(view, partition, keys).await)
     }
 
-    /// Those of the newest local versions. Each key may cost a disk read, so this uses a blocking thread.
-    pub(super) async fn fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Result<Option<u64>, StoreError>>> {
+    async fn read_digests(
+        &self,
+        view: &View,
+        partition: PartitionId,
+        keys: Vec<WireKey>,
+    ) -> Result<Response, PeerError> {
+        if keys.len() > HANDOFF_PAGE_OBJECTS {
+            return Err(PeerError::TooLarge);
+        }
+        if !self.handoff.may_give(view, partition) {
+            return Err(PeerError::NotReady);
+        }
+        let parsed = keys.iter().map(WireKey::get).collect::<Option<_>>().ok_or(PeerError::MalformedKey)?;
+
+        let mut digests = Vec::new();
+        for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed).await?) {
+            digests.extend(fingerprint?.map(|fingerprint| (key, fingerprint)));
+        }
+        Ok(Response::Digests { digests, more: false })
+    }
+
+    /// The fingerprints of the newest local versions. Each key may cost a disk read, so this uses a blocking thread.
+    pub(super) async fn fingerprints(
+        &self,
+        keys: Vec<IndexKey>,
+    ) -> Result<Vec<Result<Option<u64>, StoreError>>, NodeError> {
         let store = Arc::clone(&self.store);
         let read = move |key: &IndexKey| store.newest(key).map(|newest| newest.map(|object| object.fingerprint()));
-        worker::block("comparing keys", move || Ok(keys.iter().map(read).collect())).await.ok()
+        worker::block("comparing keys", move || Ok(keys.iter().map(read).collect())).await
     }
 
     /// The current trees of the buckets that both nodes own.
@@ -152,17 +170,17 @@ impl Repair {
         partition: PartitionId,
         scope: Scope,
         bounds: [Option<WireKey>; 2],
-    ) -> Option<Page> {
-        let [after, until] = bounds.map(|bound| bound.map_or(Some(None), |key| key.get().map(Some)));
-        let search =
-            Search { partition, scope: self.shared_scope(view, to, partition, scope)?, after: after?, until: until? };
+    ) -> Result<Page, PeerError> {
+        let [after, until] = bounds.map(|bound| bound.map(|key| key.get().ok_or(PeerError::MalformedKey)).transpose());
+        let scope = self.shared_scope(view, to, partition, scope).ok_or(PeerError::NotReady)?;
+        let search = Search { partition, scope, after: after?, until: until? };
 
-        self.catch_up().await?;
+        self.catch_up().await.ok_or(PeerError::NotReady)?;
         let this = Arc::clone(self);
-        self.budget
+        Ok(self
+            .budget
             .run_now(Priority::Urgent, "searching for differing keys", move || this.read_page(&search))
-            .await
-            .ok()
+            .await?)
     }
 
     /// Blocks.

@@ -19,6 +19,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms};
+use ringfort_store::partition::skip_damaged;
 
 /// Attempts per request, so that one lost message does not restart a comparison.
 const TRIES: usize = 3;
@@ -178,7 +179,7 @@ impl Comparing {
                 Request::DigestsOf { partition: self.partition, keys: some.iter().map(WireKey::from).collect() };
             let Response::Digests { digests, .. } = self.ask(request).await? else { return None };
             let theirs: BTreeMap<IndexKey, u64> = self.read(digests)?.into_iter().collect();
-            for (key, mine) in some.iter().zip(self.repair.fingerprints(some.to_vec()).await?) {
+            for (key, mine) in some.iter().zip(self.repair.fingerprints(some.to_vec()).await.ok()?) {
                 now.insert(key.clone(), Pair { mine: mine.ok()?, theirs: theirs.get(key).copied() });
             }
         }
@@ -187,7 +188,7 @@ impl Comparing {
 
     /// A damaged object has none, so that it does not stop the repair of the other keys.
     async fn readable_fingerprints(&self, keys: Vec<IndexKey>) -> Option<Vec<Option<u64>>> {
-        Some(self.repair.fingerprints(keys).await?.into_iter().map(Result::unwrap_or_default).collect())
+        self.repair.fingerprints(keys).await.ok()?.into_iter().map(|read| skip_damaged(read).ok()).collect()
     }
 
     /// Merges the peer's copies of these keys. Returns how many changed here.

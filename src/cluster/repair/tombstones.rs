@@ -24,6 +24,8 @@ use ringfort_proto::message::{Request, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, View, Waiting, now_ms};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::peer_error::respond;
+use ringfort_store::partition::skip_damaged;
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
 /// On a slow disk a member checks only as many tombstones as it can in this time. The others stay for the next sweep.
@@ -304,7 +306,7 @@ impl Repair {
             }
 
             // A damaged object raises its own alarm, and stays.
-            if let Ok(Some(object)) = self.store.due_object(&row)
+            if let Some(object) = skip_damaged(self.store.due_object(&row))?
                 && view.bucket(row.key.bucket()).is_some()
                 && purge::may_go(&object, memory(), time)
                 && view.tombstone_kept_ms(&row.key, &object, time) == 0
@@ -378,7 +380,10 @@ impl Repair {
             let unsent = (this.unsent)(partition);
             Ok((owned.iter().zip(agreed).map(|((key, ..), agrees)| agrees && !unsent.contains(key)).collect(), highest))
         });
-        let Ok((agreed, highest)) = looked.await else { return Response::Refused(Why::NotYet) };
+        let (agreed, highest) = match looked.await {
+            Ok(checked) => checked,
+            Err(error) => return respond(view, Err(error)),
+        };
         if self.agree(partition, floor, highest).await {
             Response::Agreed(agreed)
         } else {

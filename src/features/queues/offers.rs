@@ -24,6 +24,7 @@ use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
 use ringfort_runtime::cluster::view::now_ms as steady_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_store::partition::skip_damaged;
 
 const OWNERS_KEPT_MS: u64 = 250;
 /// With more changed keys, a new search of the index costs less than reading them.
@@ -97,12 +98,12 @@ impl Queues {
     }
 
     /// A damaged row counts as absent here. It raises its own alarm, and the other owners offer it.
-    fn held(&self, bucket: BucketId, key: &[u8]) -> Option<Held> {
-        let index_key = IndexKey::new(bucket, &Key::new(key.to_vec()).ok()?);
-        let cell = self.store.read(&index_key).ok().flatten();
+    fn held(&self, bucket: BucketId, key: &[u8]) -> Result<Held, NodeError> {
+        let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
+        let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
         let held = value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::of(it.stamp, it.dot).0)));
-        Some((Blob(key.to_vec().into()), index_key.partition(), held))
+        Ok((Blob(key.to_vec().into()), index_key.partition(), held))
     }
 
     /// Afterwards the window shows all that was durable here before. The result changes when more is.
@@ -120,10 +121,14 @@ impl Queues {
             *offers = Offers { layout, ..Offers::default() };
             changed.keys.clear();
         }
-        offers.cursor = Some(changed.next);
-        for (key, partition, held) in changed.keys.iter().filter_map(|key| self.held(bucket, &key.0)) {
+
+        for key in &changed.keys {
+            let (key, partition, held) = self.held(bucket, &key.0)?;
             offers.window.note(key, partition, held);
         }
+        // Only now, so that a failed read is repeated.
+        offers.cursor = Some(changed.next);
+
         while let Some(after) = offers.window.wanted(now_ms).cloned() {
             if !Box::pin(self.has_whole_index(bucket)).await? {
                 offers.layout = None;
@@ -167,6 +172,7 @@ impl Queues {
             Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::unreadable)?,
             None => (to_ms + 1, Blob::default()),
         };
-        Ok((end, found.positions.iter().filter_map(|it| self.held(bucket, index::key_of(&it.0)?)).collect()))
+        let keys = found.positions.iter().filter_map(|position| index::key_of(&position.0));
+        Ok((end, keys.map(|key| self.held(bucket, key)).collect::<Result<_, _>>()?))
     }
 }

@@ -19,6 +19,7 @@ use ringfort_proto::log::progress::Progress;
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(100);
 /// What a sender delivered in this time is sent again if it dies.
@@ -213,7 +214,7 @@ impl SinkService {
 
     pub(super) async fn save_all(&self, unsaved: Vec<(Segment, Progress)>) -> bool {
         let save = |(segment, mut progress): (Segment, Progress)| async move {
-            let stored = self.store.newest(&segment.index_key()).ok().flatten();
+            let Ok(stored) = skip_damaged(self.store.newest(&segment.index_key())) else { return false };
             progress.merge(&Progress::of(stored.as_deref()));
             let replaced = stored.map(|object| object.context.clone()).unwrap_or_default();
             let saved = self.keys.save_progress(segment, &progress, replaced).await;

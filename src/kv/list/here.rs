@@ -18,6 +18,7 @@ use ringfort_proto::kv::rows::{Depth, Entry, Partitions, Row, RowsRequest, Way, 
 use ringfort_proto::message::{Response, Why};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::peer_error::{PeerError, respond};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
@@ -295,7 +296,7 @@ impl Keys {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
         // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
-            return Response::Refused(Why::NotYet);
+            return respond(view, Err(PeerError::TooLarge));
         }
         let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
         let me = self.me();
@@ -309,7 +310,7 @@ impl Keys {
         let part = Part { bucket, kind: known.kind, partitions, range, depth, snapshot };
         let limit = usize::try_from(limit).unwrap_or(usize::MAX).clamp(1, ROWS_MAX);
         let mut here = Here::new(self, part);
-        let told = worker::block("telling rows", move || {
+        let scan = worker::block("scanning rows", move || {
             // The closure holds the permit, because the scan continues if the requester gives up.
             let _turn = turn;
             let Gathered { entries, more } = here.gather(limit);
@@ -319,7 +320,7 @@ impl Keys {
             }
             Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
         });
-        told.await.unwrap_or(Response::Refused(Why::NotYet))
+        respond(view, scan.await)
     }
 }
 

@@ -256,6 +256,7 @@ impl Queue {
         };
         let partition = self.key.partition();
         let floor = store.floor(partition);
+        // The local cell only suggests a ballot. If it is unreadable, the first round finds the right one.
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
         let start = Start {

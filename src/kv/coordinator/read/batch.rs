@@ -114,7 +114,9 @@ fn answers_of(from: NodeId, reads: Vec<usize>, answer: Option<ResponseFrame>) ->
     let answer = |context| match context {
         Ok(context) => OwnerAnswer::Owner(from, Input::Digest(context)),
         Err(Why::Stale) => OwnerAnswer::Stale(from, view),
-        Err(Why::NotYet | Why::NotOwner | Why::BelowFloor) => OwnerAnswer::Owner(from, Input::Refused),
+        Err(Why::NotYet | Why::NotOwner | Why::BelowFloor | Why::Invalid | Why::Failed) => {
+            OwnerAnswer::Owner(from, Input::Refused)
+        }
     };
     reads.into_iter().zip(contexts.into_iter().map(answer)).collect()
 }

@@ -149,6 +149,7 @@ impl Indexer {
         for change in changes.iter().rev() {
             let key = IndexKey::of_record(change.key);
             let Some(indexes) = self.kept.get(&key.bucket()).filter(|_| seen.insert(change.key)) else { continue };
+            // An unreadable old version leaves stale rows. They are harmless, because a query reads each key again.
             let old = objects.get(change.key).ok().flatten();
             let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
             for (id, index) in indexes {

@@ -1,0 +1,69 @@
+//! Why this node cannot serve a peer's request. The peer gets only the kind of refusal, so the cause is logged here.
+
+use crate::cluster::view::View;
+use crate::error::NodeError;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::message::{Response, Why};
+use ringfort_store::partition::StoreError;
+
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    #[error("this node is not ready for the request")]
+    NotReady,
+    #[error("the request has a malformed key")]
+    MalformedKey,
+    #[error("the request exceeds a limit")]
+    TooLarge,
+    #[error(transparent)]
+    Failed(#[from] NodeError),
+}
+
+impl From<StoreError> for PeerError {
+    fn from(error: StoreError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl PeerError {
+    /// Logs the cause, and returns the refusal for the peer.
+    pub fn refusal(self, view: &View) -> Why {
+        let why = match self {
+            Self::NotReady | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
+                tracing::debug!(error = %self, "a peer's request is refused for now");
+                return Why::NotYet;
+            }
+            Self::MalformedKey | Self::TooLarge => Why::Invalid,
+            Self::Failed(_) => Why::Failed,
+        };
+
+        tracing::warn!(error = %self, "a peer's request failed");
+        // Older releases know no other refusal. They try another replica after it too.
+        if view.state.level() >= Level::THREE { why } else { Why::NotYet }
+    }
+}
+
+/// The response for the result of a handler.
+pub fn respond(view: &View, result: Result<Response, impl Into<PeerError>>) -> Response {
+    result.unwrap_or_else(|error| Response::Refused(error.into().refusal(view)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Level, NodeError, PeerError, StoreError, View, Why};
+    use ringfort_proto::control::State;
+
+    #[test]
+    fn a_failed_read_differs_from_a_busy_node_once_all_peers_can_decode_that() {
+        for (level, expected) in
+            [(Level::TWO, [Why::NotYet; 3]), (Level::THREE, [Why::NotYet, Why::Invalid, Why::Failed])]
+        {
+            let mut state = State::default();
+            state.sections.format = level.format();
+            let view = View::new(1, state.into());
+
+            let errors =
+                [NodeError::Busy.into(), PeerError::MalformedKey, StoreError::Corrupt { detail: String::new() }.into()];
+            assert_eq!(errors.map(|error| error.refusal(&view)), expected);
+        }
+    }
+}
