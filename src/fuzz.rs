@@ -19,7 +19,7 @@ use ringfort_proto::site::invite;
 use ringfort_proto::tasks::program::Life;
 use ringfort_proto::tasks::schedule::Schedule;
 
-use ringfort_api::{admin, batch, bucket, kv};
+use ringfort_api::{admin, batch, bucket};
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
 use ringfort_base::limits::MEMBER_MESSAGES_WAITING_MAX;
@@ -390,5 +390,5 @@ pub fn request(bytes: &[u8]) {
         let ttl = query.ttl_ms("ttl");
         assert!(ttl.is_err() || ttl.is_ok_and(|ttl| ttl.is_none_or(|ms| ms > 0)));
     }
-    kv::read_request(&uri, &headers);
+    ringfort_api::fuzz::read_request(&uri, &headers);
 }

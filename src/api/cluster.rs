@@ -19,7 +19,7 @@ use ringfort_cluster::find::FoundView;
 use ringfort_cluster::invites::InviteView;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::members::MemberView;
-use ringfort_cluster::plan::{PartView, Removal};
+use ringfort_cluster::plan::{MemberChange, Removal};
 use ringfort_diagnostics::blackbox::last_minutes::InsideView;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -35,6 +35,7 @@ const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
 /// How long an invite opens the cluster where nothing else is said: a working day and a night.
 const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
@@ -66,7 +67,7 @@ pub(crate) fn routes() -> Routes {
                 || describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)]),
             ),
             Route::post("/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", leave)
-                .described(|| describe::ordered::<PartView>(200, "It gives away what it owns, or did so already"))
+                .described(|| describe::ordered::<MemberChange>(200, "It gives away what it owns, or did so already"))
                 .without_body(),
             Route::post("/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", remove)
                 .described(|| {
@@ -74,14 +75,14 @@ pub(crate) fn routes() -> Routes {
                     let may_return = "It is up, restarts, or was there within the last hour \
                     and `gone_for_good` is not given; or acked \
                 writes would be lost, or too few voters left; nothing was changed";
-                    describe::ordered::<PartView>(200, "Nobody waits for it any more, or did so already")
+                    describe::ordered::<MemberChange>(200, "Nobody waits for it any more, or did so already")
                         .with(&[(409, may_return, Content::Problem)])
                         .document::<Removal>(example)
                         .optional()
                 }),
             Route::post("/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", replace)
                 .described(|| {
-                    describe::ordered::<PartView>(200, "The new one takes its places")
+                    describe::ordered::<MemberChange>(200, "The new one takes its places")
                         .document::<ReplacementDocument>(json!({ "by": 4 }))
                 }),
             Route::post(
@@ -92,12 +93,14 @@ pub(crate) fn routes() -> Routes {
             )
             .described(|| {
                 let example = json!({ "reason": "a new power supply", "for": "1h" });
-                describe::ordered::<PartView>(200, "Devices are asked to go elsewhere, or were so already")
+                describe::ordered::<MemberChange>(200, "Devices are asked to go elsewhere, or were so already")
                     .document::<DrainDocument>(example)
                     .optional()
             }),
             Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", undrain)
-                .described(|| describe::ordered::<PartView>(200, "Devices are not asked to go elsewhere, or were not"))
+                .described(|| {
+                    describe::ordered::<MemberChange>(200, "Devices are not asked to go elsewhere, or were not")
+                })
                 .without_body(),
             Route::get(
                 "/v1/members/{id}/inside",
@@ -216,7 +219,7 @@ pub async fn leave(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<PartView>, Problem> {
+) -> Result<Json<MemberChange>, Problem> {
     Ok(Json(node.ring.leave(&caller, &MEMBER_PARAM.of(&uri)?).await?))
 }
 
@@ -224,7 +227,7 @@ pub async fn remove(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<PartView>, Problem> {
+) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let removal: Removal = body::document(&node, &parts.headers, body).await?;
     Ok(Json(node.ring.remove(&caller, &MEMBER_PARAM.of(&parts.uri)?, removal).await?))
@@ -234,7 +237,7 @@ pub async fn replace(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<PartView>, Problem> {
+) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let ReplacementDocument { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
     Ok(Json(node.ring.replace(&caller, &MEMBER_PARAM.of(&parts.uri)?, by, gone_for_good).await?))
@@ -244,7 +247,7 @@ pub async fn drain(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<PartView>, Problem> {
+) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let DrainDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
@@ -256,7 +259,7 @@ pub async fn undrain(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<PartView>, Problem> {
+) -> Result<Json<MemberChange>, Problem> {
     Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&uri)?, None).await?))
 }
 

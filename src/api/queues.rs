@@ -25,7 +25,7 @@ use crate::parameter::{self, Form, Parameter};
 use crate::{headers, kv};
 use ringfort_base::{schema, time};
 use ringfort_features::queues::nested::JobRun;
-use ringfort_features::queues::take::{LIMIT_MAX, Wish};
+use ringfort_features::queues::take::{LIMIT_MAX, TakeOptions};
 use ringfort_features::queues::view::{JobPut, Jobs};
 use ringfort_features::queues::{Queue, check_access};
 use ringfort_http::count::Remark;
@@ -277,7 +277,7 @@ async fn take(
     let name = name_of(&uri)?;
     let query = parameter::parse(&uri, TAKE)?;
     let wait = long_poll::wanted(&query, &headers)?.filter(|_| !caller.is_app());
-    let wish = Wish {
+    let wish = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(LEASE_MS),
         limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,

@@ -16,7 +16,7 @@ use crate::describe;
 use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form, Parameter};
-use ringfort_base::limits::{LIST_PAGE_MAX, PATIENCE_MS, PATIENCE_MS_DEFAULT};
+use ringfort_base::limits::{LIST_PAGE_MAX, TIMEOUT_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{rng, schema};
 use ringfort_features::tasks::TaskAction;
 use ringfort_features::tasks::ledger::RunsView;
@@ -288,13 +288,13 @@ pub async fn beat_program(
     let ProgramBeat { life, patience, url } = body::document(&node, &headers, body).await?;
     let name = name(&uri)?;
     let is_new = life.is_none();
-    let patience_ms = patience.map(|text| duration_ms("patience", &text, PATIENCE_MS)).transpose()?;
+    let patience_ms = patience.map(|text| duration_ms("patience", &text, TIMEOUT_MS)).transpose()?;
     let life = match life {
         Some(text) => Life::parse("life", &text)?,
         None => {
             let random =
                 rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?;
-            Life::new(&name, patience_ms.unwrap_or(PATIENCE_MS_DEFAULT), random)?
+            Life::new(&name, patience_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
         }
     };
     if life.name != name || patience_ms.is_some_and(|ms| ms != life.patience_ms) {

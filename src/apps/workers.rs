@@ -15,7 +15,7 @@ use crate::host::Host;
 use crate::manifest::Worker;
 use attempt::Unfinished;
 use ringfort_base::time;
-use ringfort_features::queues::take::Wish;
+use ringfort_features::queues::take::TakeOptions;
 use ringfort_features::queues::view::JobView;
 use ringfort_features::queues::{Queue, Queues};
 use ringfort_proto::control::format::Level;
@@ -149,7 +149,7 @@ impl Workers {
         }
 
         let queue = self.queues.named(name).await?;
-        let wish = Wish {
+        let wish = TakeOptions {
             group: None,
             lease_ms: time::millis(LEASE),
             limit: 1,

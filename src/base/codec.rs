@@ -30,8 +30,8 @@ pub fn seal<T: Serialize>(version: u8, context: &[u8], value: &T) -> Vec<u8> {
 }
 
 /// Like [`seal`], with a size hint so that it allocates once.
-pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, bytes_about: usize) -> Vec<u8> {
-    seal_onto(Vec::with_capacity(bytes_about), version, context, value)
+pub fn seal_about<T: Serialize>(version: u8, context: &[u8], value: &T, approx_size: usize) -> Vec<u8> {
+    seal_onto(Vec::with_capacity(approx_size), version, context, value)
 }
 
 /// Like [`seal`], but appends to `bytes`.

@@ -1,4 +1,4 @@
-//! The crash buffer (`DECK` in names): memory that the supervisor shares with its worker. The worker records its state
+//! The crash buffer (`CRASH_BUFFER` in names): memory that the supervisor shares with its worker. The worker records its state
 //! there without disk I/O, and the supervisor reads it after a crash. In a process without one, all notes are no-ops.
 //!
 //! ```text
@@ -20,18 +20,18 @@ use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{CRASH_BACKTRACE_BYTES, DECK_SAID_BYTES};
+use crate::limits::{CRASH_BACKTRACE_BYTES, SUPERVISOR_LOG_BYTES};
 use crate::{codec, memory};
 
 pub mod supervisor_log;
 
 /// Bytes of the ring with the last lines of the log: a hundred long ones.
-const DECK_LOG_BYTES: u64 = 128 * 1024;
+const CRASH_BUFFER_LOG_BYTES: u64 = 128 * 1024;
 /// Bytes of the ring with the last events.
-const DECK_EVENT_BYTES: u64 = 16 * 1024;
+const CRASH_BUFFER_EVENT_BYTES: u64 = 16 * 1024;
 
 /// The environment variable that gives the worker the descriptor's number.
-pub const DECK: &str = "RINGFORT_DECK";
+pub const CRASH_BUFFER: &str = "RINGFORT_DECK";
 
 /// Kinds of work that are counted separately.
 pub const WORK_KINDS: usize = 8;
@@ -60,14 +60,14 @@ mod word {
 }
 
 const LOG_AT: u64 = (WORDS * size_of::<u64>()) as u64;
-const EVENTS_AT: u64 = LOG_AT + DECK_LOG_BYTES;
-const SLOTS_AT: u64 = EVENTS_AT + DECK_EVENT_BYTES;
+const EVENTS_AT: u64 = LOG_AT + CRASH_BUFFER_LOG_BYTES;
+const SLOTS_AT: u64 = EVENTS_AT + CRASH_BUFFER_EVENT_BYTES;
 const WHO_BYTES: u64 = 4096;
 const MEMBERS_BYTES: u64 = 32 * 1024;
 /// Room for a panic's backtrace and its other fields.
 const PANIC_BYTES: u64 = CRASH_BACKTRACE_BYTES as u64 + 16 * 1024;
 const SAID_AT: u64 = SLOTS_AT + WHO_BYTES + MEMBERS_BYTES + PANIC_BYTES;
-const DECK_BYTES: u64 = SAID_AT + DECK_SAID_BYTES;
+const CRASH_BUFFER_BYTES: u64 = SAID_AT + SUPERVISOR_LOG_BYTES;
 const MESSAGE_BYTES: usize = 8192;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -173,7 +173,7 @@ pub struct CrashContext {
 pub fn make() -> io::Result<CrashBuffer> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let file = File::from(rustix::fs::memfd_create("ringfort-flight-deck", flags)?);
-    file.set_len(DECK_BYTES)?;
+    file.set_len(CRASH_BUFFER_BYTES)?;
     rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
     file.write_all_at(&MAGIC.to_ne_bytes(), word::MAGIC as u64)?;
     Ok(CrashBuffer { file })
@@ -196,7 +196,7 @@ pub fn piped(bytes: &[u8]) -> io::Result<File> {
 }
 
 impl CrashBuffer {
-    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as [`DECK`]. No other
+    /// Starts a child that inherits this buffer. `start` gets the descriptor's number, to pass as [`CRASH_BUFFER`]. No other
     /// child may be started meanwhile, because it would inherit the buffer too.
     pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
         rustix::io::fcntl_setfd(&self.file, FdFlags::empty())?;
@@ -238,8 +238,8 @@ impl CrashBuffer {
         CrashContext {
             doing: doing.collect(),
             members: self.slot(Slot::Members).unwrap_or_default(),
-            log: self.ring(word::LOG_END, LOG_AT, DECK_LOG_BYTES),
-            events: self.ring(word::EVENT_END, EVENTS_AT, DECK_EVENT_BYTES),
+            log: self.ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES),
+            events: self.ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES),
             panic: self.slot(Slot::Panic),
             told: self.word(word::TOLD),
             who,
@@ -282,11 +282,11 @@ static BOARD: OnceLock<Board> = OnceLock::new();
 
 /// Attaches the crash buffer that this process inherited, if any. Call it before anything else is opened.
 pub fn board() {
-    let number = std::env::var(DECK).ok().and_then(|number| number.parse().ok());
+    let number = std::env::var(CRASH_BUFFER).ok().and_then(|number| number.parse().ok());
     let Some(file) = number.and_then(memory::inherited) else { return };
     // The worker's own children must not inherit it.
     let _refused = rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC);
-    let fits = file.metadata().is_ok_and(|metadata| metadata.len() == DECK_BYTES);
+    let fits = file.metadata().is_ok_and(|metadata| metadata.len() == CRASH_BUFFER_BYTES);
     let Some(words) = memory::shared_words(&file, WORDS).filter(|_| fits) else { return };
     if words.first().is_some_and(|magic| magic.load(Ordering::Relaxed) == MAGIC) {
         let _boarded_before = BOARD.set(Board { file, words });
@@ -370,13 +370,13 @@ fn add(at: usize, count: u64) {
 /// Records a log line. Never waits for a disk.
 pub fn note_line(line: &[u8]) {
     if let Some(board) = BOARD.get() {
-        board.ring(word::LOG_END, LOG_AT, DECK_LOG_BYTES, line);
+        board.ring(word::LOG_END, LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
     }
 }
 
 pub fn note_event(line: &[u8]) {
     if let Some(board) = BOARD.get() {
-        board.ring(word::EVENT_END, EVENTS_AT, DECK_EVENT_BYTES, line);
+        board.ring(word::EVENT_END, EVENTS_AT, CRASH_BUFFER_EVENT_BYTES, line);
     }
 }
 
@@ -462,8 +462,8 @@ pub fn cut(mut text: String, max: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        Beats, Board, CONTEXT, CrashBuffer, DECK_LOG_BYTES, PanicRecord, Slot, Stage, VERSION, WorkerIdentity, make,
-        word,
+        Beats, Board, CONTEXT, CRASH_BUFFER_LOG_BYTES, CrashBuffer, PanicRecord, Slot, Stage, VERSION, WorkerIdentity,
+        make, word,
     };
     use crate::limits::CRASH_BACKTRACE_BYTES;
     use crate::{codec, memory};
@@ -476,7 +476,7 @@ mod tests {
     }
 
     fn line(board: &Board, line: &[u8]) {
-        board.ring(word::LOG_END, super::LOG_AT, DECK_LOG_BYTES, line);
+        board.ring(word::LOG_END, super::LOG_AT, CRASH_BUFFER_LOG_BYTES, line);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::place::RunArguments;
 use crate::{Global, connect, output};
 use ringfort_api::tasks::{LeaseView, TaskBeat, TaskReport};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::{PATIENCE_MS, TASK_POLL};
+use ringfort_base::limits::{TASK_POLL, TIMEOUT_MS};
 use ringfort_base::{rng, time};
 use ringfort_net::client::full;
 use ringfort_proto::tasks::definition::duration_ms;
@@ -82,7 +82,7 @@ pub async fn alone(arguments: &AloneArguments, global: &Global) -> Result<u8, Fa
     let name = &arguments.name;
     let usage = |error: TaskError| Failure::new(Exit::Usage, error.to_string());
     state::check_name(name).map_err(usage)?;
-    let patience_ms = duration_ms("--patience", &arguments.patience, PATIENCE_MS).map_err(usage)?;
+    let patience_ms = duration_ms("--patience", &arguments.patience, TIMEOUT_MS).map_err(usage)?;
     let random = rng::nonzero_u64().map_err(failed)?;
     let life = Life::new(&format!("{name}-{:06x}", random >> 40), patience_ms, random).map_err(usage)?;
     let mut signals = Signals::listen().map_err(failed)?;

@@ -20,7 +20,7 @@ use ringfort_base::{units, user_file};
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::members::{MemberView, state_for_people};
-use ringfort_cluster::plan::{PartView, Removal};
+use ringfort_cluster::plan::{MemberChange, Removal};
 use ringfort_cluster::ring::{HandoffView, HealthCounts, PauseView, Phases, RingView};
 use ringfort_diagnostics::status::Status;
 use ringfort_proto::control::members::MemberState;
@@ -326,7 +326,7 @@ fn path(node: &str, what: &str) -> String {
     format!("/v1/members/{}/{what}", escape(node.as_bytes()))
 }
 
-fn show_part(PartView { name, part, reason, plan, .. }: PartView) {
+fn show_part(MemberChange { name, part, reason, plan, .. }: MemberChange) {
     let state = match part {
         MemberState::Removed => "is removed",
         MemberState::Leaving => "leaves",
@@ -415,7 +415,7 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
     let DrainArguments { node, reason, lasts } = arguments;
     let document = DrainDocument { reason: reason.clone(), lasts: lasts.clone() };
     let part = client.tell(Method::POST, &path(node, "drain"), &document).await?;
-    output::answer(&part, as_json, |PartView { name, .. }| {
+    output::answer(&part, as_json, |MemberChange { name, .. }| {
         output::note(format_args!(
             "{name} asks devices to use other machines: its /readyz says 503, and connections close after an answer; \
          `ringfort undrain {name}` ends it",
@@ -425,5 +425,5 @@ pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -
 
 pub async fn undrain(client: &Client, arguments: &UndrainArguments, as_json: bool) -> Done {
     let part = client.ask(Method::POST, &path(&arguments.node, "undrain")).await?;
-    output::answer(&part, as_json, |PartView { name, .. }| output::note(format_args!("{name} takes devices again")))
+    output::answer(&part, as_json, |MemberChange { name, .. }| output::note(format_args!("{name} takes devices again")))
 }

@@ -25,7 +25,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.
-const VERSION_PATIENCE: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
@@ -124,7 +124,7 @@ fn ago(since: &str) -> String {
 /// The release of the service on this machine. After an update it is not that of the installed program.
 async fn running_release() -> Option<String> {
     let client = Client::new(Target::Socket(RunArguments::default().load().ok()?.control_socket()), None);
-    match tokio::time::timeout(VERSION_PATIENCE, client.get("/v1/rescue")).await.ok()?.ok()? {
+    match tokio::time::timeout(VERSION_TIMEOUT, client.get("/v1/rescue")).await.ok()?.ok()? {
         RescueView::Rescued(overview) => Some(overview.release),
         RescueView::Well(well) => Some(well.release),
     }

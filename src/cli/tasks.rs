@@ -137,7 +137,7 @@ pub async fn programs(client: &Client, as_json: bool) -> Done {
             let beat = format!("{} s ago", it.silent_ms / 1000);
             [it.name, it.node, it.state, beat, it.patience, it.tasks.join(", "), text(it.url)]
         };
-        let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "PATIENCE", "RUNS", "URL"];
+        let head = ["NAME", "MACHINE", "STATE", "HEARTBEAT", "TIMEOUT", "RUNS", "URL"];
         print_table(programs, head, row, "no program has sent a heartbeat lately");
     })
 }

@@ -48,7 +48,7 @@ use ringfort_store::partition::open::DiskStore;
 const DOUBT_ASK: Duration = Duration::from_millis(500);
 /// How long a starting node waits for all peers to answer before a majority is enough. It exceeds the longest redial
 /// wait.
-const DOUBT_PATIENCE: Duration = Duration::from_secs(3);
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Check interval while the node is in doubt or refilling.
 const DURABILITY_TICK: Duration = Duration::from_millis(100);
 /// How often the peers' journal positions are saved, if they changed. That costs one small file and a sync that no
@@ -120,7 +120,7 @@ impl Durability {
             control: control.doubt.unwrap_or(opened.control),
             ..opened
         };
-        let patient_until_ms = now_ms() + time::millis(DOUBT_PATIENCE);
+        let patient_until_ms = now_ms() + time::millis(DOUBT_TIMEOUT);
         let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until_ms);
         cluster.set_whole(!asks_data && loss.is_none());
         Ok(Self {

@@ -39,13 +39,13 @@ use ringfort_store::{data_dir, identity};
 
 /// How long a machine retries while the cluster does not answer. An operator may paste the token before the firewall is
 /// open.
-const JOIN_PATIENCE: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const KNOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between rounds over the seeds.
 const KNOCK_REST: Duration = Duration::from_millis(500);
 /// How long a node that has just started may take to announce its address.
-const SEEDS_PATIENCE: Duration = Duration::from_secs(3);
+const SEEDS_TIMEOUT: Duration = Duration::from_secs(3);
 const SWITCHING: &str = "the machine has yet to switch to the cluster's new certificate authority";
 /// Holds the nonce until the node has joined. After a lost response, the cluster recognises the retry by it.
 pub const NONCE_FILE: &str = "knock";
@@ -140,7 +140,7 @@ pub async fn identify_nodes(token: &JoinToken) -> BTreeMap<NodeId, String> {
 }
 
 async fn knock_everywhere(token: &JoinToken, knock: &[u8]) -> Result<Admitted, JoinError> {
-    let deadline = time::mono() + JOIN_PATIENCE;
+    let deadline = time::mono() + JOIN_TIMEOUT;
     loop {
         let mut last = JoinError::Unreachable("it names none".to_owned(), String::new());
         for seed in &token.seeds {
@@ -260,7 +260,7 @@ impl Joins {
 
     /// The seed addresses for a token. Waits briefly if no node has announced one yet.
     async fn seeds(&self) -> Vec<String> {
-        let deadline = time::mono() + SEEDS_PATIENCE;
+        let deadline = time::mono() + SEEDS_TIMEOUT;
         let mut moved = self.control.moved();
         loop {
             let seeds = spread(&self.neighbours());

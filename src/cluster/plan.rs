@@ -29,7 +29,7 @@ const REPLACED_AFTER: Duration = Duration::from_secs(600);
 /// Attempts at a departure that races with another. Few are needed, because operators are few.
 const DEPARTURE_TRIES: usize = 5;
 /// How long this node waits to apply the competing departure.
-const DEPARTURE_PATIENCE: Duration = Duration::from_secs(2);
+const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Plans")]
@@ -108,7 +108,7 @@ pub struct Removal {
 /// A node whose membership was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Part")]
-pub struct PartView {
+pub struct MemberChange {
     pub id: NodeId,
     pub name: String,
     pub part: MemberState,
@@ -207,14 +207,14 @@ impl Ring {
     }
 
     /// Has a running node hand off its partitions and leave. Refuses if too few live voters would remain.
-    pub async fn leave(&self, caller: &Caller, which: &str) -> Result<PartView, NodeError> {
+    pub async fn leave(&self, caller: &Caller, which: &str) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
         self.depart(caller, node, Part::Leave { node }).await
     }
 
     /// Removes a node that is gone for good. Refuses if it may return, if too few live voters would remain, or if acked
     /// writes would be lost.
-    pub async fn remove(&self, caller: &Caller, which: &str, removal: Removal) -> Result<PartView, NodeError> {
+    pub async fn remove(&self, caller: &Caller, which: &str, removal: Removal) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
         let Removal { accept_loss, gone_for_good } = removal;
         if self.control.state().member(node).is_some() {
@@ -275,7 +275,7 @@ impl Ring {
         which: &str,
         new: NodeId,
         gone_for_good: bool,
-    ) -> Result<PartView, NodeError> {
+    ) -> Result<MemberChange, NodeError> {
         let old = self.control.node_named(which)?;
         self.check_replaceable(old, gone_for_good)?;
         self.depart(caller, old, Part::Replace { old, new }).await
@@ -283,14 +283,14 @@ impl Ring {
 
     /// Checks the voters in this node's view, and again if another departure was ordered meanwhile. Two departures may
     /// each leave enough voters, but too few together.
-    async fn depart(&self, caller: &Caller, node: NodeId, part: Part) -> Result<PartView, NodeError> {
+    async fn depart(&self, caller: &Caller, node: NodeId, part: Part) -> Result<MemberChange, NodeError> {
         for _try in 0..DEPARTURE_TRIES {
             let seen = Some(self.control.state().partings);
             self.check_voters(node)?;
             let index = self.control.view().index;
             match self.control.order(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
                 Err(NodeError::Control(Refused::Outrun)) => {
-                    let until_ms = now_ms().saturating_add(time::millis(DEPARTURE_PATIENCE));
+                    let until_ms = now_ms().saturating_add(time::millis(DEPARTURE_TIMEOUT));
                     let _judged_by_what_is_here = self.control.reach(index.saturating_add(1), until_ms).await;
                 }
                 ended => return ended.and_then(|_applied| self.part_of(node)),
@@ -305,7 +305,7 @@ impl Ring {
         caller: &Caller,
         which: &str,
         drain: Option<(String, Option<Duration>)>,
-    ) -> Result<PartView, NodeError> {
+    ) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
         let until = |lasts: Duration| time::wall_ms().saturating_add(time::millis(lasts));
         let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
@@ -321,11 +321,11 @@ impl Ring {
         self.control.group.may_remove(node, &live).map_err(NodeError::FewVoters)
     }
 
-    fn part_of(&self, node: NodeId) -> Result<PartView, NodeError> {
+    fn part_of(&self, node: NodeId) -> Result<MemberChange, NodeError> {
         let state = self.control.state();
         let gone = || NodeError::NotFound { what: "node", name: node.to_string() };
         let member = state.members.get(&node).ok_or_else(gone)?;
-        Ok(PartView {
+        Ok(MemberChange {
             id: node,
             name: member.name.clone(),
             part: member.state,

@@ -38,7 +38,7 @@ use output::Output;
 /// Tells a supervisor that this process started it and runs its probation.
 pub const LAUNCHED_BY: &str = "RINGFORT_LAUNCHED_BY";
 /// How long an abandoned release may take to stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Attempts to record which release runs.
 const DECISION_TRIES: u32 = 60;
 const DECISION_PAUSE: Duration = Duration::from_secs(1);
@@ -249,7 +249,7 @@ impl Launcher {
 
 async fn stop(child: &mut Child) {
     send(child, Signal::TERM);
-    if tokio::time::timeout(STOP_PATIENCE, child.wait()).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         let _gone = child.kill().await;
     }
 }

@@ -25,7 +25,7 @@ use ringfort_runtime::{Runtime, worker};
 /// Maximum age of the figures on a page: a little less than the refresh interval of live pages.
 const ACTIVITY_FRESH: Duration = Duration::from_secs(4);
 /// How long a page waits for fresh figures before it shows the previous ones.
-const ACTIVITY_PATIENCE: Duration = Duration::from_millis(300);
+const ACTIVITY_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Timeline entries that charts mark, because they may explain a change in a line.
 const MARKED: [Kind; 6] =
@@ -90,7 +90,7 @@ impl Activities {
         // Concurrent callers get the previous result.
         self.cache.lock().insert(range, (time::mono(), Arc::clone(&before)));
         let asking = worker::spawn("looking at all machines", self.clone().look_at_all(range));
-        match tokio::time::timeout(ACTIVITY_PATIENCE, asking).await {
+        match tokio::time::timeout(ACTIVITY_TIMEOUT, asking).await {
             Ok(Ok(now)) => now,
             Ok(Err(_)) | Err(_) => before,
         }

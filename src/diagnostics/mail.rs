@@ -51,7 +51,7 @@ const TICK: Duration = Duration::from_secs(10);
 /// The interval between scans for new crash reports. Each scan reads all reports.
 const CRASHES_EVERY: Duration = Duration::from_secs(60);
 /// The timeout for each reply when the relay is asked for its size limit. A person is waiting.
-const SIZE_PATIENCE: Duration = Duration::from_secs(5);
+const SIZE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes of a mail reserved for headers, including those that relays add.
 const HEADER_BYTES: usize = 16 * 1024;
 
@@ -125,7 +125,7 @@ impl Mailer {
         if let Some(why) = self.outbox.paused_because() {
             return Err(NodeError::Unsuitable(format!("mail is paused: {why}; nothing was sent")));
         }
-        let limit = Relay::with(&options, SIZE_PATIENCE, |relay| Ok(relay.size_limit())).await.ok().flatten();
+        let limit = Relay::with(&options, SIZE_TIMEOUT, |relay| Ok(relay.size_limit())).await.ok().flatten();
         let part_bytes = {
             // A resent part must have the same size as those that arrived.
             let mut last = bundle.part_bytes.lock();

@@ -34,7 +34,7 @@ use look::{DataLocation, LOCK, Overview};
 use people::People;
 
 /// How long a disk operation may take before the disk is reported as not answering.
-const RESCUE_DISK_PATIENCE: Duration = Duration::from_secs(5);
+const RESCUE_DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Concurrent disk operations. On a hung disk, each holds a thread.
 const RESCUE_LOOKS_MAX: usize = 8;
 /// How often the console checks a full disk for free space.
@@ -255,9 +255,9 @@ impl Rescue {
             work(&place)
         });
         let late = |_late| {
-            let text = format!("the disk did not answer within {} s", RESCUE_DISK_PATIENCE.as_secs());
+            let text = format!("the disk did not answer within {} s", RESCUE_DISK_TIMEOUT.as_secs());
             Err(NodeError::Io { doing, source: std::io::Error::new(std::io::ErrorKind::TimedOut, text) })
         };
-        tokio::time::timeout(RESCUE_DISK_PATIENCE, work).await.unwrap_or_else(late)
+        tokio::time::timeout(RESCUE_DISK_TIMEOUT, work).await.unwrap_or_else(late)
     }
 }

@@ -144,7 +144,7 @@ impl Supervisor<'_> {
         command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         if let Some(deck) = deck {
-            command.env(flight::DECK, deck);
+            command.env(flight::CRASH_BUFFER, deck);
         }
         command.spawn()
     }

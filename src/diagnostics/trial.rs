@@ -29,7 +29,7 @@ use ringfort_runtime::vendor::Vendor;
 use ringfort_runtime::{Runtime, worker};
 
 /// The timeout of one machine's test. A person is waiting.
-const PATIENCE: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(25);
 const ASK_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -95,8 +95,8 @@ impl Trials {
         // The setting may have been saved at another machine a moment ago.
         self.control.catch_up_if_possible().await;
         self.configuration.change_machine(|_| {});
-        let late = |_| Err(format!("no result within {} s", PATIENCE.as_secs()));
-        let result = tokio::time::timeout(PATIENCE, Box::pin(self.try_group(&self.configuration.now(), group)))
+        let late = |_| Err(format!("no result within {} s", TIMEOUT.as_secs()));
+        let result = tokio::time::timeout(TIMEOUT, Box::pin(self.try_group(&self.configuration.now(), group)))
             .await
             .unwrap_or_else(late);
         Trial { machine: self.cluster.who.name.clone(), ok: result.is_ok(), text: result.unwrap_or_else(|why| why) }
@@ -179,7 +179,7 @@ async fn support(settings: &Settings) -> Result<String, String> {
     }
     let mail = settings.mail.as_ref().ok_or("`support_mail` needs a relay, and `mail_server` is not set")?;
     let accepted = format!("the relay accepts mail for {}; none was sent", to.join(", "));
-    Relay::with(mail, PATIENCE, move |relay| relay.try_recipients(&to)).await.map_err(|failure| failure.why)?;
+    Relay::with(mail, TIMEOUT, move |relay| relay.try_recipients(&to)).await.map_err(|failure| failure.why)?;
     Ok(accepted)
 }
 

@@ -31,7 +31,7 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::message::Request;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::table::Table;
-use ringfort_proto::presence::{self, Row, TTL_MS_MAX, TTL_MS_MIN, Wish, Write};
+use ringfort_proto::presence::{self, Intent, Row, TTL_MS_MAX, TTL_MS_MIN, Write};
 use ringfort_runtime::subsystem::Subsystem;
 
 pub mod departures;
@@ -194,7 +194,7 @@ impl Presence {
         // Again, because the entry may have ended during a long wait for the lock.
         tracked.table.lock().renew(id, &row, now_ms());
         tracked.table.lock().begin_check(id);
-        let replaced = Box::pin(self.fulfil(&tracked, id, Wish::Hold(row.clone()))).await?;
+        let replaced = Box::pin(self.fulfil(&tracked, id, Intent::Hold(row.clone()))).await?;
         tracked.table.lock().stored(id, &row);
         Ok(replaced.is_some())
     }
@@ -202,7 +202,7 @@ impl Presence {
     /// Ends the presence of an id at all nodes.
     pub async fn sign_off(self: &Arc<Self>, bucket: &str, id: &str) -> Result<(), NodeError> {
         let Some(tracked) = self.find(bucket).await? else { return Ok(()) };
-        let rows = Box::pin(self.fulfil(&tracked, id, Wish::Remove)).await?.unwrap_or_default();
+        let rows = Box::pin(self.fulfil(&tracked, id, Intent::Remove)).await?.unwrap_or_default();
         self.signed_off(tracked.bucket, id);
         // The watch also notifies them, but a renewal that arrives before it would write nothing.
         let others =
@@ -225,7 +225,7 @@ impl Presence {
     }
 
     /// Reads the rows of an id and writes them if needed. After a write it returns the previous rows.
-    async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Wish) -> Result<Option<Vec<Row>>, NodeError> {
+    async fn fulfil(&self, tracked: &Tracked, id: &str, wish: Intent) -> Result<Option<Vec<Row>>, NodeError> {
         let key = tracked.index_key(id)?;
         let stored = self.keys.read_key(&key, None).await?.unwrap_or_default();
         let Some(Write { replaces, row }) = presence::plan(&stored, &wish, |node| self.away_ms(tracked, node)) else {

@@ -13,7 +13,7 @@ use crate::sources::Sources;
 use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_PATIENCE, CONTROL_TICK};
+use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_TICK, CONTROL_TIMEOUT};
 use ringfort_base::time;
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
@@ -264,7 +264,7 @@ impl TaskService {
     /// Asks until a scheduler is ready, for as long as an election takes. A lease in the answer counts from now.
     async fn ask_scheduler(&self, dispatcher: &Dispatcher, request: TaskRequest) -> Result<TaskResponse, NodeError> {
         let began = time::mono();
-        while began.elapsed() < CONTROL_PATIENCE {
+        while began.elapsed() < CONTROL_TIMEOUT {
             let asked_ms = time::since_boot_ms();
             let other = self
                 .control
@@ -290,7 +290,7 @@ impl TaskService {
     }
 
     async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
-        let within = CONTROL_PATIENCE + CONTROL_COMMIT_WAIT;
+        let within = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
         let steady_ms = time::steady_ms().0;
         let left_ms = time::millis(within);
         let request = Request::Task(Box::new(request));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use ringfort_base::limits::{ANSWER_PATIENCE, KEEP_ALIVE_TIMEOUT};
+use ringfort_base::limits::{ANSWER_TIMEOUT, KEEP_ALIVE_TIMEOUT};
 use ringfort_base::time;
 
 /// How long a client may read nothing of a ready response before its connection is cut.
@@ -129,14 +129,14 @@ impl OpenConnection {
         self.state().exchanges.iter().any(|(_, reader)| reader.owes_since.is_some())
     }
 
-    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_PATIENCE`]. Files do
+    /// Since when a response has been waiting for the client, if that is at least [`ANSWER_TIMEOUT`]. Files do
     /// not count: they have their own limit, and cutting one frees no memory for responses.
     #[must_use]
     pub fn stalls_since(&self, now: Instant) -> Option<Instant> {
         let state = self.state();
         let oldest =
             state.exchanges.iter().filter_map(|(_, reader)| reader.owes_since.filter(|_| !reader.reads_file)).min();
-        oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_PATIENCE)
+        oldest.filter(|since| now.saturating_duration_since(*since) >= ANSWER_TIMEOUT)
     }
 
     /// Since when the connection has been idle or stalled, so that closing it loses no work.

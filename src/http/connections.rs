@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use crate::connection::OpenConnection;
-use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_PATIENCE};
+use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, ANSWER_TIMEOUT};
 use ringfort_base::time;
 use ringfort_node::Node;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
@@ -160,7 +160,7 @@ impl ConnectionTable {
             }
             self.make_room();
             // Evicted connections close as soon as their tasks run. If all were busy, one will soon be idle.
-            match timeout(ANSWER_PATIENCE, Arc::clone(&self.0.places).acquire_owned()).await {
+            match timeout(ANSWER_TIMEOUT, Arc::clone(&self.0.places).acquire_owned()).await {
                 Ok(place) => return place.ok(),
                 Err(_elapsed) => {}
             }
@@ -197,7 +197,7 @@ impl ConnectionTable {
         for _patience in 0..4 {
             self.cut_the_slowest();
             let room = Arc::clone(&self.0.answers).acquire_many_owned(bytes);
-            match timeout(ANSWER_PATIENCE / 2, room).await {
+            match timeout(ANSWER_TIMEOUT / 2, room).await {
                 Ok(room) => return room.ok(),
                 Err(_elapsed) => {}
             }

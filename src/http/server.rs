@@ -32,7 +32,7 @@ use crate::served::Served;
 use crate::tls::Tls;
 use crate::{handover, quick};
 use ringfort_base::limits::{
-    ANSWER_PATIENCE, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
+    ANSWER_TIMEOUT, H2_PIECE_BYTES, HEAD_BYTES_MAX, HEAD_READ_TIMEOUT, KEEP_ALIVE_TIMEOUT, LINGER_TIMEOUT,
     OWNER_CONNECTIONS_MAX,
 };
 use ringfort_base::listen::Listen;
@@ -238,7 +238,7 @@ impl Server {
                         );
                         continue;
                     };
-                    if came.elapsed() >= ANSWER_PATIENCE {
+                    if came.elapsed() >= ANSWER_TIMEOUT {
                         self.note_rejection(
                             "connections_full",
                             "all connections that may be are busy, and new ones wait",

@@ -60,7 +60,7 @@ mod unused;
 
 /// How long a start waits for a data directory that another process has locked. A killed process releases the lock only
 /// when its last disk write has ended.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
@@ -455,9 +455,9 @@ fn know(peers: &Peers, neighbours: Vec<Neighbour>, state: &control::State) {
     }
 }
 
-/// Locks the directory, waiting up to [`LOCK_PATIENCE`].
+/// Locks the directory, waiting up to [`LOCK_TIMEOUT`].
 async fn hold(path: &Path) -> Result<DataDir, DataDirError> {
-    let deadline = time::mono() + LOCK_PATIENCE;
+    let deadline = time::mono() + LOCK_TIMEOUT;
     loop {
         match DataDir::open(path) {
             Err(DataDirError::InUse { .. }) if time::mono() < deadline => tokio::time::sleep(LOCK_POLL).await,

@@ -130,7 +130,7 @@ pub struct Merge {
 impl Merge {
     /// An upper bound on its bytes on the wire.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn approx_size(&self) -> usize {
         self.key.0.0.len() + self.object.len() + 32
     }
 }
@@ -518,9 +518,9 @@ macro_rules! travels {
 travels!(RequestFrame, QUESTION, |frame| if let Request::Merge { object, .. } = &frame.request {
     object.len() + 64
 } else if let Request::Merges(merges) = &frame.request {
-    merges.iter().map(Merge::bytes_about).sum()
+    merges.iter().map(Merge::approx_size).sum()
 } else if let Request::Votes(questions) = &frame.request {
-    questions.iter().map(Question::bytes_about).sum()
+    questions.iter().map(Question::approx_size).sum()
 } else if let Request::Contexts(keys) = &frame.request {
     keys.iter().map(|(key, _)| key.len() + 4).sum()
 } else {

@@ -102,7 +102,7 @@ pub fn is_abandoned(ttl_ms: u64, away_ms: Option<u64>) -> bool {
 
 /// The change that a node wants to make to an id's rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
+pub enum Intent {
     /// The id is present at this row's node.
     Hold(Row),
     /// The id has timed out at this node.
@@ -122,15 +122,15 @@ pub struct Write {
 
 /// The write that makes this change; `None` if `stored` needs none. It names the siblings that it replaces, so a row
 /// that another node writes meanwhile stays.
-pub fn plan(stored: &Object, wish: &Wish, away_ms: impl Fn(NodeId) -> Option<u64>) -> Option<Write> {
+pub fn plan(stored: &Object, wish: &Intent, away_ms: impl Fn(NodeId) -> Option<u64>) -> Option<Write> {
     let goes = |old: &Row| match wish {
-        Wish::Hold(new) => old.node == new.node || old.value != new.value || away_ms(old.node).is_some(),
-        Wish::Release(node) => old.node == *node,
-        Wish::Sweep => is_abandoned(old.ttl_ms, away_ms(old.node)),
-        Wish::Remove => true,
+        Intent::Hold(new) => old.node == new.node || old.value != new.value || away_ms(old.node).is_some(),
+        Intent::Release(node) => old.node == *node,
+        Intent::Sweep => is_abandoned(old.ttl_ms, away_ms(old.node)),
+        Intent::Remove => true,
     };
     let rows = Row::all_of(stored);
-    let row = if let Wish::Hold(new) = wish {
+    let row = if let Intent::Hold(new) = wish {
         let is_stored = rows.iter().any(|old| old.node == new.node && old.ttl_ms == new.ttl_ms);
         if is_stored && rows.iter().all(|old| old.value == new.value) {
             return None;

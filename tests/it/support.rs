@@ -61,4 +61,4 @@ pub use self::cli::{BINARY, Ended, command, ended, python, ringfort, ringfort_in
 pub use self::fixtures::airports;
 pub use self::http::{Ask, Reply, call, client, send};
 pub use self::node::{Node, spawn_logged};
-pub use self::timing::{PATIENCE, assert_speed, eventually};
+pub use self::timing::{TIMEOUT, assert_speed, eventually};

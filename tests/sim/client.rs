@@ -9,7 +9,7 @@ use ringfort_base::id::OpId;
 use ringfort_proto::kv::causal::Context;
 
 /// How long a device waits for an answer.
-pub const PATIENCE: Us = 3_000_000;
+pub const TIMEOUT: Us = 3_000_000;
 /// How often a device sends one operation.
 pub const TRIES: u32 = 3;
 

@@ -25,7 +25,7 @@ use ringfort_proto::mutant::Mutant;
 
 const REQUESTS: usize = 80;
 /// Time counts in milliseconds here.
-const PATIENCE: Us = 700;
+const TIMEOUT: Us = 700;
 
 type Held = Option<Arc<Object>>;
 /// The epoch and the floor of a message.
@@ -239,7 +239,7 @@ impl Duel {
             Event::Request if self.steps.len() < REQUESTS => self.request(),
             Event::GiveUp(ticket) => self.end(ticket, End::Unknown),
             Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => {
-                self.push(at, ticket, Operation::Read.into(), self.queue.now() + PATIENCE, false)
+                self.push(at, ticket, Operation::Read.into(), self.queue.now() + TIMEOUT, false)
             }
             Event::Timer(_) | Event::Request | Event::Doubt(..) => {}
         }
@@ -255,7 +255,7 @@ impl Duel {
     }
 
     fn begin(&mut self, expects: Option<Value>, writes: Option<Value>) -> usize {
-        self.queue.after(PATIENCE + 1, Event::GiveUp(self.steps.len()));
+        self.queue.after(TIMEOUT + 1, Event::GiveUp(self.steps.len()));
         self.steps.push((Step { began: self.queue.now(), ended: None, expects, writes }, false));
         self.steps.len() - 1
     }
@@ -281,7 +281,7 @@ impl Duel {
             at,
             ticket,
             Operation::Write { action, condition, name: None }.into(),
-            self.queue.now() + PATIENCE,
+            self.queue.now() + TIMEOUT,
             false,
         );
     }
@@ -410,7 +410,7 @@ impl Duel {
                     Verdict::Chosen(object) => {
                         self.end(ticket, End::Done(Outcome::Found(Cell::of(object.as_deref()).state.value)))
                     }
-                    Verdict::Doubt => self.push(at, ticket, Operation::Read.into(), now + PATIENCE, false),
+                    Verdict::Doubt => self.push(at, ticket, Operation::Read.into(), now + TIMEOUT, false),
                 }
             }
             Message::HandOver(ticket, request, deadline_ms) => self.push(at, ticket, request, deadline_ms, true),

@@ -35,7 +35,7 @@ use ringfort_store::identity::peer::{self, PeerFiles};
 use ringfort_store::identity::{Identity, IdentityError, replacement};
 
 /// How long a request waits for the members.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -151,7 +151,7 @@ impl TrustService {
 
     async fn wait_until(&self, holds: fn(&State) -> bool) {
         let mut moved = self.control.moved();
-        let _the_state_shows_it = timeout(PATIENCE, moved.wait_for(|_| holds(&self.control.state()))).await;
+        let _the_state_shows_it = timeout(TIMEOUT, moved.wait_for(|_| holds(&self.control.state()))).await;
     }
 
     async fn with_files<T: Send + 'static>(

@@ -49,7 +49,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The check interval while idle. Only the rollback window can expire then.
 const REST: Duration = Duration::from_secs(3600);
 /// The time for the new program to read the configuration and the control journal.
-const PREFLIGHT_PATIENCE: Duration = Duration::from_secs(60);
+const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
 
@@ -344,7 +344,7 @@ impl Updates {
         let mut command = process::Command::new(program);
         command.args(std::env::args_os().skip(1)).env(PREFLIGHT, release).env_remove(WORKER_OF);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-        let ended = tokio::time::timeout(PREFLIGHT_PATIENCE, command.output()).await;
+        let ended = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");
         let ended =
             ended.map_err(|_late| failed("it does not answer"))?.map_err(|error| failed(&not_started(&error)))?;

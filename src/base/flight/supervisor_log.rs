@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
 use crate::flight::{BOARD, Board, CrashBuffer, SAID_AT, word};
-use crate::limits::DECK_SAID_BYTES;
+use crate::limits::SUPERVISOR_LOG_BYTES;
 
 impl CrashBuffer {
     /// Whether the worker has a log yet and polls this buffer.
@@ -21,7 +21,7 @@ impl CrashBuffer {
     pub fn say(&self, said: u64, line: &[u8]) -> u64 {
         let bytes = [line, b"\n"].concat();
         let end = said + bytes.len() as u64;
-        let fits = end <= DECK_SAID_BYTES && self.file.write_all_at(&bytes, SAID_AT + said).is_ok();
+        let fits = end <= SUPERVISOR_LOG_BYTES && self.file.write_all_at(&bytes, SAID_AT + said).is_ok();
         if fits { end } else { said }
     }
 }
@@ -36,7 +36,7 @@ impl Board {
         if self.file.read_exact_at(&mut first, SAID_AT + from).is_err() || first == [0] {
             return Vec::new();
         }
-        let mut bytes = vec![0; usize::try_from(DECK_SAID_BYTES - from).unwrap_or(0)];
+        let mut bytes = vec![0; usize::try_from(SUPERVISOR_LOG_BYTES - from).unwrap_or(0)];
         if self.file.read_exact_at(&mut bytes, SAID_AT + from).is_err() {
             return Vec::new();
         }
@@ -57,7 +57,7 @@ pub fn hear(from: u64) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use crate::flight::tests::pair;
-    use crate::limits::DECK_SAID_BYTES;
+    use crate::limits::SUPERVISOR_LOG_BYTES;
 
     #[test]
     fn the_worker_hears_each_line_once_and_what_does_not_fit_is_not_said() {
@@ -68,10 +68,10 @@ mod tests {
         let said = deck.say(deck.say(0, b"one"), b"two");
         assert_eq!((board.hear(0).as_slice(), board.hear(4).as_slice()), (&b"one\ntwo\n"[..], &b"two\n"[..]));
         assert_eq!((said, board.hear(said)), (8, Vec::new()));
-        let long = vec![b'x'; usize::try_from(DECK_SAID_BYTES - said).unwrap()];
+        let long = vec![b'x'; usize::try_from(SUPERVISOR_LOG_BYTES - said).unwrap()];
         assert_eq!(deck.say(said, &long), said, "its end has no room");
         let full = deck.say(said, &long[1..]);
-        assert_eq!((full, board.hear(said).len() as u64), (DECK_SAID_BYTES, DECK_SAID_BYTES - said));
+        assert_eq!((full, board.hear(said).len() as u64), (SUPERVISOR_LOG_BYTES, SUPERVISOR_LOG_BYTES - said));
         assert_eq!(board.hear(full), b"");
     }
 }

@@ -14,7 +14,7 @@ pub const CONTROL_LEASE: Duration = Duration::from_millis(750);
 /// A leader whose own write is not durable after this long no longer counts as the leader.
 pub const CONTROL_STALL_MAX: Duration = Duration::from_secs(2);
 /// How long a command waits for a leader with a majority. It is then refused with the reason, within two seconds.
-pub const CONTROL_PATIENCE: Duration = Duration::from_millis(1700);
+pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(1700);
 /// How long to wait for a logged command to commit. After that its outcome is unknown.
 pub const CONTROL_COMMIT_WAIT: Duration = Duration::from_secs(3);
 /// How often a node checks the timers of the control group.

@@ -17,7 +17,7 @@ pub const CRASH_SEARCH_BUDGET: Duration = Duration::from_secs(1);
 pub const CRASH_COPIES: usize = 2;
 
 /// Bytes of the supervisor's log during one run of its worker: a hundred lines, where a few are usual.
-pub const DECK_SAID_BYTES: u64 = 64 * 1024;
+pub const SUPERVISOR_LOG_BYTES: u64 = 64 * 1024;
 
 /// How often the supervisor checks its worker.
 pub const WATCH_TICK: Duration = Duration::from_millis(250);

@@ -9,7 +9,7 @@ use crate::limits::LIST_PAGE_MAX;
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long a reader may stall an answer while other answers need its memory.
-pub const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes of answers held in memory at once, small ones not counted: four of the largest batches.
 pub const ANSWER_BYTES_IN_FLIGHT_MAX: usize = 96 * 1024 * 1024;

@@ -19,10 +19,10 @@ pub const LEDGER_TTL_MS: u64 = 400 * 86_400_000;
 pub const LEDGER_ROWS_KEPT: usize = 5;
 
 /// The patience of a program; the shortest outlasts an election.
-pub const PATIENCE_MS: RangeInclusive<u64> = 3000..=3_600_000;
+pub const TIMEOUT_MS: RangeInclusive<u64> = 3000..=3_600_000;
 /// The patience of a program that names none: it outlasts the restart of its node.
-pub const PATIENCE_MS_DEFAULT: u64 = 10_000;
+pub const TIMEOUT_MS_DEFAULT: u64 = 10_000;
 /// The patience of a node that calls a program. With an election it stays within the seven seconds of a takeover.
-pub const NODE_PATIENCE_MS: u64 = 4000;
+pub const NODE_TIMEOUT_MS: u64 = 4000;
 /// How long a failed try stays open for the `Retry-After` of its server. Its failure shows only afterwards.
 pub const TASK_RETRY_AFTER_MAX: Duration = Duration::from_secs(300);

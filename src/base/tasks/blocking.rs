@@ -133,7 +133,7 @@ mod tests {
     use super::{Arc, Duration, Handle, Mutex, Pool, THREADS_MAX};
     use crate::time;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn steady_work_does_not_keep_the_threads_of_a_burst() {
@@ -144,8 +144,8 @@ mod tests {
         assert!(pool.state.lock().threads >= 8);
         let began = time::mono();
         while pool.state.lock().threads > 1 {
-            assert!(began.elapsed() < PATIENCE);
-            pool.finish(PATIENCE);
+            assert!(began.elapsed() < TIMEOUT);
+            pool.finish(TIMEOUT);
             pool.submit(Box::new(|| ()));
         }
     }
@@ -154,7 +154,7 @@ mod tests {
     async fn work_beyond_the_limit_waits_and_a_panic_loses_none_of_it() {
         static GATE: Mutex<()> = Mutex::new(());
         static DONE: AtomicUsize = AtomicUsize::new(0);
-        let pool = Pool::start(Handle::current(), PATIENCE).unwrap();
+        let pool = Pool::start(Handle::current(), TIMEOUT).unwrap();
         let closed = GATE.lock();
         for _ in 0..2 * THREADS_MAX {
             pool.submit(Box::new(|| {
@@ -165,7 +165,7 @@ mod tests {
         }
         assert_eq!(pool.state.lock().threads, THREADS_MAX);
         drop(closed);
-        pool.finish(PATIENCE);
+        pool.finish(TIMEOUT);
         assert_eq!(DONE.load(Ordering::Relaxed), 2 * THREADS_MAX);
     }
 }

@@ -21,7 +21,7 @@ use ringfort_net::client::full;
 /// A connection that is silent for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The command gives up after this long without a new byte. A restart of the node takes less.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How often a download begins again, because the file was replaced.
 const RESTARTS_MAX: u32 = 3;
@@ -88,7 +88,7 @@ impl<'d> Download<'d> {
             if !(failure.exit == Exit::TryAgain || (failure.exit == Exit::Unavailable && self.wanted.is_some())) {
                 return Err(failure);
             }
-            if self.advanced.elapsed() >= PATIENCE {
+            if self.advanced.elapsed() >= TIMEOUT {
                 failure.message.push_str("; run the same command again to resume");
                 return Err(failure);
             }

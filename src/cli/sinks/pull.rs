@@ -26,7 +26,7 @@ use ringfort_proto::log::pace::{Load, Pace};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a pull without `--follow` waits for a machine that went away.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Args, Debug)]
 pub struct PullArguments {
@@ -161,7 +161,7 @@ impl Consumer<'_> {
             self.was_answered |= status.is_some();
             let Err(failure) = result else { return result.map_err(|failure| (status, failure)) };
             let may_pass = matches!(failure.exit, Exit::Unavailable | Exit::TryAgain | Exit::Io);
-            let is_patient = self.arguments.follow || (self.was_answered && time::mono() - began < PATIENCE);
+            let is_patient = self.arguments.follow || (self.was_answered && time::mono() - began < TIMEOUT);
             if !may_pass || !is_patient {
                 return Err((status, failure));
             }

@@ -99,7 +99,7 @@ impl Handoff {
             if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
                 return ControlFlow::Break(());
             }
-            bytes += object.bytes_about();
+            bytes += object.approx_size();
             digests.push((WireKey::from(key), object.fingerprint()));
             ControlFlow::Continue(())
         })?;

@@ -34,7 +34,7 @@ const REJECTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Of those so many are on the page.
 const SHOWN_MAX: usize = 50;
 /// A small file is done before its page is drawn.
-const PATIENCE: Duration = Duration::from_millis(700);
+const TIMEOUT: Duration = Duration::from_millis(700);
 
 /// The last imports that were begun here.
 #[derive(Default)]
@@ -129,7 +129,7 @@ impl Imports {
             job.state.lock().ended = Some((job.begun.elapsed(), ended));
         });
         // It goes on without anybody who waits.
-        let _later = tokio::time::timeout(PATIENCE, running).await;
+        let _later = tokio::time::timeout(TIMEOUT, running).await;
         url
     }
 

@@ -7,7 +7,7 @@ use axum::http::Uri;
 use crate::data::condition::{self, Condition, Test};
 use crate::data::find::{self, Column, Method};
 use crate::data::flow::Flow;
-use crate::data::listing::{Listing, Wish};
+use crate::data::listing::{ListOptions, Listing};
 use crate::data::register;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
@@ -105,7 +105,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let conditions = Condition::all_of(&query)?;
     let size = node.activities.recent(series::Range::Fine).await.sizes.get(&id).copied().unwrap_or_default();
     let prefix = query.bytes("prefix").unwrap_or_default();
-    let wish = Wish {
+    let wish = ListOptions {
         node: &node,
         bucket: &bucket,
         query: &query,
@@ -148,7 +148,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 /// The bucket's known columns, those of this page, and those that the search names.
-fn choices(wish: &Wish<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
+fn choices(wish: &ListOptions<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column> {
     let mut choices = Vec::new();
     let mut bytes = 0;
     for column in known.into_iter().chain(listing.table.headings.iter().map(|it| it.column.clone())) {
@@ -168,7 +168,7 @@ fn choices(wish: &Wish<'_>, known: Vec<Column>, listing: &Listing) -> Vec<Column
 }
 
 /// Names the method too, because a position in an index means nothing to a scan.
-fn searched(wish: &Wish<'_>, listing: &Listing) -> String {
+fn searched(wish: &ListOptions<'_>, listing: &Listing) -> String {
     let how = listing.search.as_ref().map_or_else(String::new, |search| {
         let column = data::escape(if search.is_fallback { find::ANY } else { wish.column }.as_bytes());
         format!("&column={column}&scan={}", matches!(search.method, Method::Scan(_)))

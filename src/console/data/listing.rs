@@ -23,7 +23,7 @@ const TRIAL_ROWS: usize = 16;
 const INTERNAL_FIELDS: [&str; 5] = ["due", "format", "wake_at", "out", "done"];
 
 /// What a page asks for.
-pub struct Wish<'a> {
+pub struct ListOptions<'a> {
     pub node: &'a Node,
     pub bucket: &'a str,
     pub query: &'a Query,
@@ -68,7 +68,7 @@ struct Walked {
     next: Option<Vec<u8>>,
 }
 
-impl Wish<'_> {
+impl ListOptions<'_> {
     pub async fn read(&self) -> Result<Listing, Problem> {
         let has_conditions = self.conditions.iter().any(Condition::is_used);
         if !self.column.is_empty() || has_conditions {

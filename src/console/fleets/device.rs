@@ -15,7 +15,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_base::sort;
-use ringfort_features::fleets::manage::{DeviceView, PartView};
+use ringfort_features::fleets::manage::{DeviceView, PatternView};
 use ringfort_features::queues::view::JobView;
 use ringfort_http::path::Param;
 use ringfort_http::query::Query;
@@ -117,7 +117,7 @@ fn shared(node: &Node, fleet: &str) -> Result<Vec<(String, String)>, NodeError> 
     Ok(shared)
 }
 
-async fn content(node: &Node, visit: &Visit, part: &PartView, part_count: usize) -> Result<Content, NodeError> {
+async fn content(node: &Node, visit: &Visit, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
     if let Some(error) = &part.error {
         return Ok(Content::Failed(error.clone()));
     }
@@ -132,8 +132,8 @@ async fn content(node: &Node, visit: &Visit, part: &PartView, part_count: usize)
     }
 }
 
-async fn values(node: &Node, part: &PartView, part_count: usize) -> Result<Content, NodeError> {
-    let PartView { bucket, prefix, .. } = part;
+async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Content, NodeError> {
+    let PatternView { bucket, prefix, .. } = part;
     let (entries, survey) = if part.is_one_key {
         let entries = Vec::from_iter(Entry::read(node, bucket, prefix.clone().into_bytes()).await?);
         let survey = Survey { count: entries.len() as u64, is_whole: true, ..Survey::default() };
@@ -151,7 +151,7 @@ async fn values(node: &Node, part: &PartView, part_count: usize) -> Result<Conte
 }
 
 /// The keys of a queue are its groups.
-async fn jobs(node: &Node, part: &PartView) -> Result<Content, NodeError> {
+async fn jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
     let queue = node.queues.named(&part.bucket).await?;
     let mut jobs = Vec::new();
     let mut count = 0;

@@ -13,7 +13,7 @@ use crate::lane::LaneError;
 use crate::message::{Proposed, Request, Response};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_PATIENCE};
+use ringfort_base::limits::{CONTROL_COMMAND_BYTES_MAX, CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_TIMEOUT};
 use ringfort_base::{codec, time};
 use ringfort_proto::control::{Applied, Command, State};
 
@@ -47,14 +47,14 @@ impl Group {
         let unavailable = |reason: &str| ProposeError::Unavailable { reason: reason.to_owned() };
         let next = match inner.leader() {
             Some(leader) if leader == inner.me.0 => {
-                let read = timeout(CONTROL_PATIENCE, inner.raft.get_read_log_id()).await;
+                let read = timeout(CONTROL_TIMEOUT, inner.raft.get_read_log_id()).await;
                 let read = read.ok().and_then(Result::ok).ok_or_else(|| unavailable(NO_MAJORITY))?;
                 read.0.map_or(0, |id| id.index + 1)
             }
             Some(_) | None if !inner.hears_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
-                let next = inner.read_index_of(NodeId(leader), CONTROL_PATIENCE).await;
+                let next = inner.read_index_of(NodeId(leader), CONTROL_TIMEOUT).await;
                 next.ok_or_else(|| unavailable("its leader does not answer"))?
             }
         };
@@ -79,7 +79,7 @@ fn left(deadline: Instant) -> Duration {
 
 impl Inner {
     async fn propose(self: Arc<Self>, command: Command) -> Result<Applied, ProposeError> {
-        let deadline = time::mono() + CONTROL_PATIENCE;
+        let deadline = time::mono() + CONTROL_TIMEOUT;
         let Ok(_place) = Arc::clone(&self.places).try_acquire_owned() else {
             return Err(ProposeError::Unavailable { reason: TOO_MANY.to_owned() });
         };
@@ -130,7 +130,7 @@ impl Inner {
         let inner = Arc::clone(self);
         let led = spawn("control command", async move {
             let _place = place;
-            inner.lead(command, time::mono() + CONTROL_PATIENCE).await
+            inner.lead(command, time::mono() + CONTROL_TIMEOUT).await
         });
         led.await.unwrap_or(Proposed::Unknown)
     }

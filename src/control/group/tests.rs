@@ -27,7 +27,7 @@ mod growth;
 mod pledges;
 
 /// Far above what anything here takes on a slow machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What the lanes do now.
 #[derive(Default)]
@@ -98,7 +98,7 @@ fn begin() -> Command {
 
 /// Waits for a value.
 async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = time::mono() + PATIENCE;
+    let deadline = time::mono() + TIMEOUT;
     loop {
         if let Some(value) = look() {
             return value;
@@ -190,7 +190,7 @@ impl Cluster {
         let members: BTreeMap<_, _> = nodes.iter().map(|node| (NodeId(*node), Candidate::default())).collect();
         let live: BTreeSet<_> = members.keys().copied().collect();
         let voters = if nodes.len() < 3 { 1 } else { 3 };
-        let deadline = time::mono() + PATIENCE;
+        let deadline = time::mono() + TIMEOUT;
         loop {
             for group in self.all() {
                 let _later = group.reconcile(&members, &live).await;

@@ -15,9 +15,9 @@ use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
 /// A start after a clean stop takes a second. After a power cut it replays the journal first.
-const START_PATIENCE: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// The timeout of one request.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_secs(1);
 /// Consecutive checks that may find it not ready. Another machine may be unreachable for a moment.
 const NOT_READY_MAX: u32 = 5;
@@ -59,7 +59,7 @@ pub async fn judge(client: &Client, trial: Option<&Trial>) -> Result<(), String>
 fn times() -> (Duration, Duration) {
     let shortened = std::env::var(SHORTENED).ok().filter(|_| cfg!(debug_assertions));
     let shortened = shortened.and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-    (shortened.unwrap_or(PROBATION), shortened.map_or(START_PATIENCE, |probation| 5 * probation))
+    (shortened.unwrap_or(PROBATION), shortened.map_or(START_TIMEOUT, |probation| 5 * probation))
 }
 
 enum Finding {
@@ -99,10 +99,9 @@ async fn ask(client: &Client, path: &str) -> Result<String, String> {
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
     let asking = async { client.send(Method::GET, path, &[], ringfort_net::client::full("")).await?.bytes().await };
-    let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await;
-    let answer = answer.map_err(|_late| {
-        Failure::new(Exit::Unavailable, format!("no answer within {} s", ANSWER_PATIENCE.as_secs()))
-    })?;
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asking).await;
+    let answer = answer
+        .map_err(|_late| Failure::new(Exit::Unavailable, format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())))?;
     answer.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -134,7 +133,7 @@ async fn read_something(client: &Client) -> Result<(), String> {
     };
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
     let asking = client.send(Method::GET, &path, &[], ringfort_net::client::full(""));
-    let answer = tokio::time::timeout(ANSWER_PATIENCE, asking).await.map_err(|_late| "reading a key takes too long")?;
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asking).await.map_err(|_late| "reading a key takes too long")?;
     let status = answer.map_err(|failure| failure.message)?.head.status;
     if status.is_server_error() { Err(format!("reading a key fails: {status}")) } else { Ok(()) }
 }

@@ -20,7 +20,7 @@ use ringfort_runtime::worker;
 use ringfort_store::data_dir;
 
 /// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant to explain.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// A JSON list of [`Step`].
 const FILE: &str = "bundles/unaudited.json";
 /// Steps kept in that file and shown: more than a year of support cases.
@@ -45,7 +45,7 @@ impl Bundles {
     pub async fn history(&self) -> Vec<Step> {
         let path = self.disk.dir().join(FILE);
         let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
-        let mut steps = tokio::time::timeout(PATIENCE, reading).await.ok().and_then(Result::ok).unwrap_or_default();
+        let mut steps = tokio::time::timeout(TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or_default();
         let state = self.control.state();
         let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
         let audited = state.audit.entries().filter(|entry| actions.contains(&entry.record.action));
@@ -77,7 +77,7 @@ impl Bundles {
     }
 
     async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
-        let noted = tokio::time::timeout(PATIENCE, self.control.note(caller, action, what.clone())).await;
+        let noted = tokio::time::timeout(TIMEOUT, self.control.note(caller, action, what.clone())).await;
         if matches!(noted, Ok(Ok(_))) {
             return;
         }
@@ -95,7 +95,7 @@ impl Bundles {
             let _alone = this.noting.lock();
             append(&this.disk.dir().join(FILE), step).map_err(|source| NodeError::Io { doing, source })
         });
-        let _the_log_has_it = tokio::time::timeout(PATIENCE, writing).await;
+        let _the_log_has_it = tokio::time::timeout(TIMEOUT, writing).await;
     }
 }
 

@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::net::SendFlags;
 
 /// How long a line waits for the reader of standard error. A terminal that is drawing is ready again within this time.
-const SHOWN_PATIENCE_MS: i64 = 20;
+const SHOWN_TIMEOUT_MS: i64 = 20;
 
 #[derive(Debug)]
 pub(super) struct StderrWriter {
@@ -93,14 +93,14 @@ impl StderrWriter {
         }
     }
 
-    /// Whether standard error becomes writable within [`SHOWN_PATIENCE_MS`].
+    /// Whether standard error becomes writable within [`SHOWN_TIMEOUT_MS`].
     fn is_read(&self) -> bool {
         let stderr = io::stderr();
         let fd = match &self.way {
             Way::Own(file) => file.as_fd(),
             Way::Plain | Way::Socket => stderr.as_fd(),
         };
-        let patience = Timespec { tv_sec: 0, tv_nsec: SHOWN_PATIENCE_MS * 1_000_000 };
+        let patience = Timespec { tv_sec: 0, tv_nsec: SHOWN_TIMEOUT_MS * 1_000_000 };
         rustix::event::poll(&mut [PollFd::from_borrowed_fd(fd, PollFlags::OUT)], Some(&patience))
             .is_ok_and(|ready| ready > 0)
     }

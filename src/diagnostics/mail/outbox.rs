@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::queue;
-use super::relay::{COMMAND_PATIENCE, Failure, Kind, Relay};
+use super::relay::{COMMAND_TIMEOUT, Failure, Kind, Relay};
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::clock::Time;
@@ -148,7 +148,7 @@ impl Outbox {
             troubles.blocked.is_some() || (checks_login && is_due && !options.user.is_empty())
         };
         if needs_check && found.is_empty() {
-            let result = Relay::with(options, COMMAND_PATIENCE, Relay::log_in).await;
+            let result = Relay::with(options, COMMAND_TIMEOUT, Relay::log_in).await;
             self.troubles.lock().note(result);
         }
         for path in found {
@@ -156,7 +156,7 @@ impl Outbox {
                 continue;
             }
             let file = path.clone();
-            let result = Relay::with(options, COMMAND_PATIENCE, move |relay| send_file(relay, &file)).await;
+            let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| send_file(relay, &file)).await;
             let mut troubles = self.troubles.lock();
             match troubles.note(result) {
                 Some(Failure { kind: Kind::Never, why }) => {
@@ -191,7 +191,7 @@ impl Outbox {
         for to in &options.to {
             let person = to.clone();
             let mail = mail.clone();
-            let sent = Relay::with(options, COMMAND_PATIENCE, move |relay| relay.send(&person, &mail)).await;
+            let sent = Relay::with(options, COMMAND_TIMEOUT, move |relay| relay.send(&person, &mail)).await;
             sent.map_err(|failure| format!("the mail to {to} was not taken: {}", failure.why))?;
         }
         self.forget_troubles();

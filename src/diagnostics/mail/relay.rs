@@ -17,11 +17,11 @@ use ringfort_runtime::settings::mail::{MailOptions, place};
 use ringfort_runtime::worker;
 
 /// The timeout for each reply before the message body. Giving up there is safe, and a stalled relay delays alarms.
-pub(super) const COMMAND_PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for the reply to a whole mail. Giving up early sends it twice (RFC 5321 §4.5.3.2.6).
-const MAIL_PATIENCE: Duration = Duration::from_secs(600);
+const MAIL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Nothing depends on the answer to `QUIT`.
-const QUIT_PATIENCE: Duration = Duration::from_secs(1);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a mail failed, classified by how to retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +117,7 @@ impl Relay {
     pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), Failure> {
         self.begin(&[to.to_owned()], !mail.is_ascii())?;
         self.connection.command(Data).map_err(|error| refused(&error))?;
-        self.connection.set_timeout(Some(MAIL_PATIENCE)).map_err(|error| Kind::Later.because(error))?;
+        self.connection.set_timeout(Some(MAIL_TIMEOUT)).map_err(|error| Kind::Later.because(error))?;
         self.connection.message(mail).map(drop).map_err(|error| refused(&error))
     }
 
@@ -148,7 +148,7 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        if self.connection.set_timeout(Some(QUIT_PATIENCE)).is_ok() {
+        if self.connection.set_timeout(Some(QUIT_TIMEOUT)).is_ok() {
             self.connection.abort();
         }
     }

@@ -24,7 +24,7 @@ use ringfort_store::crashes::Crashes;
 use ringfort_store::{data_dir, identity, space};
 
 /// How long a process may take after SIGABRT before it is killed.
-const ABORT_PATIENCE: Duration = Duration::from_secs(1);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Ticks between two samples of the worker's resource use: two seconds.
 const VITALS_EVERY: u32 = 8;
@@ -146,7 +146,7 @@ impl WatchedWorker {
     pub(super) fn look(&mut self, pid: u32) -> Option<Signal> {
         self.pid = pid;
         if let Some(since) = self.bitten {
-            return (since.elapsed() >= ABORT_PATIENCE).then_some(Signal::KILL);
+            return (since.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
         }
         if self.looks.is_multiple_of(VITALS_EVERY) {
             self.note_group();

@@ -225,7 +225,7 @@ impl Files {
             let mut last = None;
             store.scan(partition, bucket, Bound::Excluded(&after), &mut |key, object| {
                 keys.extend(test(&object).map(|result| (key.user_key().to_vec(), result)));
-                bytes += key.as_bytes().len() + object.bytes_about();
+                bytes += key.as_bytes().len() + object.approx_size();
                 last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
                 if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;

@@ -64,12 +64,13 @@ pub struct DeviceView {
     pub fleet: String,
     pub id: String,
     pub blocked: bool,
-    pub parts: Vec<PartView>,
+    pub parts: Vec<PatternView>,
 }
 
 /// What one pattern covers for a device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct PartView {
+#[schemars(rename = "PartView")]
+pub struct PatternView {
     pub bucket: String,
     pub prefix: String,
     pub is_one_key: bool,
@@ -129,7 +130,7 @@ impl Document {
     }
 }
 
-impl PartView {
+impl PatternView {
     #[must_use]
     pub fn rights(&self) -> &'static str {
         match (self.read, self.write) {
@@ -245,13 +246,13 @@ impl Fleets {
             let area = pattern.area(id);
             let read = definition.read.contains(pattern);
             let write = definition.write.contains(pattern);
-            let mut part = PartView {
+            let mut part = PatternView {
                 bucket: area.bucket,
                 prefix: area.prefix,
                 is_one_key: pattern.is_one_key(),
                 read,
                 write,
-                ..PartView::default()
+                ..PatternView::default()
             };
             part.error = Box::pin(self.fill(&mut part)).await.err().map(|error| error.to_string());
             parts.push(part);
@@ -259,8 +260,8 @@ impl Fleets {
         Ok(DeviceView { fleet: name.to_owned(), id: id.to_owned(), blocked: blocked.contains(id), parts })
     }
 
-    async fn fill(&self, part: &mut PartView) -> Result<(), NodeError> {
-        let PartView { ref bucket, ref prefix, is_one_key, .. } = *part;
+    async fn fill(&self, part: &mut PatternView) -> Result<(), NodeError> {
+        let PatternView { ref bucket, ref prefix, is_one_key, .. } = *part;
         let range = Range { prefix: prefix.as_bytes().to_vec(), after: Vec::new(), way: Way::Forward };
         let view = |key: &[u8], size, at_ms| KeyView {
             key: String::from_utf8_lossy(key).into_owned(),

@@ -17,7 +17,7 @@ use ringfort_kv::list::Range;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{self, Roster};
-use ringfort_proto::presence::{self, Row, Wish};
+use ringfort_proto::presence::{self, Intent, Row};
 use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
@@ -200,14 +200,14 @@ impl Presence {
             }
             table.begin_check(&id);
         }
-        self.fulfil(tracked, &id, Wish::Release(self.cluster.who.node)).await?;
+        self.fulfil(tracked, &id, Intent::Release(self.cluster.who.node)).await?;
         tracked.table.lock().released(&id, now_ms());
         Ok(())
     }
 
     async fn sweep(&self, tracked: &Tracked, id: Box<str>) -> Result<(), NodeError> {
         if self.cluster.live_owners(&tracked.index_key(&id)?).first() == Some(&self.cluster.who.node) {
-            self.fulfil(tracked, &id, Wish::Sweep).await?;
+            self.fulfil(tracked, &id, Intent::Sweep).await?;
         }
         Ok(())
     }

@@ -35,7 +35,7 @@ const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 /// How long a take without `wait` goes on while rivals, or TTLs, take the rows that it finds.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
-pub struct Wish {
+pub struct TakeOptions {
     pub group: Option<String>,
     pub lease_ms: u64,
     pub limit: usize,
@@ -74,7 +74,7 @@ impl Drop for InLine<'_> {
 
 impl Queues {
     /// Takes jobs that are ready now, unless the taker can line up behind others.
-    pub async fn take(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<JobView>, NodeError> {
+    pub async fn take(self: &Arc<Self>, queue: &Queue, wish: &TakeOptions) -> Result<Vec<JobView>, NodeError> {
         wish.group.as_deref().map_or(Ok(()), options::check_group)?;
         options::check_lease(wish.lease_ms)?;
         queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
@@ -106,7 +106,7 @@ impl Queues {
         self: &Arc<Self>,
         caller: &Caller,
         queue: &Queue,
-        wish: &Wish,
+        wish: &TakeOptions,
         end: impl Future<Output = Result<(), NodeError>>,
     ) -> Result<Vec<JobView>, NodeError> {
         let mut end = pin!(end);
@@ -153,7 +153,7 @@ impl Queues {
         }
     }
 
-    async fn wait_for_any(self: &Arc<Self>, queue: &Queue, wish: &Wish) -> Result<Vec<String>, NodeError> {
+    async fn wait_for_any(self: &Arc<Self>, queue: &Queue, wish: &TakeOptions) -> Result<Vec<String>, NodeError> {
         queue.in_line.fetch_add(1, Ordering::Relaxed);
         let _in_line = InLine(&queue.in_line);
         let mut line = queue.line.lock().await;
@@ -237,7 +237,12 @@ impl Queues {
     }
 
     /// An error counts only if no job is taken, because the worker must get those that are.
-    async fn lease(self: &Arc<Self>, queue: &Queue, wish: &Wish, keys: &[String]) -> Result<Vec<JobView>, NodeError> {
+    async fn lease(
+        self: &Arc<Self>,
+        queue: &Queue,
+        wish: &TakeOptions,
+        keys: &[String],
+    ) -> Result<Vec<JobView>, NodeError> {
         let lease_ms = wish.lease_ms;
         let step = &if wish.is_for_app { Step::Lease { lease_ms } } else { Step::Take { lease_ms } };
         let take = |key| async move { self.step(&queue.key(key)?, step.clone()).await };

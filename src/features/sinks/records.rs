@@ -76,7 +76,7 @@ impl SinkService {
         while bytes < 4 * bytes_max
             && let Some((key, record)) = reads.next().await
         {
-            bytes += record.as_ref().map_or(0, Object::bytes_about);
+            bytes += record.as_ref().map_or(0, Object::approx_size);
             records.insert(key, record);
         }
         let mut filled = Vec::with_capacity(entries.len());

@@ -113,7 +113,7 @@ impl<'s> Flow<'s> {
 
     /// Returns the keys that the other site wants again. A connection failure clears the floors.
     async fn deliver(&mut self, floors: Floors, parcel: Parcel, entries: usize) -> Result<Vec<Wanted>, NodeError> {
-        let load = Load { entries, bytes: parcel.bytes_about() };
+        let load = Load { entries, bytes: parcel.approx_size() };
         let deadline = Duration::from_millis(self.pace.deadline_ms(load));
         let began = time::mono();
         let reply = self.line.call_within(Call::Deliver(Some((floors, parcel))), deadline).await;
@@ -199,7 +199,7 @@ impl<'s> Flow<'s> {
                 self.done = None;
                 // Several entries may name one key, so a batch counts as full whenever there is one.
                 let entries = if batch.is_some() { entries_max } else { rest.len() };
-                self.pace.succeeded(Load { entries, bytes: parcel.bytes_about() }, time::millis(began.elapsed()));
+                self.pace.succeeded(Load { entries, bytes: parcel.approx_size() }, time::millis(began.elapsed()));
             }
             // Release 0.3.0 knows only full batches.
             Err(_) if self.line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) => self.pace = Pace::FULL,

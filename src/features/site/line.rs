@@ -21,7 +21,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::calls::Calls;
 
 /// How long the other site may send nothing.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Limits a text from the other site.
@@ -107,7 +107,7 @@ impl<'s> Line<'s> {
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
-        self.try_each_address(call, PATIENCE).await
+        self.try_each_address(call, TIMEOUT).await
     }
 
     /// A forwarded port may take a connection although the machine behind it is dead.

@@ -158,7 +158,7 @@ impl SiteService {
             count += 1;
             match read {
                 Ok(Some(object)) => {
-                    bytes += one.key.0.len() + object.bytes_about();
+                    bytes += one.key.0.len() + object.approx_size();
                     objects.push((one, Arc::unwrap_or_clone(object)));
                 }
                 Ok(None) => {}

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::app_jobs::{Job, JobError};
 use crate::tasks::TaskService;
-use ringfort_base::limits::{NODE_PATIENCE_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
+use ringfort_base::limits::{NODE_TIMEOUT_MS, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_AFTER_MAX, TASK_RETRY_MS};
 use ringfort_base::time;
 use ringfort_proto::tasks::definition::{Definition, On};
 use ringfort_proto::tasks::ledger::Outcome;
@@ -29,7 +29,7 @@ const TASK_REFUSED_PAUSE_MAX: Duration = Duration::from_secs(30);
 const TASK_STOP_WAIT: Duration = Duration::from_secs(5);
 
 /// The heartbeat interval of a node. Three may be lost.
-const BEAT: Duration = Duration::from_millis(NODE_PATIENCE_MS / 4);
+const BEAT: Duration = Duration::from_millis(NODE_TIMEOUT_MS / 4);
 
 impl TaskService {
     /// Runs until the node stops.

@@ -132,7 +132,7 @@ impl Driver {
                 );
                 if is_news && clients.audience.wants(&key.0) {
                     let change = Arc::new(Change::new(key.0.to_vec(), found.as_deref()));
-                    let bytes = change.bytes_about();
+                    let bytes = change.approx_size();
                     clients.audience.publish(&key.0, change, bytes, now_ms, |signal| signal.send_replace(()));
                     self.watches.events.fetch_add(1, Ordering::Relaxed);
                 }

@@ -82,7 +82,7 @@ impl Change {
         }
     }
 
-    pub(super) fn bytes_about(&self) -> usize {
+    pub(super) fn approx_size(&self) -> usize {
         320 + 2 * self.key.len() + self.bodies().map(|body| body.0.len()).sum::<usize>()
     }
 

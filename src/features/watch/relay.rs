@@ -15,7 +15,7 @@ impl Watches {
         let audience = &mut watched.clients.lock().audience;
         if audience.wants(key) {
             let change = Arc::new(change());
-            let bytes = change.bytes_about();
+            let bytes = change.approx_size();
             audience.publish(key, change, bytes, now_ms(), |signal| signal.send_replace(()));
             self.events.fetch_add(1, Ordering::Relaxed);
         }

@@ -93,11 +93,11 @@ impl Keys {
         for (_, Foreign { key, object, floor }) in share {
             let epoch = view.assignment(key.partition()).epoch;
             let merge = Merge { key: WireKey::from(key), object: Sealed::of(key, object), epoch, floor: *floor };
-            bytes += merge.bytes_about();
+            bytes += merge.approx_size();
             if let Some(last) = messages.last_mut().filter(|_| bytes <= MESSAGE_BYTES) {
                 last.push(merge);
             } else {
-                bytes = merge.bytes_about();
+                bytes = merge.approx_size();
                 messages.push(vec![merge]);
             }
         }

@@ -147,7 +147,7 @@ fn pack(
     (at, round): (usize, u32),
 ) {
     to.sort_unstable();
-    let bytes = merge.bytes_about() + entry.as_ref().map_or(0, |entry| entry.bytes_about());
+    let bytes = merge.approx_size() + entry.as_ref().map_or(0, |entry| entry.approx_size());
     let epoch = merge.epoch;
     let add = |message: &mut Message| {
         let first = message.merges.len();
@@ -204,7 +204,7 @@ mod tests {
         for (at, to) in owners.iter().enumerate() {
             pack(
                 &mut messages,
-                room * merge.bytes_about(),
+                room * merge.approx_size(),
                 Owners::from_slice(&to.map(NodeId)),
                 (None, merge.clone()),
                 (at, 0),

@@ -249,7 +249,7 @@ impl Source {
                 return ControlFlow::Break(());
             }
             key.clone_into(after);
-            ready.push_back(if part.depth == Depth::Whole && object.bytes_about() <= share {
+            ready.push_back(if part.depth == Depth::Whole && object.approx_size() <= share {
                 (Entry::whole(index_key.clone(), object), true)
             } else {
                 (Entry::brief(index_key.clone(), object, part.kind), part.depth == Depth::Brief)

@@ -53,7 +53,7 @@ impl Acceptor {
             let vote =
                 if is_serving && bytes < ANSWER_BYTES_MAX { self.vote(&view, question) } else { Err(Answer::Failed) };
             if let Ok(Vote { answer: Answer::Holds(Some(object)), .. }) = &vote {
-                bytes += object.bytes_about();
+                bytes += object.approx_size();
             }
             vote
         };

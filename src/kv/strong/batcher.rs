@@ -92,7 +92,7 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
     let me = acceptor.cluster.who.node;
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (at, letter) in letters.iter().enumerate() {
-        let more = letter.question.bytes_about();
+        let more = letter.question.approx_size();
         for owner in &letter.to {
             let all = messages.entry(*owner).or_default();
             match all.last_mut().filter(|(bytes, _)| bytes + more <= MESSAGE_BYTES) {

@@ -25,7 +25,7 @@ mod strangers;
 mod talk;
 
 /// Long enough for a loaded machine. A passing test never waits this long.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Authority {
     cluster: ClusterId,
@@ -170,7 +170,7 @@ impl Node {
     }
 
     async fn ask(&self, other: &Self, lane: Lane, body: &[u8]) -> Vec<u8> {
-        self.peers.call(other.id, lane, body, PATIENCE).await.unwrap()
+        self.peers.call(other.id, lane, body, TIMEOUT).await.unwrap()
     }
 
     /// Waits until `times` requests have blocked on `let_go`.
@@ -201,7 +201,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
             often.tick().await;
         }
     };
-    assert!(tokio::time::timeout(PATIENCE, waiting).await.is_ok(), "not in time: {what}");
+    assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "not in time: {what}");
 }
 
 /// Two nodes that know each other.

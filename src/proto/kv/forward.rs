@@ -17,7 +17,7 @@ use crate::mutant::Mutant;
 /// How long an owner may take to confirm receipt: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
 /// A forward waits at least this long before it gives up on slow owners: as long as a write waits for a silent owner.
-const PATIENCE_MS: u64 = 1_000;
+const TIMEOUT_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
@@ -70,7 +70,7 @@ impl Forward {
             perhaps_done: false,
             received: false,
             is_overdue: false,
-            patient_until_ms: deadline_ms.min(now_ms + PATIENCE_MS),
+            patient_until_ms: deadline_ms.min(now_ms + TIMEOUT_MS),
             deadline_ms,
             next_at_ms: deadline_ms,
             todo: None,

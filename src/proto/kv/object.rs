@@ -189,12 +189,12 @@ impl Object {
     /// The stored form. Its checksum also covers `key`.
     #[must_use]
     pub fn encode(&self, key: &IndexKey) -> Vec<u8> {
-        codec::seal_about(VERSION, key.as_bytes(), self, self.bytes_about())
+        codec::seal_about(VERSION, key.as_bytes(), self, self.approx_size())
     }
 
     /// A generous estimate of its size in memory and on disk.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn approx_size(&self) -> usize {
         let values = self.siblings.iter().map(|sibling| match &sibling.content {
             Content::Value { body, content_type } => body.0.len() + content_type.len(),
             Content::Tombstone => 0,

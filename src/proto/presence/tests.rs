@@ -46,7 +46,7 @@ fn written(old: &Object, write: Option<Write>) -> Object {
     object
 }
 
-fn after(old: &Object, wish: Wish) -> Object {
+fn after(old: &Object, wish: Intent) -> Object {
     written(old, plan(old, &wish, all_up))
 }
 
@@ -62,15 +62,15 @@ fn a_row_has_golden_bytes() {
 
 #[test]
 fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
-    let one = after(&Object::default(), Wish::Hold(row(1, "v")));
-    let both = after(&one, Wish::Hold(row(2, "v")));
-    assert_eq!((holders(&both), plan(&both, &Wish::Hold(row(1, "v")), all_up)), (vec![1, 2], None));
-    let moved = after(&both, Wish::Release(NodeId(1)));
+    let one = after(&Object::default(), Intent::Hold(row(1, "v")));
+    let both = after(&one, Intent::Hold(row(2, "v")));
+    assert_eq!((holders(&both), plan(&both, &Intent::Hold(row(1, "v")), all_up)), (vec![1, 2], None));
+    let moved = after(&both, Intent::Release(NodeId(1)));
     assert_eq!(Row::all_of(&moved), [Row { since_ms: 100, ..row(2, "v") }]);
-    assert_eq!(plan(&moved, &Wish::Release(NodeId(1)), all_up), None);
-    let changed = after(&moved, Wish::Hold(row(3, "w")));
+    assert_eq!(plan(&moved, &Intent::Release(NodeId(1)), all_up), None);
+    let changed = after(&moved, Intent::Hold(row(3, "w")));
     assert_eq!((holders(&changed), changed.siblings.len()), (vec![3], 1), "the old value and the tombstone go");
-    let gone = after(&changed, Wish::Remove);
+    let gone = after(&changed, Intent::Remove);
     let mut roster = Roster::default();
     let news = [one, both, moved, changed, gone].map(|object| roster.update("a", &Row::all_of(&object)));
     assert_eq!((news, roster.size()), ([true, false, false, true, true], 0));
@@ -78,12 +78,12 @@ fn a_move_keeps_the_time_of_arrival_and_is_no_news() {
 
 #[test]
 fn the_row_of_a_lost_node_goes_after_its_ttl_and_takes_no_other_with_it() {
-    let one = after(&Object::default(), Wish::Hold(row(1, "")));
-    assert_eq!(plan(&one, &Wish::Sweep, first_away(10_999)), None);
-    let sweep = plan(&one, &Wish::Sweep, first_away(11_000));
+    let one = after(&Object::default(), Intent::Hold(row(1, "")));
+    assert_eq!(plan(&one, &Intent::Sweep, first_away(10_999)), None);
+    let sweep = plan(&one, &Intent::Sweep, first_away(11_000));
     assert_eq!(holders(&written(&one, sweep.clone())), [0; 0]);
-    assert_eq!(holders(&written(&after(&one, Wish::Hold(row(2, ""))), sweep)), [2], "it moved during the sweep");
-    assert_eq!(holders(&written(&one, plan(&one, &Wish::Hold(row(2, "")), first_away(0)))), [2]);
+    assert_eq!(holders(&written(&after(&one, Intent::Hold(row(2, ""))), sweep)), [2], "it moved during the sweep");
+    assert_eq!(holders(&written(&one, plan(&one, &Intent::Hold(row(2, "")), first_away(0)))), [2]);
 }
 
 #[test]

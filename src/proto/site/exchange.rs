@@ -109,8 +109,8 @@ pub struct Parcel {
 impl Parcel {
     /// A generous estimate.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
-        self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.bytes_about()).sum()
+    pub fn approx_size(&self) -> usize {
+        self.objects.iter().map(|(wanted, object)| wanted.key.0.len() + object.approx_size()).sum()
     }
 }
 

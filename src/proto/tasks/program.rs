@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::tasks::TaskError;
-use ringfort_base::limits::{NODE_PATIENCE_MS, PATIENCE_MS};
+use ringfort_base::limits::{NODE_TIMEOUT_MS, TIMEOUT_MS};
 
 /// Programs that the leader keeps in memory.
 const PROGRAMS_MAX: usize = 1000;
@@ -38,7 +38,7 @@ impl Life {
         let read = || {
             let mut parts = text.splitn(3, '.');
             let random = u64::from_str_radix(parts.next()?, 16).ok()?;
-            let patience_ms = parts.next()?.parse().ok().filter(|ms| PATIENCE_MS.contains(ms))?;
+            let patience_ms = parts.next()?.parse().ok().filter(|ms| TIMEOUT_MS.contains(ms))?;
             Self::new(parts.next()?, patience_ms, random).ok()
         };
         read().ok_or_else(|| TaskError::invalid(field, "give the `life` that PUT /v1/programs/NAME answered"))
@@ -65,7 +65,7 @@ pub struct Holder {
 impl Holder {
     #[must_use]
     pub fn patience_ms(&self) -> u64 {
-        self.life.as_ref().map_or(NODE_PATIENCE_MS, |life| life.patience_ms)
+        self.life.as_ref().map_or(NODE_TIMEOUT_MS, |life| life.patience_ms)
     }
 }
 

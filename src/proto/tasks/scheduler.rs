@@ -20,7 +20,7 @@ use crate::tasks::program::{Holder, Life, Program, Programs};
 use crate::tasks::schedule::Ticks;
 use crate::tasks::state::{Change, Decision, Leader, Run, Task, TaskCommand, Tasks};
 use ringfort_base::id::BucketId;
-use ringfort_base::limits::{PATIENCE_MS_DEFAULT, TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS};
+use ringfort_base::limits::{TASK_ASK_MS_MAX, TASK_POLL, TASK_RETRY_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{time, units};
 
 /// Tries that start in one second; further ones wait. Each costs the control group two commands.
@@ -362,7 +362,7 @@ impl Scheduler {
     fn program(&mut self, tasks: &Tasks, program: Program, is_new: bool, now: Now) -> Result<TaskResponse, TaskError> {
         let life = program.life.clone();
         // The process that has this name gets the time to find the new leader.
-        let open_at_ms = self.listens_since_ms() + life.patience_ms.min(PATIENCE_MS_DEFAULT);
+        let open_at_ms = self.listens_since_ms() + life.patience_ms.min(TIMEOUT_MS_DEFAULT);
         if is_new && self.is_successor && now.steady_ms < open_at_ms {
             return Ok(TaskResponse::NotReady);
         }

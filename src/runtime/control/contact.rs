@@ -18,7 +18,7 @@ use ringfort_proto::access::scope::Need;
 const CONTROL_CONTACT_MAX: Duration = Duration::from_secs(2);
 /// How long such a request waits for contact. It is about the length of an election, so that an election does not
 /// refuse operators, and a refusal still comes within two seconds.
-const CONTROL_CONTACT_PATIENCE: Duration = Duration::from_millis(1500);
+const CONTROL_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Whether the caller is admitted without contact. The machine's owner always is.
 fn goes_without(caller: &Caller, need: Need) -> bool {
@@ -73,7 +73,7 @@ impl Control {
         if goes_without(caller, need) {
             return Ok(());
         }
-        let deadline = time::mono() + CONTROL_CONTACT_PATIENCE;
+        let deadline = time::mono() + CONTROL_CONTACT_TIMEOUT;
         while self.age().is_some() {
             if time::mono() >= deadline {
                 return Err(NodeError::NoContact { age: self.group.contact() });

@@ -198,7 +198,7 @@ impl<D: Disk> Log<D> {
     /// Ensures that a group with this body can be written, in the current segment or the next. Fails like
     /// [`Log::append`].
     pub fn make_room(&mut self, body_len: usize) -> Result<(), JournalError> {
-        self.settle_debts()?;
+        self.retry_pending_writes()?;
         if self.fits(body_len) {
             // Overwrite zeros with zeros, because only a write shows whether the file system has free blocks.
             let end = self.at.offset + format::group_bytes(body_len) as u64;
@@ -211,7 +211,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Retries the writes in `owed`. They stay there after `NoSpace`. After `Poisoned` the process must exit.
-    pub(super) fn settle_debts(&mut self) -> Result<(), JournalError> {
+    pub(super) fn retry_pending_writes(&mut self) -> Result<(), JournalError> {
         let Some(owed) = &self.owed else { return Ok(()) };
         let file = &self.current.file;
         zero(file, self.at.offset, owed.cut_to)
@@ -250,7 +250,7 @@ impl<D: Disk> Log<D> {
         records: impl IntoIterator<Item = &'a [u8]> + Clone,
     ) -> Result<Position, JournalError> {
         assert!(!self.unsynced, "one group in flight: the one before must be synced first");
-        self.settle_debts()?;
+        self.retry_pending_writes()?;
         let body: usize = records.clone().into_iter().map(|record| format::record_bytes(record.len())).sum();
         if !self.fits(body) {
             self.rotate()?;
@@ -385,7 +385,7 @@ impl<D: Disk> Log<D> {
         assert!(!self.unsynced, "the superblock only speaks of what is durable");
         assert!(self.superblock.durable_group < self.at.group, "a durable group stays durable");
         assert!(self.superblock.proven.segment <= self.current.number, "replay starts in a segment that exists");
-        self.settle_debts()?;
+        self.retry_pending_writes()?;
         self.superblock.sequence += 1;
         self.superblock.durable_group = self.at.group - 1;
         superblock::write(&self.superblock_file, &mut self.superblock_slot, &self.superblock)

@@ -66,7 +66,7 @@ pub fn open<D: Disk>(
         owed: Some(owed),
         small_groups: 0,
     };
-    match log.settle_debts() {
+    match log.retry_pending_writes() {
         // Only after the superblock is renewed, because its older copy may still need these segments.
         Ok(()) => scan.remove_before(superblock.proven.segment)?,
         Err(JournalError::NoSpace { source }) => {

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, lchown, symlink};
 use std::path::Path;
 use std::time::Instant;
 
-use crate::support::{Node, PATIENCE, ringfort_in};
+use crate::support::{Node, TIMEOUT, ringfort_in};
 
 fn give_to_service(path: &Path) {
     lchown(path, Some(12_345), Some(12_345)).unwrap();
@@ -29,7 +29,7 @@ fn root_starts_no_release_that_another_user_can_change() {
         symlink(&data, &link).unwrap();
         give_to_service(&data.join(foreign));
         let mut node = Node::spawn(&link, &[], &[]);
-        let code = node.wait_until(Instant::now() + PATIENCE).and_then(|status| status.code());
+        let code = node.wait_until(Instant::now() + TIMEOUT).and_then(|status| status.code());
         assert_eq!((ran.exists(), code), (false, Some(77)), "{foreign}: {}", node.log());
         assert!(node.log().contains("belongs to user 12345"), "{}", node.log());
     }

@@ -281,7 +281,7 @@ async fn who_does_not_shake_hands_is_closed_in_time_and_holds_up_nobody() {
     }
     for mut stream in silent {
         let mut rest = Vec::new();
-        let closed = tokio::time::timeout(support::PATIENCE, stream.read_to_end(&mut rest)).await;
+        let closed = tokio::time::timeout(support::TIMEOUT, stream.read_to_end(&mut rest)).await;
         assert!(closed.is_ok(), "a connection without a handshake stays open");
     }
 }

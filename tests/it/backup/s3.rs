@@ -14,7 +14,7 @@ use crate::support::manual::{code_blocks, shell};
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::servers::Daemon;
-use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::timing::{TIMEOUT, eventually_within, until};
 use crate::support::{Node, call, client, eventually, objects, spawn_logged};
 
 const MANUAL: &str = include_str!("../../../docs/operation/s3.md");
@@ -201,7 +201,7 @@ async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failur
     for other in (0..3).filter(|node| *node != uploader).map(|node| cluster.client(node)) {
         let is_fresh =
             async || metric(&other, "ringfort_s3_backup_timestamp_seconds").await * 1000 + DAY_MS > time::wall_ms();
-        eventually_within(2 * PATIENCE, "the backup", async || is_fresh().await.then_some(())).await;
+        eventually_within(2 * TIMEOUT, "the backup", async || is_fresh().await.then_some(())).await;
         until("the refused deletion", async || mock.state().await["faults"] == 0).await;
         until_alarm(&other, "backup_failed", false).await;
     }

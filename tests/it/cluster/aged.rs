@@ -8,7 +8,7 @@ use crate::support::cluster::{Cluster, kill};
 use crate::support::console::Browser;
 use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, put, restart, stop, total, write};
 use crate::support::metrics::{metric, metric_sum};
-use crate::support::timing::{PATIENCE, eventually_within, until};
+use crate::support::timing::{TIMEOUT, eventually_within, until};
 use crate::support::{Node, call, damage, eventually, members};
 
 const SCRUBBED: &str = "ringfort_survey_bytes_total";
@@ -170,7 +170,7 @@ async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_
     };
     let until_stored = async |cluster: &Cluster, keys| {
         let is_reached = async || (total(cluster, "ringfort_stored_keys").await == keys).then_some(());
-        eventually_within(3 * PATIENCE, &format!("{keys} stored keys"), is_reached).await;
+        eventually_within(3 * TIMEOUT, &format!("{keys} stored keys"), is_reached).await;
     };
 
     // The restored node must still be dropping its old keys when it retries the hints.
@@ -205,7 +205,7 @@ async fn neither_hints_nor_unowned_keys_on_a_restored_disk_bring_a_purged_value_
     stop(&cluster, 0).await;
     damage::damage("put back from a copy", &cluster.data(0), &snapshot);
     cluster.start_again(0);
-    eventually_within(3 * PATIENCE, "the refill", async || is_ready(&cluster, 0).await.then_some(())).await;
+    eventually_within(3 * TIMEOUT, "the refill", async || is_ready(&cluster, 0).await.then_some(())).await;
 
     // The node owns its old keys again as soon as it serves.
     let more = copies(4).to_string();

@@ -281,7 +281,7 @@ async fn change_on(admin: Client, number: usize, stop: Arc<AtomicBool>, done: Ar
         let definition = json!({ "ttl": format!("{ttl}s") }).to_string();
         // A node that was killed or stands still does not answer; the change may take effect.
         let asked = admin.send(Method::PUT, &path, &[], full(definition));
-        let answer = tokio::time::timeout(PATIENCE_OF_A_WRITER, asked).await;
+        let answer = tokio::time::timeout(TIMEOUT_OF_A_WRITER, asked).await;
         let status = answer.ok().and_then(Result::ok).map(|answer| answer.head.status.as_u16());
         if status.is_some_and(|status| [200, 201].contains(&status)) {
             acked.push(ttl);
@@ -294,7 +294,7 @@ async fn change_on(admin: Client, number: usize, stop: Arc<AtomicBool>, done: Ar
 }
 
 /// Longer than a refusal takes, shorter than a frost.
-const PATIENCE_OF_A_WRITER: Duration = Duration::from_secs(3);
+const TIMEOUT_OF_A_WRITER: Duration = Duration::from_secs(3);
 
 /// The times to live that the history tells of one bucket, in its order.
 fn told_of(history: &[Value], number: usize) -> Vec<u64> {

@@ -11,7 +11,7 @@ use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, 
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
-use crate::support::timing::{PATIENCE, eventually_within, poll_fast, until};
+use crate::support::timing::{TIMEOUT, eventually_within, poll_fast, until};
 use crate::support::{self, Ask, call, damage, eventually, files};
 
 fn accept_loss(cluster: &Cluster, node: usize) {
@@ -70,7 +70,7 @@ async fn a_member_replaces_a_damaged_table_by_itself() {
     cluster.cut("clock=86500");
 
     let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    eventually_within(2 * TIMEOUT, "a rebuild", async || set_aside.exists().then_some(())).await;
     cluster.ready(0).await;
     equal(&cluster).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
@@ -94,7 +94,7 @@ async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     assert!(files::get(&client, files::FILE).await.body == image, "the other owners have it");
     cluster.cut("clock=86500");
     let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * PATIENCE, "a rebuild", async || set_aside.exists().then_some(())).await;
+    eventually_within(2 * TIMEOUT, "a rebuild", async || set_aside.exists().then_some(())).await;
     cluster.ready(0).await;
     equal(&cluster).await;
     until_alarm(&client, "scrub_failed", false).await;
@@ -154,7 +154,7 @@ async fn a_failed_read_starts_the_repair_before_the_daily_scrub() {
     call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await;
 
     // The index also rebuilds itself after a failure of its own, but only the scrub's rebuild is audited.
-    eventually_within(2 * PATIENCE, "a rebuild", async || {
+    eventually_within(2 * TIMEOUT, "a rebuild", async || {
         let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await;
         audit.text().find("to restart and rebuild its damaged index")
     })
@@ -184,7 +184,7 @@ async fn stop_with_a_key_on_two_nodes(cluster: &Cluster) -> String {
     put(cluster, &key, 1).await;
     assert!(call(&cluster.client(0), "DELETE", &path, &[], "").await.status < 300);
     let is_purged = async || (total(cluster, "ringfort_purged_graves_total").await >= 3).then_some(());
-    eventually_within(3 * PATIENCE, "a purge", is_purged).await;
+    eventually_within(3 * TIMEOUT, "a purge", is_purged).await;
 
     stop(cluster, 2).await;
     put(cluster, &key, 2).await;

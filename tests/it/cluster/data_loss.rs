@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{Cluster, kill};
 use crate::support::damage::{copy, damage};
 use crate::support::timing::{is_timed, poll_fast, throttle};
-use crate::support::{self, PATIENCE, call, client, eventually};
+use crate::support::{self, TIMEOUT, call, client, eventually};
 
 /// The one that loses something.
 const VICTIM: usize = 2;
@@ -112,7 +112,7 @@ async fn all_is_there(cluster: &Cluster, acked: &Acked) {
                 for (key, value) in some {
                     let path = format!("/v1/kv/t/{key}{query}");
                     // Who has just come back counts for all three once the layout has heard of it.
-                    let deadline = Instant::now() + PATIENCE;
+                    let deadline = Instant::now() + TIMEOUT;
                     let mut read = call(&client, "GET", &path, &[], "").await;
                     while read.status == 503 && Instant::now() < deadline {
                         read = call(&client, "GET", &path, &[], "").await;

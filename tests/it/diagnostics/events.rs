@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::support::members::{cluster, owned_by};
-use crate::support::{Node, PATIENCE, assert_speed, call, command, eventually, ringfort_in, send};
+use crate::support::{Node, TIMEOUT, assert_speed, call, command, eventually, ringfort_in, send};
 
 /// All that a node keeps, and whether it says that there was more.
 async fn kept(node: &Node, after: Option<&str>) -> (bool, Vec<Value>) {
@@ -141,8 +141,7 @@ async fn are_bounded(client: &Client, streams_max: usize) -> Vec<Answer> {
     for _ in 0..streams_max {
         streams.push(following(client).await);
     }
-    let refused =
-        timeout(PATIENCE, call(client, "GET", "/v1/events", &[], "")).await.expect("one too many is answered");
+    let refused = timeout(TIMEOUT, call(client, "GET", "/v1/events", &[], "")).await.expect("one too many is answered");
     assert_eq!((refused.problem(), refused.header("retry-after")), ((503, "busy".to_owned()), Some("1")));
     drop(streams.pop());
     let freed = eventually("a place is free again", async || {
@@ -161,9 +160,9 @@ async fn streams_are_bounded_and_keep_nobody_out() {
     let theirs = are_bounded(&observer, EVENT_STREAMS_MAX).await;
     // Those take none of the owner's, and all that the owner may have leave the control socket open.
     let owners = are_bounded(&node.owner(), OWNER_STREAMS_MAX).await;
-    let status = timeout(PATIENCE, node.status()).await.expect("the control socket works");
+    let status = timeout(TIMEOUT, node.status()).await.expect("the control socket works");
     assert!(status["cluster"].is_string(), "{status}");
-    let page = timeout(PATIENCE, call(&node.owner(), "GET", "/live?view=members", &[], "")).await;
+    let page = timeout(TIMEOUT, call(&node.owner(), "GET", "/live?view=members", &[], "")).await;
     assert_eq!(page.expect("a live page is one of these streams").status, 503);
     assert_eq!(call(&observer, "GET", "/v1/status", &[], "").await.status, 200);
     let begun = Instant::now();

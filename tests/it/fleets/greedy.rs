@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::api::ask;
 use crate::support::fleets::{definition, device, factory, set_up};
-use crate::support::{Node, PATIENCE, call, send, timing};
+use crate::support::{Node, TIMEOUT, call, send, timing};
 
 const LOOPS: u64 = 150;
 /// Rounds of the others that begin after the device was first refused.
@@ -160,7 +160,7 @@ async fn a_device_in_a_loop_over_all_its_routes_stops_nobody() {
     let mut rounds_at_the_limit = 0;
     while rounds_at_the_limit < ROUNDS_AT_THE_LIMIT || began.elapsed().as_secs() < seconds {
         let was_refused = statuses.lock().contains_key(&429);
-        assert!(was_refused || began.elapsed() < PATIENCE * 2, "the device is never refused: {statuses:?}");
+        assert!(was_refused || began.elapsed() < TIMEOUT * 2, "the device is never refused: {statuses:?}");
         rounds_at_the_limit += u32::from(was_refused);
         rounds += 1;
         let id = format!("m{rounds}");

@@ -48,7 +48,7 @@ fn raw(url: &str, token: &str, path: &str) -> Vec<u8> {
     let mut stream = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
     let host = url.trim_start_matches("http://");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n").unwrap();
-    stream.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(support::TIMEOUT)).unwrap();
     let mut bytes = Vec::new();
     // Reset or closed: both say that it is over.
     match stream.read_to_end(&mut bytes) {

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::support::timing::setting;
 use crate::support::wire::{Random, prepare};
-use crate::support::{Node, PATIENCE, call};
+use crate::support::{Node, TIMEOUT, call};
 
 const ORIGIN: &str = "https://panel.example";
 
@@ -55,7 +55,7 @@ impl Response {
 /// Sends a request on a new connection. The fast path gets it, unless an earlier request gave the connection to hyper.
 fn exchange(url: &str, request: &str, through_hyper: bool, half_closes: bool) -> Response {
     let mut to = TcpStream::connect(url.trim_start_matches("http://")).unwrap();
-    to.set_read_timeout(Some(PATIENCE)).unwrap();
+    to.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut from = BufReader::new(to.try_clone().unwrap());
     if through_hyper {
         to.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();

@@ -16,7 +16,7 @@ use crate::support::access::limited;
 use crate::support::cluster::Cluster;
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
-use crate::support::{Node, PATIENCE, Reply, assert_speed, call, eventually};
+use crate::support::{Node, Reply, TIMEOUT, assert_speed, call, eventually};
 
 const ONLINE: &str = "/v1/presence/online";
 
@@ -65,7 +65,7 @@ impl Watcher {
     }
 
     async fn expect(&mut self, id: &str, is_departure: bool) -> Value {
-        let event = tokio::time::timeout(PATIENCE, self.next()).await.unwrap();
+        let event = tokio::time::timeout(TIMEOUT, self.next()).await.unwrap();
         assert_eq!(
             [&event["key"], &event["deleted"], &event["presence"]],
             [&json!(id), &json!(is_departure), &json!(true)],
@@ -134,7 +134,7 @@ impl Fleet {
     }
 
     async fn until(&self, what: &str, holds: impl Fn(&Value) -> bool) {
-        let deadline = Instant::now() + PATIENCE + 2 * self.ttl;
+        let deadline = Instant::now() + TIMEOUT + 2 * self.ttl;
         for client in &self.clients[..2] {
             while let Some(count) = Some(get(client, "?count=true").await).filter(|count| !holds(count)) {
                 assert!(Instant::now() < deadline, "waited in vain: {what}: {count}");

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::support::cluster::Cluster;
 use crate::support::register::{DEVICES, Gate, ask, create, get};
-use crate::support::{PATIENCE, api, assert_speed, call, spawn_logged};
+use crate::support::{TIMEOUT, api, assert_speed, call, spawn_logged};
 
 const CONNECTIONS: usize = 63;
 
@@ -64,7 +64,7 @@ async fn until_all(holders: &[Holder], ids: usize, status: u16) {
         if done.len() == ids {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "only {} of {ids} ids got a {status}", done.len());
+        assert!(began.elapsed() < TIMEOUT, "only {} of {ids} ids got a {status}", done.len());
         sleep(Duration::from_millis(500)).await;
     }
 }
@@ -185,7 +185,7 @@ fn drive(cluster: &Cluster, request: &(dyn Fn(usize) -> Option<String> + Sync)) 
                 stream.get_mut().write_all(head.as_bytes()).unwrap();
                 match status_of(&mut stream, &mut line) {
                     200 => break,
-                    status => assert!(status > 500 && sent.elapsed() < PATIENCE, "{start}: {status}"),
+                    status => assert!(status > 500 && sent.elapsed() < TIMEOUT, "{start}: {status}"),
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }

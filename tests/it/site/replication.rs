@@ -14,7 +14,7 @@ use crate::support::line::{Line, State};
 use crate::support::metrics::metric_sum;
 use crate::support::site::{self, create, has_alarm, invite, link, reaches, write};
 use crate::support::timing::{poll_fast, throttle};
-use crate::support::{Node, PATIENCE, eventually};
+use crate::support::{Node, TIMEOUT, eventually};
 
 /// A bucket of each kind.
 const BUCKETS: [&str; 2] = ["lww", "siblings"];
@@ -39,7 +39,7 @@ async fn settle(office: &Client, plant: &Client) -> BTreeMap<String, BTreeSet<St
         if compared["equal"] == true {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{compared} {} {}", get(office, "site").await, get(plant, "site").await);
+        assert!(began.elapsed() < TIMEOUT, "{compared} {} {}", get(office, "site").await, get(plant, "site").await);
         throttle().await;
     }
     let mut values = BTreeMap::<_, BTreeSet<_>>::new();

@@ -15,7 +15,7 @@ use ringfort::store::partition::open::{self, Owner};
 
 use crate::support::damage::{accept_loss, doctor, text};
 use crate::support::wire::{self, Random, Readings, Wire};
-use crate::support::{Ask, Node, PATIENCE, timing};
+use crate::support::{Ask, Node, TIMEOUT, timing};
 
 /// The first bucket made.
 const BUCKET: BucketId = BucketId(1);
@@ -178,7 +178,7 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
 fn refuses(data: &Path, named: &str) {
     let mut node = Node::spawn(data, &[], &[]);
     let began = Instant::now();
-    let ended = node.wait_until(began + PATIENCE);
+    let ended = node.wait_until(began + TIMEOUT);
 
     timing::assert_within(20, began.elapsed(), "the refusal");
     assert_eq!(ended.and_then(|status| status.code()), Some(65), "{}", node.log());

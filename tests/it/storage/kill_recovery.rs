@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::wire::{self, Random, Readings, Wire};
-use crate::support::{BINARY, Node, PATIENCE, airports, assert_speed, process, timing};
+use crate::support::{BINARY, Node, TIMEOUT, airports, assert_speed, process, timing};
 
 const WRITERS: usize = 64;
 /// Rows of airports.csv.
@@ -294,7 +294,7 @@ mod root {
         std::os::unix::fs::chown(&data, Some(12_345), None).unwrap();
         let mut node = Node::spawn(&data, &[], &[]);
         let began = Instant::now();
-        let ended = node.wait_until(began + PATIENCE);
+        let ended = node.wait_until(began + TIMEOUT);
 
         timing::assert_within(20, began.elapsed(), "the refusal");
         assert_eq!(ended.and_then(|status| status.code()), Some(77), "{}", node.log());

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::support::cluster::{self, Cluster};
 use crate::support::disk::{RESERVE, SmallDisk, has_alarm};
 use crate::support::wire::{self, Wire};
-use crate::support::{Node, PATIENCE, call, timing};
+use crate::support::{Node, TIMEOUT, call, timing};
 
 const MIB: u64 = 1024 * 1024;
 
@@ -79,12 +79,12 @@ mod root {
         };
         // In no order, so that tables overlap.
         (0..300).map(|n| n * 7 % 300).for_each(|n| set(&index, n, Some(&value(n))));
-        index.settle(time::mono() + PATIENCE).unwrap();
+        index.settle(time::mono() + TIMEOUT).unwrap();
         drop(index);
         disk.fill(48 * MIB);
         index = FjallIndex::open(&db).unwrap();
         (0..300).step_by(2).for_each(|n| set(&index, n, None));
-        index.settle(time::mono() + PATIENCE).unwrap();
+        index.settle(time::mono() + TIMEOUT).unwrap();
         drop(index);
         index = FjallIndex::open(&db).unwrap();
         timing::until("the space is free", async || {

@@ -14,7 +14,7 @@ use crate::support::metrics::metric;
 use crate::support::strong::create;
 use crate::support::timing::poll_fast;
 use crate::support::watch::{change, watch};
-use crate::support::{self, Node, PATIENCE, Reply, assert_speed, call, eventually};
+use crate::support::{self, Node, Reply, TIMEOUT, assert_speed, call, eventually};
 
 const ABSENT: [(&str, &str); 1] = [("if-none-match", "*")];
 
@@ -108,7 +108,7 @@ async fn sixteen_add_to_one_key(clients: &[Client; 3]) {
         let client = &clients[number % 3];
         let mut added = 0;
         while satisfied.load(Ordering::SeqCst) < 16 {
-            assert!(began.elapsed() < PATIENCE, "only {satisfied:?} clients get through");
+            assert!(began.elapsed() < TIMEOUT, "only {satisfied:?} clients get through");
             let read = get(client, "s/sum").await;
             let written = put(client, "s/sum", &[("if-match", etag(&read))], read.json().as_u64().unwrap() + 1).await;
             assert!([200, 412].contains(&written.status), "{written:?}");

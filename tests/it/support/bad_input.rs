@@ -94,7 +94,7 @@ impl Bench {
         let stored = call(&self.client, "PUT", "/v1/kv/good/rest", &[], "so that there is something to flush").await;
         assert_eq!(stored.status, 200);
         let mut least = u64::MAX;
-        let deadline = Instant::now() + support::PATIENCE;
+        let deadline = Instant::now() + support::TIMEOUT;
         while least > at_most && Instant::now() < deadline {
             least = least.min(self.resident().await);
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -174,7 +174,7 @@ impl WellBehaved {
                 }
                 // However slow the machine is, one round is waited for.
                 () = &mut attack, if !seen.micros.is_empty() => break,
-                () = tokio::time::sleep(support::PATIENCE) => panic!("round {round} has no answer"),
+                () = tokio::time::sleep(support::TIMEOUT) => panic!("round {round} has no answer"),
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
             throttle().await;

@@ -7,7 +7,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 use zip::ZipArchive;
 
-use crate::support::{Ask, Node, PATIENCE, call};
+use crate::support::{Ask, Node, TIMEOUT, call};
 
 pub async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)>) {
     let made = node.owner().tell(Method::POST, "/v1/debug/bundle", &wish).await.map_err(|f| f.message).unwrap();
@@ -25,7 +25,7 @@ pub async fn unpacked(node: &Node, wish: Value) -> (Value, Vec<(String, Vec<u8>)
 
 /// Makes bundles until the report has all these words in the section with that id; returns the last one.
 pub async fn says(node: &Node, id: &str, words: &[&str]) -> Value {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let (made, files) = unpacked(node, json!({})).await;
         for (path, bytes) in &files {

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::support::process::has_thread_in;
-use crate::support::timing::{PATIENCE, eventually_within};
+use crate::support::timing::{TIMEOUT, eventually_within};
 use crate::support::{self, call, client, eventually, spawn_logged};
 
 /// Cuts lanes of all nodes: it names a file that lists them.
@@ -70,7 +70,7 @@ impl Cluster {
         let file = dir.path().join("d/dev.json");
         let log = dir.path().join("log");
         // An unoptimised binary on a busy machine needs minutes to import the airports.
-        let timeout = if arguments.contains(&"--import") { 10 * PATIENCE } else { PATIENCE };
+        let timeout = if arguments.contains(&"--import") { 10 * TIMEOUT } else { TIMEOUT };
         let document = eventually_within(timeout, "dev.json", async || {
             let ended = dev.try_wait().unwrap();
             assert!(ended.is_none(), "{ended:?}: {}", std::fs::read_to_string(&log).unwrap_or_default());

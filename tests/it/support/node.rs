@@ -13,7 +13,7 @@ use rustix::process::{Pid, PidfdFlags};
 use serde_json::{Value, json};
 
 use crate::support::process::has_thread_in;
-use crate::support::{Ask, BINARY, PATIENCE, client};
+use crate::support::{Ask, BINARY, TIMEOUT, client};
 
 /// What a node logs when connections outlast its shutdown grace period.
 pub const GRACE_EXPIRED: &str = "some requests did not finish in time";
@@ -54,7 +54,7 @@ impl Node {
 
     /// Waits until it takes requests.
     pub async fn get_ready(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.is_ready().await {
             if let Some(status) = self.child.try_wait().unwrap() {
                 panic!("the node ended with {status}:\n{}", self.log());

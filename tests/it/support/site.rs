@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::api::{ask, get};
 use crate::support::metrics::metric;
 use crate::support::node::start_nodes;
-use crate::support::{self, PATIENCE, Reply, call, eventually};
+use crate::support::{self, Reply, TIMEOUT, call, eventually};
 
 pub async fn invite(site: &Client, document: Value) -> String {
     let made = ask(site, "POST", "site/invite", document).await;
@@ -71,7 +71,7 @@ pub async fn reaches(site: &Client, state: &str) {
         if now != backlog {
             (backlog, moved) = (now, Instant::now());
         }
-        assert!(moved.elapsed() < PATIENCE, "not {state}: {link}");
+        assert!(moved.elapsed() < TIMEOUT, "not {state}: {link}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// Nothing here takes longer, even on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shortest and the longest pause between two polls.
 const POLL_MIN: Duration = Duration::from_millis(10);
@@ -21,9 +21,9 @@ pub fn assert_speed(holds: bool, measured: impl std::fmt::Display) {
     assert!(holds || !is_timed(), "too slow: {measured}");
 }
 
-/// Polls with [`backoff`] until `probe` returns a value. Panics after [`PATIENCE`].
+/// Polls with [`backoff`] until `probe` returns a value. Panics after [`TIMEOUT`].
 pub async fn eventually<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
-    eventually_within(PATIENCE, what, probe).await
+    eventually_within(TIMEOUT, what, probe).await
 }
 
 /// Like [`eventually`], with another timeout.
@@ -33,7 +33,7 @@ pub async fn eventually_within<T>(timeout: Duration, what: &str, probe: impl Asy
 
 /// Like [`eventually`], but without backoff: for a state that lasts only a moment, or a probe that is itself the load.
 pub async fn poll_fast<T>(what: &str, probe: impl AsyncFnMut() -> Option<T>) -> T {
-    poll(PATIENCE, what, |_| POLL_MIN, probe).await
+    poll(TIMEOUT, what, |_| POLL_MIN, probe).await
 }
 
 async fn poll<T>(
@@ -70,7 +70,7 @@ pub async fn throttle() {
 
 /// Looks again and again until it is so.
 pub async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while !so().await {
         assert!(std::time::Instant::now() < deadline, "it does not come true that {what}");
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;

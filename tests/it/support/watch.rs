@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::support::manual::code_blocks;
 use crate::support::{Node, call};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The next event that is no beat.
 pub async fn next(stream: &mut EventStream) -> Event {
@@ -22,7 +22,7 @@ pub async fn next(stream: &mut EventStream) -> Event {
             }
         }
     };
-    timeout(PATIENCE, skip_beats).await.expect("an event")
+    timeout(TIMEOUT, skip_beats).await.expect("an event")
 }
 
 pub async fn change(stream: &mut EventStream) -> Value {

@@ -11,7 +11,7 @@ use crate::support::machines::{Machines, invite, start};
 use crate::support::tasks::{bound, order, rounds, rows};
 use crate::support::{self, Node, assert_speed, eventually};
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The worst kind of command: it ignores SIGTERM, and a child does its work.
 const STUBBORN: &str =
@@ -22,7 +22,7 @@ struct Alone(Child);
 impl Alone {
     fn spawn(data: &Path, machine: usize, script: &str) -> Self {
         let dir = data.parent().unwrap();
-        let patience = format!("{}s", PATIENCE.as_secs());
+        let patience = format!("{}s", TIMEOUT.as_secs());
         let words = ["alone", "importer", "--patience", &patience, "--", "bash", "-c", script, &machine.to_string()];
         let mut command = support::command(dir, &words);
         command.env("RINGFORT_DATA", data).env("LC_ALL", "C");
@@ -243,7 +243,7 @@ mod root {
                 "node {} {fault}, leader {leader}: no command for {gap:.2?}; {late} acts with the old fence afterwards",
                 old.machine + 1
             );
-            assert_speed(gap <= bound(PATIENCE + Duration::from_secs(2)), format!("{fault}: {gap:?}"));
+            assert_speed(gap <= bound(TIMEOUT + Duration::from_secs(2)), format!("{fault}: {gap:?}"));
             net.heal();
             if fault == "killed" {
                 nodes[old.machine] = start(&net, dir, old.machine + 1, None).await;

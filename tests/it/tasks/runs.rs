@@ -15,7 +15,7 @@ use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
 use crate::support::manual::code_blocks;
 use crate::support::tasks::{RARELY, bound, order, rounds, rows};
-use crate::support::{self, Node, PATIENCE, assert_speed, call, eventually};
+use crate::support::{self, Node, TIMEOUT, assert_speed, call, eventually};
 
 /// The vendor's program, played by the test.
 struct Program(TcpListener);
@@ -36,7 +36,7 @@ impl Program {
 
     async fn called(&self) -> Call {
         loop {
-            let (stream, _) = tokio::time::timeout(PATIENCE, self.0.accept()).await.expect("a call").unwrap();
+            let (stream, _) = tokio::time::timeout(TIMEOUT, self.0.accept()).await.expect("a call").unwrap();
             let mut head = String::new();
             let mut stream = BufReader::new(stream);
             while stream.read_line(&mut head).await.unwrap_or(0) > 2 {}

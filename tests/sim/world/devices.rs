@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use crate::check::{Promise, Violation};
-use crate::client::{Doing, Intent, PATIENCE, TRIES};
+use crate::client::{Doing, Intent, TIMEOUT, TRIES};
 use crate::disk::KeyId;
 use crate::io::Event;
 use crate::queue::Us;
@@ -122,7 +122,7 @@ impl World {
             let life = self.io.lives[host].0;
             let delay = self.io.rng.within(50, 500);
             self.io.queue.after(delay, Event::Word { to: host, life, word });
-            self.io.queue.after(PATIENCE, Event::Client { client, turn });
+            self.io.queue.after(TIMEOUT, Event::Client { client, turn });
         } else {
             // The machine refuses the connection.
             let ended = Ended::Failed("not there".to_owned());

@@ -2,7 +2,7 @@
 
 use super::{LAST_READS, ROUGH, World};
 use crate::check::{Promise, Violation, body_of};
-use crate::client::{PATIENCE, TRIES};
+use crate::client::{TIMEOUT, TRIES};
 use crate::disk::KeyId;
 use crate::history::{Step, Value, find_flaw};
 use crate::io::Event;
@@ -117,7 +117,7 @@ impl World {
             let delay = self.io.rng.within(50, 500);
             self.io.queue.after(delay, Event::Word { to: host, life: self.io.lives[host].0, word });
         }
-        self.io.queue.after(PATIENCE, Event::Client { client, turn });
+        self.io.queue.after(TIMEOUT, Event::Client { client, turn });
     }
 
     pub(super) fn strong_end(&mut self, client: usize, end: End) {

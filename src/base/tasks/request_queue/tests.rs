@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::RequestQueue;
 use crate::tasks::Caught;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn tasks_run_in_order_and_a_panic_ends_only_its_own() {
@@ -35,7 +35,7 @@ async fn tasks_get_past_one_that_blocks() {
     let queue = RequestQueue::new();
     let (release, released) = std::sync::mpsc::sync_channel(1);
     let (tell, mut told) = oneshot::channel();
-    queue.spawn(Caught::new(async move { tell.send(released.recv_timeout(PATIENCE)).unwrap() }));
+    queue.spawn(Caught::new(async move { tell.send(released.recv_timeout(TIMEOUT)).unwrap() }));
     queue.spawn(Caught::new(async move { release.send(()).unwrap() }));
     while told.is_empty() {
         std::thread::park_timeout(Duration::from_millis(5));
@@ -63,6 +63,6 @@ async fn short_polls_that_fill_one_thread_are_spread_over_all() {
         }));
     }
     drop(alive);
-    timeout(PATIENCE, ended.recv()).await.unwrap();
+    timeout(TIMEOUT, ended.recv()).await.unwrap();
     assert!(were_all_used.load(Ordering::SeqCst));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Authority, Node, PATIENCE, eventually, pair};
+use super::{Authority, Node, TIMEOUT, eventually, pair};
 use crate::peer::count::Count;
 use crate::peer::twins::{DuplicateNode, Met};
 use crate::peer::{CallError, LaneState, NotSent, Settings};
@@ -17,14 +17,14 @@ async fn a_peer_that_starts_again_on_its_port_is_found_again() {
     one.know(&two);
     two.know(&one);
     one.all_up(&two).await;
-    let pending = one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE);
+    let pending = one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT);
     two.asked(1).await;
     let address = two.peers.address();
     two.peers.close().await;
     assert_eq!(pending.await, Err(CallError::Lost), "it was heard, nobody knows what was done");
     eventually("its end is noticed", || one.link(&two, Lane::Requests) == Some(LaneState::Down)).await;
     assert_eq!(one.peers.send(two.id, Lane::Requests, b"x"), Err(NotSent::Down));
-    let down = one.peers.call(two.id, Lane::Bulk, b"x", PATIENCE).await;
+    let down = one.peers.call(two.id, Lane::Bulk, b"x", TIMEOUT).await;
     assert_eq!(down, Err(CallError::NotSent(NotSent::Down)));
     assert!(one.peers.links()[0].lanes[2].why.is_some());
     let again = Node::start_with(&authority.node(2), Settings::bind(address).unwrap());
@@ -79,9 +79,9 @@ async fn a_node_is_found_at_an_address_that_this_one_had_and_where_somebody_says
 #[tokio::test]
 async fn a_forgotten_node_is_cut_off_and_refused() {
     let (one, two) = pair().await;
-    let pending = two.peers.call(one.id, Lane::Control, b"wait", PATIENCE);
+    let pending = two.peers.call(one.id, Lane::Control, b"wait", TIMEOUT);
     one.asked(1).await;
-    let asked = one.peers.call(two.id, Lane::Control, b"wait", PATIENCE);
+    let asked = one.peers.call(two.id, Lane::Control, b"wait", TIMEOUT);
     one.peers.forget(two.id);
     assert!(matches!(asked.await, Err(CallError::Lost | CallError::NotSent(NotSent::Closed))));
     assert_eq!(one.peers.send(two.id, Lane::Gossip, b""), Err(NotSent::Unknown));
@@ -152,7 +152,7 @@ async fn a_connection_lives_through_quiet() {
 #[tokio::test]
 async fn a_stop_answers_what_it_was_asked() {
     let (one, two) = pair().await;
-    let pending = one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE);
+    let pending = one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT);
     two.asked(1).await;
     let two_peers = two.peers.clone();
     let (answer, ()) = tokio::join!(pending, async {
@@ -201,7 +201,7 @@ async fn of_two_of_one_node_only_the_later_is_spoken_with() {
     earlier.peers.close().await;
 
     // A later start ends the first incarnation's connections in both directions.
-    let asked = two.peers.call(one.id, Lane::Requests, b"wait", PATIENCE);
+    let asked = two.peers.call(one.id, Lane::Requests, b"wait", TIMEOUT);
     one.asked(1).await;
     let later = Node::start_with(&authority.node(2), incarnation(8, 1));
     later.know(&one);

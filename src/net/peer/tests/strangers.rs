@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::{Authority, Node, PATIENCE, eventually, pair};
+use super::{Authority, Node, TIMEOUT, eventually, pair};
 use crate::peer::arrive::ARRIVALS_MAX;
 use crate::peer::count::Count;
 use crate::peer::guest::AskError;
@@ -102,7 +102,7 @@ async fn say(node: &Node, identity: Option<&PeerIdentity>, bytes: &[u8]) -> Vec<
 /// Reads until the connection ends, cleanly or not.
 async fn heard(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut answer = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+    let ended = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
     assert!(ended.is_ok(), "the connection is closed");
     answer
 }
@@ -427,18 +427,18 @@ async fn a_member_of_which_nobody_heard_here_may_bring_the_news_of_itself_and_no
 async fn a_guest_asks_one_question() {
     let (one, two, authority, _) = visited().await;
     let place = one.place();
-    assert_eq!(guest::ask(&place, authority.sha256(), b"n4", PATIENCE).await.unwrap(), b"welcome n4");
-    assert_eq!(guest::identify(&place, authority.sha256(), PATIENCE).await.unwrap(), one.id);
-    assert!(guest::identify(&place, Authority::new().sha256(), PATIENCE).await.is_err());
+    assert_eq!(guest::ask(&place, authority.sha256(), b"n4", TIMEOUT).await.unwrap(), b"welcome n4");
+    assert_eq!(guest::identify(&place, authority.sha256(), TIMEOUT).await.unwrap(), one.id);
+    assert!(guest::identify(&place, Authority::new().sha256(), TIMEOUT).await.is_err());
     // If the authority is not the invite's, the request is not sent.
-    let strange = guest::ask(&place, Authority::new().sha256(), b"n4", PATIENCE).await;
+    let strange = guest::ask(&place, Authority::new().sha256(), b"n4", TIMEOUT).await;
     assert!(matches!(strange, Err(AskError::Unreachable { .. })), "{strange:?}");
     let words = [hello(Purpose::Join), frame(Kind::Question, b"n5"), frame(Kind::Question, b"n6")].concat();
     let said = frames(&say(&one, None, &words).await);
     let bodies: Vec<&[u8]> = said[1..].iter().map(|frame| frame.body.as_slice()).collect();
     assert_eq!(bodies, [b"welcome n5"]);
     unharmed(&one, &two, Count::GuestAnswered, 2).await;
-    let long = guest::ask(&place, authority.sha256(), &vec![0; GUEST_FRAME_BYTES_MAX], PATIENCE).await;
+    let long = guest::ask(&place, authority.sha256(), &vec![0; GUEST_FRAME_BYTES_MAX], TIMEOUT).await;
     assert!(matches!(long, Err(AskError::Unreachable { .. })), "{long:?}");
     unharmed(&one, &two, Count::FrameTooLong, 1).await;
 }
@@ -450,7 +450,7 @@ async fn only_so_many_guests_are_answered_at_once() {
     let sha256 = authority.sha256();
     let ask = |body: &'static [u8]| {
         let place = place.clone();
-        async move { guest::ask(&place, sha256, body, PATIENCE).await }
+        async move { guest::ask(&place, sha256, body, TIMEOUT).await }
     };
     let guests = futures_util::future::join_all((0..GUESTS_MAX).map(|_| ask(b"wait")));
     let late = async {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::{PATIENCE, eventually, pair};
+use super::{TIMEOUT, eventually, pair};
 use crate::peer::count::Count;
 use crate::peer::lane::PEER_CALLS_MAX;
 use crate::peer::serve::PEER_QUESTIONS_MAX;
@@ -68,8 +68,8 @@ async fn the_largest_body_goes_through_and_a_larger_one_is_refused_at_once() {
 #[tokio::test]
 async fn a_handler_that_panics_harms_no_other() {
     let (one, two) = pair().await;
-    let waiting = one.peers.call(two.id, Lane::Control, b"wait", PATIENCE);
-    let failed = one.peers.call(two.id, Lane::Control, b"panic", PATIENCE).await;
+    let waiting = one.peers.call(two.id, Lane::Control, b"wait", TIMEOUT);
+    let failed = one.peers.call(two.id, Lane::Control, b"panic", TIMEOUT).await;
     assert_eq!(failed, Err(CallError::Failed));
     one.peers.send(two.id, Lane::Control, b"panic").unwrap();
     eventually("both are counted", || two.count(Count::HandlerFailed) == 2).await;
@@ -83,7 +83,7 @@ async fn a_question_that_nobody_waits_for_is_forgotten() {
     let (one, two) = pair().await;
     let short = Duration::from_millis(20);
     assert_eq!(one.peers.call(two.id, Lane::Requests, b"wait", short).await, Err(CallError::TimedOut));
-    drop(one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE));
+    drop(one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT));
     two.asked(2).await;
     two.inbox.let_go.add_permits(2);
     eventually("both answers find nobody", || one.count(Count::AnswerLate) == 2).await;
@@ -93,9 +93,8 @@ async fn a_question_that_nobody_waits_for_is_forgotten() {
 #[tokio::test]
 async fn only_so_many_questions_wait_at_once() {
     let (one, two) = pair().await;
-    let calls: Vec<_> =
-        (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE)).collect();
-    let refused = one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE).await;
+    let calls: Vec<_> = (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT)).collect();
+    let refused = one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT).await;
     assert_eq!(refused, Err(CallError::NotSent(NotSent::Full)));
     assert_eq!(one.ask(&two, Lane::Control, b"ab").await, b"ba", "other lanes have room of their own");
     two.inbox.let_go.add_permits(PEER_CALLS_MAX);
@@ -110,12 +109,12 @@ async fn a_peer_that_asks_more_than_can_be_answered_is_told_so() {
     let mut asked = 0;
     while asked < PEER_QUESTIONS_MAX {
         // The calls are dropped at once, but the peer still runs them.
-        let calls = (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", PATIENCE));
+        let calls = (0..PEER_CALLS_MAX).map(|_| one.peers.call(two.id, Lane::Requests, b"wait", TIMEOUT));
         drop(calls.collect::<Vec<_>>());
         asked += PEER_CALLS_MAX;
         two.asked(asked).await;
     }
-    let more = one.peers.call(two.id, Lane::Requests, b"ab", PATIENCE).await;
+    let more = one.peers.call(two.id, Lane::Requests, b"ab", TIMEOUT).await;
     assert_eq!(more, Err(CallError::Busy));
     assert_eq!(two.count(Count::QuestionBusy), 1);
     assert_eq!(one.ask(&two, Lane::Control, b"ab").await, b"ba", "other lanes have room of their own");
@@ -155,7 +154,7 @@ async fn a_full_queue_refuses_at_once_and_gossip_drops_its_oldest() {
 async fn who_is_not_known_is_not_spoken_with() {
     let (one, _two) = pair().await;
     assert_eq!(one.peers.send(NodeId(9), Lane::Gossip, b""), Err(NotSent::Unknown));
-    let asked = one.peers.call(NodeId(9), Lane::Gossip, b"", PATIENCE).await;
+    let asked = one.peers.call(NodeId(9), Lane::Gossip, b"", TIMEOUT).await;
     assert_eq!(asked, Err(CallError::NotSent(NotSent::Unknown)));
     assert!(!one.peers.know(one.id, Vec::new()), "a node does not call itself");
 }

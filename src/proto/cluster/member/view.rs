@@ -14,7 +14,7 @@ use ringfort_base::time::millis;
 /// often to peers that it does not hear.
 const HEARD_STILL: Duration = Duration::from_secs(30);
 /// How long a node that announced a restart is not marked down. A start replays the journal first.
-const RESTART_PATIENCE: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
@@ -184,7 +184,7 @@ impl PeerStatuses<'_> {
             self.record.filter(|(record, _)| valid(record)).and_then(|(record, said)| Some((record.goodbye?, said)));
         match (goodbye, self.state()) {
             (Some((Goodbye::Restart, said_ms)), _) => {
-                if self.now_ms.saturating_sub(said_ms) < millis(RESTART_PATIENCE) {
+                if self.now_ms.saturating_sub(said_ms) < millis(RESTART_TIMEOUT) {
                     (Status::Leaving, Reason::Restarts)
                 } else {
                     (Status::Down, Reason::RestartedNot)

@@ -240,7 +240,7 @@ fn ten_years_of_weekly_restarts_reach_no_limit() {
         owner.patch(json!({ "visits": { "add": 1 }, "name": { "set": life } }));
     }
     assert_eq!(owner.shows(), json!({ "visits": 1560, "name": 1559 }));
-    assert!(owner.object.bytes_about() < 64 * 1024 && client_context(&owner.object).parts() == 1);
+    assert!(owner.object.approx_size() < 64 * 1024 && client_context(&owner.object).parts() == 1);
 }
 
 #[test]
@@ -251,7 +251,7 @@ fn removed_counters_leave_nothing_after_a_month() {
         owner
             .patch(json!({ format!("d{day}"): { "add": 1 }, format!("d{}", day - 1): { "remove": true } }))
             .object
-            .bytes_about()
+            .approx_size()
     });
     let early = sizes.nth(40).unwrap();
     let late = sizes.last().unwrap();
@@ -266,7 +266,7 @@ fn the_names_of_removed_counters_have_a_bounded_weight() {
         owner.patch((0..100).map(|number| (path(number), json!({ "add": 1 }))).collect());
         owner.does(Action::Delete);
     }
-    assert!(owner.object.bytes_about() < 3 * BYTES_MAX, "{} bytes", owner.object.bytes_about());
+    assert!(owner.object.approx_size() < 3 * BYTES_MAX, "{} bytes", owner.object.approx_size());
 }
 
 #[test]

@@ -20,7 +20,7 @@ use ringfort_base::id::NodeId;
 /// Requests in one proposal. The driver reserves this many dots for each.
 pub const BATCH_MAX: u64 = 64;
 /// The timeout of one round. It doubles while proposals fail, because the disks may be slow.
-const FIRST_PATIENCE_MS: u64 = 250;
+const FIRST_TIMEOUT_MS: u64 = 250;
 /// The pause after too few owners answered.
 const PAUSE_MS: u64 = 20;
 const PAUSE_MS_MAX: u64 = 160;
@@ -167,7 +167,7 @@ impl<T> Proposer<T> {
     }
 
     fn begin_round(&mut self, now_ms: u64) {
-        self.until_ms = Some(now_ms + (FIRST_PATIENCE_MS << self.failures.min(3)));
+        self.until_ms = Some(now_ms + (FIRST_TIMEOUT_MS << self.failures.min(3)));
     }
 
     /// Takes an owner's answer to a message of this ballot.

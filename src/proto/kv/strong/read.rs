@@ -11,7 +11,7 @@ use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
 
 /// How long to wait for a majority.
-const PATIENCE_MS: u64 = 300;
+const TIMEOUT_MS: u64 = 300;
 /// How long to wait for more answers after a majority disagrees.
 const GRACE_MS: u64 = 10;
 
@@ -34,7 +34,7 @@ impl FastRead {
     /// The driver asks all of [`Rules::owners`].
     #[must_use]
     pub fn new(rules: Rules, now_ms: u64) -> Self {
-        Self { rules, heard: Vec::new(), failed: Owners::new(), until_ms: now_ms + PATIENCE_MS }
+        Self { rules, heard: Vec::new(), failed: Owners::new(), until_ms: now_ms + TIMEOUT_MS }
     }
 
     pub fn holds(&mut self, from: NodeId, object: Option<Arc<Object>>, now_ms: u64) -> Option<Verdict> {

@@ -50,8 +50,8 @@ pub struct Decided {
 
 impl Question {
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
-        let proposal = if let Step::Accept(proposal) = &self.step { proposal.bytes_about() } else { 0 };
+    pub fn approx_size(&self) -> usize {
+        let proposal = if let Step::Accept(proposal) = &self.step { proposal.approx_size() } else { 0 };
         self.key.len() + 96 + proposal
     }
 }

@@ -8,7 +8,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::support::bad_input::{Bench, MIB, WellBehaved};
 use crate::support::timing::until;
-use crate::support::{PATIENCE, assert_speed, call};
+use crate::support::{TIMEOUT, assert_speed, call};
 
 const EACH: usize = 1000;
 /// If they connect one by one, a busy machine cuts the first clients before the last are there.
@@ -113,7 +113,7 @@ pub async fn slow_clients(bench: &Bench) {
             // Silent, in the head and in the body: cut after at most twenty seconds, whatever trickles.
             for (stops, client) in slow {
                 if [Stops::Silent, Stops::InTheHead, Stops::InTheBody].contains(&stops) {
-                    let closed = tokio::time::timeout(PATIENCE, client).await;
+                    let closed = tokio::time::timeout(TIMEOUT, client).await;
                     let lasted =
                         closed.unwrap_or_else(|_| panic!("a client that stops {stops:?} is still there")).unwrap();
                     assert_speed(lasted < Duration::from_secs(25), format!("{stops:?} for {lasted:?}"));
@@ -151,7 +151,7 @@ pub async fn stalled_exports(bench: &Bench) {
             }
             let began = Instant::now();
             let listed = call(&bench.client, "GET", "/v1/kv/l", &[], "");
-            let listed = tokio::time::timeout(PATIENCE, listed).await.expect("a list is answered");
+            let listed = tokio::time::timeout(TIMEOUT, listed).await.expect("a list is answered");
             assert_eq!(listed.status, 200);
             assert_speed(began.elapsed() < Duration::from_secs(5), format!("the list took {:?}", began.elapsed()));
 

@@ -18,7 +18,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 use crate::support::browser::inspect::all_views;
 use crate::support::cluster::free_ports;
 use crate::support::timing::backoff;
@@ -186,7 +186,7 @@ impl Browser {
             let mut document: Value = serde_json::from_slice(&bytes).unwrap();
             (failed, document["value"].take())
         };
-        tokio::time::timeout(PATIENCE * 2, asking).await.unwrap_or_else(|_| panic!("{path}: the browser hangs"))
+        tokio::time::timeout(TIMEOUT * 2, asking).await.unwrap_or_else(|_| panic!("{path}: the browser hangs"))
     }
 
     async fn post(&self, what: &str, body: Value) -> Value {
@@ -233,7 +233,7 @@ impl Browser {
         let body = json!({ "script": script, "args": arguments });
         let path = format!("/session/{}/execute/sync", self.session);
         let began = Instant::now();
-        while began.elapsed() < PATIENCE / 2 {
+        while began.elapsed() < TIMEOUT / 2 {
             // While a page changes there may be none to ask.
             let (failed, value) = self.try_request(Method::POST, &path, &body).await;
             if !failed && will_do(&value) {

@@ -31,7 +31,7 @@ use ringfort_runtime::settings::mail::one_line;
 use ringfort_runtime::settings::sign_on::SignOnOptions;
 
 /// For each request. A person waits for up to four.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 type Client = openidconnect::Client<
@@ -113,9 +113,9 @@ impl<'c> AsyncHttpClient<'c> for Network {
     type Future = BoxFuture<'c, io::Result<HttpResponse>>;
 
     fn call(&'c self, request: HttpRequest) -> Self::Future {
-        let late = |_| Err(format!("it does not answer in {} s", PATIENCE.as_secs()));
+        let late = |_| Err(format!("it does not answer in {} s", TIMEOUT.as_secs()));
         Box::pin(async move {
-            timeout(PATIENCE, self.exchange(request)).await.unwrap_or_else(late).map_err(io::Error::other)
+            timeout(TIMEOUT, self.exchange(request)).await.unwrap_or_else(late).map_err(io::Error::other)
         })
     }
 }
