@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use axum::routing::get;
+use axum::routing::{get, post};
 use ringfort::admin::access::session::Session;
 use ringfort::base::listen::Listen;
 use ringfort::base::redact::Redacted;
@@ -407,12 +407,13 @@ async fn nothing_gets_through_any_route_that_must_not() {
 
 #[tokio::test]
 async fn what_is_not_in_the_table_is_not_served() {
-    // Handlers that take more than their row says, and a path without a row.
-    const ROWS: &[Route] = &[Route::new("GET", "/listed", Need::Nothing, "Listed", || get("in").post("in"))];
+    // The router also serves a method and a path that have no row.
+    let rows = vec![Route::get("/listed", Need::Nothing, "Listed", "in")].leak();
     let dir = tempfile::tempdir().unwrap();
     let opened = node::open_in_process(dir.path()).await;
-    let layers = |_: &Node, router: axum::Router<Node>| router.route("/forgotten", get("in"));
-    let face = RouteSet { rows: ROWS, layers, refuse: route::refuse_as_document, under: "/" };
+    let layers =
+        |_: &Node, router: axum::Router<Node>| router.route("/listed", post("in")).route("/forgotten", get("in"));
+    let face = RouteSet { rows, layers, refuse: route::refuse_as_document, under: "/" };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
     let keys = Keys::make(&opened.node).await;
     let admin = [keys.admin_token.clone()];
