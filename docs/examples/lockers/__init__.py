@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import ringfort
 
 LOCKERS = ["harbour", "hills", "market"]
-# A job that a dying machine has handed out comes again after this time.
+# A job that a failed node has leased is delivered again after this time.
 LEASE_S = 5
 
 T = TypeVar("T")
@@ -22,14 +22,14 @@ def connect(name: str) -> ringfort.Client:
     return ringfort.Client(os.environ["RINGFORT_URL"].split(","), Path(f"{name}.token").read_text().strip())
 
 
-def note(book: str, entry: object) -> None:
-    with Path(f"{book}.ndjson").open("a") as file:
+def append_log(name: str, entry: object) -> None:
+    with Path(f"{name}.ndjson").open("a") as file:
         file.write(json.dumps(entry) + "\n")
 
 
-def notes(book: str) -> list[Any]:
+def read_log(name: str) -> list[Any]:
     """Leaves out a line that is still being written."""
-    path = Path(f"{book}.ndjson")
+    path = Path(f"{name}.ndjson")
     return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
 
@@ -42,12 +42,12 @@ def repeat(step: Callable[[], None], pause: float) -> None:
         time.sleep(pause)
 
 
-def until(what: str, look: Callable[[], T | None]) -> T:
-    """Repeats `look` until it gives something true, also through an outage."""
+def until(what: str, check: Callable[[], T | None]) -> T:
+    """Repeats `check` until it returns a true value, also through an outage."""
     deadline = time.monotonic() + 120
     while time.monotonic() < deadline:
         with suppress(ringfort.Unavailable, ringfort.UnknownOutcome):
-            if found := look():
+            if found := check():
                 return found
         time.sleep(0.2)
-    raise TimeoutError(f"waited in vain for {what}")
+    raise TimeoutError(f"timed out waiting for {what}")

@@ -17,7 +17,7 @@ from typing import Any
 import httpx
 import ringfort
 
-from . import LOCKERS, connect, notes, until
+from . import LOCKERS, connect, read_log, until
 from .office import order, wait_for_event
 from .up import cluster, start
 
@@ -65,11 +65,13 @@ def fill_and_kill(db: ringfort.Client, node: int) -> list[str]:
         orders = [couriers.submit(order, db, "harbour", "deposit", f"parcel-{n}") for n in range(20)]
         orders[3].result()
         os.killpg(node, signal.SIGKILL)
+
     given = [it.result() for it in orders if it.result() != {"refused": "full"}]
     assert sorted(it["door"] for it in given) == list(range(12)), given
     parcels = [door["parcel"] for door in state(db, "harbour")["doors"]]
     assert all(parcels[it["door"]] == it["parcel"] for it in given), parcels
     passed("20 parcels compete for 12 doors while a machine is killed, and each door gets one")
+
     return parcels
 
 
@@ -88,10 +90,12 @@ def pile_up_events(db: ringfort.Client) -> None:
 def check_commands(db: ringfort.Client, parcels: list[str]) -> None:
     for parcel in parcels:
         wait_for_event("harbour", "deposited", parcel)
-    assert sorted(it["parcel"] for it in notes("harbour.opened")) == sorted(parcels)
+    assert sorted(it["parcel"] for it in read_log("harbour.opened")) == sorted(parcels)
     passed("each command opens its door once, and is acknowledged")
-    until("the reminders", lambda: set(parcels) <= {it["parcel"] for it in notes("reminders.sent")})
+
+    until("the reminders", lambda: set(parcels) <= {it["parcel"] for it in read_log("reminders.sent")})
     passed("each reminder arrives, though its first try fails")
+
     order(db, "harbour", "collect", parcels[0])
     wait_for_event("harbour", "collected", parcels[0])
     assert state(db, "harbour")["doors"][0] is None
@@ -103,12 +107,14 @@ def check_frozen(db: ringfort.Client, admin: ringfort.Client, locker: int) -> No
     until("the alarm", lambda: "A locker has stopped reporting" in admin.request("GET", "/v1/alarms").text)
     wait_for_event("market", "unanswered", "late")
     until("the removal of the dead command", lambda: not list(admin.queue("commands").dead()))
+
     os.kill(locker, signal.SIGCONT)
     # Commands keep their order, so after this one the expired one cannot come any more.
     order(db, "market", "deposit", "in-time")
     wait_for_event("market", "deposited", "in-time")
-    assert [it["parcel"] for it in notes("market.opened")] == ["in-time"]
+    assert [it["parcel"] for it in read_log("market.opened")] == ["in-time"]
     passed("an expired command opens no door, and the head office hears of it")
+
     until("the end of the alarm", lambda: "market" not in [it.key for it in db.find("lockers", "alarms", "silent")])
     passed("a silent locker has an alarm until it is back")
 
@@ -124,6 +130,7 @@ def check_hours(db: ringfort.Client) -> None:
     assert datetime.now(UTC) >= since - timedelta(seconds=0.5)
     until("a refusal", lambda: order(db, "harbour", "deposit", "at-night") == {"refused": "closed"})
     passed("staged opening hours hold from their time, on the screen and in the app")
+
     opens, closes = (f"{since - timedelta(minutes=minutes):%H:%M}" for minutes in (1, 2))
     db.put_document("hours", {"opens": opens, "closes": closes}, if_match=2)
     until("a door", lambda: "door" in order(db, "hills", "deposit", "overnight"))
@@ -141,10 +148,10 @@ def check_renewal(db: ringfort.Client) -> None:
 
 def check_order(db: ringfort.Client, parcel: str) -> None:
     flap(db, FLAPS)
-    until("the last event", lambda: any(it.get("firmware") == str(FLAPS) for it in notes("depot.events")))
-    counts = [int(it["firmware"]) for it in notes("depot.events") if it["what"] == "online"]
+    until("the last event", lambda: any(it.get("firmware") == str(FLAPS) for it in read_log("depot.events")))
+    counts = [int(it["firmware"]) for it in read_log("depot.events") if it["what"] == "online"]
     assert counts == list(range(FLAPS + 1)), counts
-    story = [it["what"] for it in notes("harbour.events") if it.get("parcel") == parcel]
+    story = [it["what"] for it in read_log("harbour.events") if it.get("parcel") == parcel]
     assert story == ["ordered", "deposited", "ordered", "collected"], story
     passed("the head office has all events of each locker, in order")
 
@@ -154,23 +161,28 @@ def play(stack: ExitStack, dev: Any) -> None:
     db, firmware = connect("office"), random.randbytes(20_000_000)
     check_tokens(db)
     check_list(dev)
+
     # The locker waits for a command, so this one expires in its socket's buffer.
     os.kill(lockers["market"], signal.SIGSTOP)
     order(db, "market", "deposit", "late", seconds=2)
     check_renewal(db)
     pile_up_events(db)
     until("the upload", lambda: db.put_file("firmware", "locker.img", firmware))
+
     victim = random.choice(dev["nodes"])
     print(f"{victim['name']} will be killed", flush=True)
     parcels = fill_and_kill(db, victim["pid"])
+
     start(stack, "office")
     check_frozen(db, ringfort.Client(dev["endpoints"], dev["admin_token"]), lockers["market"])
     check_commands(db, parcels)
     check_hours(db)
+
     digest = hashlib.sha256(firmware).hexdigest()
     until("the firmware", lambda: all(state(db, name)["firmware"] == digest for name in LOCKERS))
     assert all(Path(f"{name}.img").read_bytes() == firmware for name in LOCKERS)
     passed("each locker has the firmware of 20 MB")
+
     check_order(db, parcels[0])
 
 

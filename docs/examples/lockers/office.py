@@ -1,4 +1,4 @@
-"""The head office sends orders, books the lockers' events, and passes reminders on to recipients."""
+"""The head office sends orders, records the lockers' events, and passes reminders on to recipients."""
 
 import hmac
 import json
@@ -11,23 +11,29 @@ from typing import Any
 
 import ringfort
 
-from . import LEASE_S, connect, note, notes, repeat, until
+from . import LEASE_S, append_log, connect, read_log, repeat, until
 
 
 def order(db: ringfort.Client, locker: str, purpose: str, parcel: str, seconds: int = 120) -> Any:
+    argument = {"parcel": parcel, "seconds": seconds}
+    # The same key for every retry, so that the order takes effect once.
     once = str(uuid.uuid4())
-    return until("an answer", lambda: db.call_object("Locker", locker, purpose, {"parcel": parcel, "seconds": seconds}, once=once))
+    return until("a response", lambda: db.call_object("Locker", locker, purpose, argument, once=once))
 
 
 def wait_for_event(locker: str, what: str, parcel: str | None = None) -> None:
-    until(f"{locker}: {what} {parcel or ''}", lambda: any((it["what"], it.get("parcel")) == (what, parcel) for it in notes(f"{locker}.events")))
+    def has_arrived() -> bool:
+        events = read_log(f"{locker}.events")
+        return any(event["what"] == what and event.get("parcel") == parcel for event in events)
+
+    until(f"{locker}: {what} {parcel or ''}", has_arrived)
 
 
-def book(job: ringfort.Job) -> None:
+def record_event(job: ringfort.Job) -> None:
     """The events of a locker come in order. One can come twice, with the same id."""
     event = {**job.value, "id": job.id}
-    if event not in notes(f"{job.group}.events"):
-        note(f"{job.group}.events", event)
+    if event not in read_log(f"{job.group}.events"):
+        append_log(f"{job.group}.events", event)
 
 
 class Reminders(BaseHTTPRequestHandler):
@@ -37,8 +43,8 @@ class Reminders(BaseHTTPRequestHandler):
             return
         reminder = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         # Each first try fails, to show the retry.
-        is_retry = reminder in notes("reminders.refused")
-        note("reminders.sent" if is_retry else "reminders.refused", reminder)
+        is_retry = reminder in read_log("reminders.refused")
+        append_log("reminders.sent" if is_retry else "reminders.refused", reminder)
         self.send_response(204 if is_retry else 503)
         self.end_headers()
 
@@ -47,4 +53,4 @@ def main() -> None:
     host, _, port = os.environ["LOCKERS_OFFICE"].rpartition(":")
     threading.Thread(target=ThreadingHTTPServer((host, int(port)), Reminders).serve_forever, daemon=True).start()
     db = connect("office")
-    repeat(lambda: db.queue("events").work(book, lease=LEASE_S), 1)
+    repeat(lambda: db.queue("events").work(record_event, lease=LEASE_S), 1)

@@ -13,7 +13,7 @@ from typing import Any
 
 import ringfort
 
-from . import LOCKERS, connect, notes
+from . import LOCKERS, connect, read_log
 from .office import order, wait_for_event
 
 
@@ -54,7 +54,7 @@ def start(stack: ExitStack, *role: str) -> subprocess.Popen[bytes]:
 
 
 def move(db: ringfort.Client, locker: str, purpose: str, parcel: str) -> str | None:
-    """Returns why it has failed. A failure must not end the example, because you may be trying a bad release."""
+    """Returns the reason of a failure. A failure must not end the example, because you may be trying a bad release."""
     try:
         refusal = order(db, locker, purpose, parcel).get("refused")
         # `inside` and `absent` mean that an earlier try has done it.
@@ -73,13 +73,13 @@ def send_parcels(count: int | None) -> None:
         for name in LOCKERS:
             start(stack, "locker", name)
         db, locker = connect("office"), LOCKERS[0]
-        # Goes on with the parcel that an earlier run has left inside.
-        first = 1 + sum(it["what"] == "collected" for it in notes(f"{locker}.events"))
+        # Continues with the parcel that an earlier run has left inside.
+        first = 1 + sum(it["what"] == "collected" for it in read_log(f"{locker}.events"))
         for number in itertools.islice(itertools.count(first), count):
             parcel = str(number)
             for purpose, pause in ("deposit", 8), ("collect", 1):
-                while why := move(db, locker, purpose, parcel):
-                    failure = f"{locker}: parcel {parcel} is not {purpose}ed: {why}"
+                while reason := move(db, locker, purpose, parcel):
+                    failure = f"{locker}: parcel {parcel} is not {purpose}ed: {reason}"
                     # A script is waiting for the end of a counted run.
                     if count is not None:
                         sys.exit(failure)

@@ -28,19 +28,22 @@ def measure(meter: str, token: str) -> None:
     db = connect(token)
     memory = sqlite3.connect("meters.db", isolation_level=None, timeout=60)
     last = "SELECT number, at, wh, confirmed FROM readings WHERE meter = ? ORDER BY number DESC LIMIT 1"
+
     while True:
         number, at, wh, confirmed = memory.execute(last, [meter]).fetchone() or (0, "", 0, True)
         if confirmed:
             number, at, wh = number + 1, datetime.now(UTC).isoformat(timespec="milliseconds"), energy_wh(meter)
             memory.execute("INSERT INTO readings VALUES (?, ?, ?, ?, FALSE)", [meter, number, at, wh])
+
         try:
-            answer: object = db.call_app("POST", "/app/readings", {"number": number, "at": at, "wh": wh}).status
+            outcome: object = db.call_app("POST", "/app/readings", {"number": number, "at": at, "wh": wh}).status
         except ringfort.Error as error:
-            answer = error
-        if answer == 204:
+            outcome = error
+
+        if outcome == 204:
             memory.execute("UPDATE readings SET confirmed = TRUE WHERE meter = ? AND number = ?", [meter, number])
         else:
-            logging.getLogger(meter).info("%s repeats reading %s: %s", meter, number, answer)
+            logging.getLogger(meter).info("%s repeats reading %s: %s", meter, number, outcome)
         time.sleep(random.uniform(0.5, 1.5))
 
 

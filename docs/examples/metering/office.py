@@ -15,8 +15,9 @@ LINE = "INSERT INTO lines VALUES (:id, :meter, :number, :at, :wh, :tariff, :mill
 def main() -> None:
     books = sqlite3.connect("office.db")
     books.executescript(TABLES)
+
     for events in connect().consume("office", lease=15):
-        # The sink hears of a batch only after this commit, so an event may come twice but is never lost.
+        # The batch is acknowledged only after this commit, so an event may come twice but is never lost.
         with books:
             for bill in (event["data"] for event in events if event["type"] == "ringfort.put"):
                 if books.execute("INSERT OR IGNORE INTO bills VALUES (?)", [bill["id"]]).rowcount:

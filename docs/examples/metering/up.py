@@ -19,6 +19,7 @@ def keep_running(name: str, running: dict[str, subprocess.Popen[bytes]]) -> None
             command = [sys.executable, "-B", "-m", "metering", name]
             running[name] = subprocess.Popen(command, stderr=log, start_new_session=True)
         Path(f"{name}.pid").write_text(str(running[name].pid))
+
         running[name].wait()
         time.sleep(20)
         print(f"{name} starts again", flush=True)
@@ -27,21 +28,26 @@ def keep_running(name: str, running: dict[str, subprocess.Popen[bytes]]) -> None
 def main(port: str = "7480") -> None:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+
     command = ["ringfort", "dev", "--json", "--nodes", "3", "--port", port]
     dev = subprocess.Popen(command, env=os.environ | {"RINGFORT_IMPORT_DIR": str(HERE)}, stdout=subprocess.PIPE)
     running: dict[str, subprocess.Popen[bytes]] = {}
+
     try:
         if not dev.stdout or not dev.stdout.readline():
             sys.exit(1)
+
         if not Path("meters.tokens").exists():
             as_owner = os.environ | {"RINGFORT_DATA": str(Path("ringfort-dev/n1").absolute())}
             with Path("setup.log").open("w") as log:
                 if subprocess.run([HERE / "setup"], env=as_owner, stdout=log, stderr=log, check=False).returncode:
                     sys.exit("The setup failed; see metering-data/setup.log. Remove metering-data to begin again.")
+
         for node in dev_cluster()["nodes"]:
             Path(f"{node['name']}.pid").write_text(str(node["pid"]))
         for name in PROGRAMS:
             threading.Thread(target=keep_running, args=(name, running), daemon=True).start()
+
         print(f"The meters report. Console: {dev_cluster()['console']}\nStop with Ctrl-C.", flush=True)
         dev.wait()
     except KeyboardInterrupt:

@@ -6,10 +6,17 @@ export const Sensor = {
   report(me) {
     me.wakeAt = me.now + 60_000; // this timer survives the loss of a machine
     me.alarm("silent", false);
-    return ++me.state.reports; // on two machines' disks before the answer
+    return ++me.state.reports; // on two machines' disks before the response
   },
-  wake: (me) => me.alarm("silent", true),
+  wake(me) {
+    me.alarm("silent", true);
+  },
 };
 
 /** @type {Ringfort.App} */
-export default { fetch: async (_request, ctx) => Response.json(await ctx.call("Sensor", ctx.device?.id ?? "guest", "report")) };
+export default {
+  async fetch(_request, ctx) {
+    const reports = await ctx.call("Sensor", ctx.device?.id ?? "guest", "report");
+    return Response.json(reports);
+  },
+};

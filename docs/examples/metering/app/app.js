@@ -3,6 +3,7 @@
 /** @typedef {{ number: number, at: string, wh: number }} Reading */
 /** @typedef {Reading & { gridCents: number }} Usage */
 /** @typedef {{ confirmed: number, billed: number, millicents: number, open: Usage[] }} Account */
+/** @typedef {{ value: { cents_per_kwh: number }, version: number, final: boolean }} Tariff */
 
 const BILL_AFTER_MS = 10_000;
 // More than a house uses between two readings.
@@ -11,6 +12,7 @@ const WH_MAX = 1000;
 const AHEAD_MS_MAX = 60_000;
 // Keeps the state small while billing stalls. The meter keeps what is refused.
 const OPEN_MAX = 100;
+const TIME_WITH_OFFSET = /^[\d-]{10}T[\d:.]{8,18}(Z|[+-]\d\d:\d\d)$/;
 
 export const Meter = {
   /** @type {Account} */
@@ -23,14 +25,16 @@ export const Meter = {
    */
   async report(me, usage) {
     const { state } = me;
-    // Also brings back a timer that was set while the clocks were ahead.
+
+    // Taking the earlier time also corrects a timer that was set while the clocks were ahead.
     me.wakeAt = Math.min(me.wakeAt ?? Infinity, me.now + BILL_AFTER_MS);
-    if (usage.number <= state.confirmed) return 204; // a repeat
+
+    // The meter repeats a reading whose response was lost.
+    if (usage.number <= state.confirmed) return 204;
     if (usage.number > state.confirmed + 1) return 409;
     if (state.open.length >= OPEN_MAX) return 503;
 
-    // Confirm only what can be billed. Asking for the tariff of the last moments can take a second.
-    const isPlausible = usage.wh <= WH_MAX && Date.parse(usage.at) <= me.now + AHEAD_MS_MAX && (await tariffOf(me, usage)) !== null;
+    const isPlausible = await isBillable(me, usage);
     me.alarm("implausible", !isPlausible);
     if (!isPlausible) return 422;
 
@@ -46,16 +50,19 @@ export const Meter = {
   async wake(me) {
     const { state } = me;
     const id = `${me.id}/${String(state.billed + 1).padStart(9, "0")}`;
+
     const lines = [];
     for (const usage of state.open) {
       const tariff = await tariffOf(me, usage);
-      // Until it is final, another version may yet take effect before this reading.
+      // Until the tariff is final, another version may yet take effect before this reading.
       if (!tariff?.final) break;
+
       const millicents = usage.wh * (tariff.value.cents_per_kwh + usage.gridCents);
       lines.push({ ...usage, tariff: tariff.version, millicents });
       state.billed = usage.number;
       state.millicents += millicents;
     }
+
     state.open.splice(0, lines.length);
     if (lines.length > 0) me.put("bills", id, { id, meter: me.id, lines });
     if (state.open.length > 0) me.wakeAt = me.now + BILL_AFTER_MS;
@@ -72,23 +79,36 @@ export default {
 /** @type {(request: Request, ctx: Ringfort.Context) => Promise<number>} */
 async function receive(request, ctx) {
   if (request.method !== "POST" || new URL(request.url).pathname !== "/app/readings") return 404;
+
   const meter = ctx.device?.id;
   if (!meter) return 403;
-  const reading = parseReading((await request.json().catch(() => null)) ?? {});
+
+  const body = await request.json().catch(() => null);
+  const reading = parseReading(body ?? {});
   if (!reading) return 422;
 
+  // A meter's ID is that of its station, a hyphen and a number.
+  const stationId = meter.replace(/-\d+$/, "");
   /** @type {{ value: { grid_cents_per_kwh: string } } | null} */
-  const station = await ctx.get("stations", meter.replace(/-\d+$/, ""));
+  const station = await ctx.get("stations", stationId);
   if (!station) return 404;
+
   await ctx.request("PUT", `/v1/presence/online/${encodeURIComponent(meter)}?ttl=30s`);
+
   // The fee stays with the reading, so that it is billed even if the station is removed.
   return ctx.call("Meter", meter, "report", { ...reading, gridCents: Number(station.value.grid_cents_per_kwh) });
 }
 
 /** @type {(body: Record<string, unknown>) => Reading | null} */
 function parseReading({ number, at, wh }) {
-  const isTime = typeof at === "string" && /^[\d-]{10}T[\d:.]{8,18}(Z|[+-]\d\d:\d\d)$/.test(at) && Date.parse(at) > 0;
-  return isTime && isCount(number) && number > 0 && isCount(wh) ? { number, at, wh } : null;
+  if (!isCount(number) || number === 0) return null;
+  if (!isTime(at) || !isCount(wh)) return null;
+  return { number, at, wh };
+}
+
+/** @type {(value: unknown) => value is string} */
+function isTime(value) {
+  return typeof value === "string" && TIME_WITH_OFFSET.test(value) && Date.parse(value) > 0;
 }
 
 /** @type {(value: unknown) => value is number} */
@@ -96,7 +116,16 @@ function isCount(value) {
   return Number.isSafeInteger(value) && Number(value) >= 0;
 }
 
-/** @type {(me: Ringfort.Me<Account>, reading: Reading) => Promise<{ value: { cents_per_kwh: number }, version: number, final: boolean } | null>} */
+/** @type {(me: Ringfort.Me<Account>, reading: Reading) => Promise<boolean>} */
+async function isBillable(me, reading) {
+  if (reading.wh > WH_MAX) return false;
+  if (Date.parse(reading.at) > me.now + AHEAD_MS_MAX) return false;
+
+  // Checked last, because the tariff of a very recent time can take a second to read.
+  return (await tariffOf(me, reading)) !== null;
+}
+
+/** @type {(me: Ringfort.Me<Account>, reading: Reading) => Promise<Tariff | null>} */
 function tariffOf(me, reading) {
   return me.document("tariff", { at: new Date(reading.at) });
 }
