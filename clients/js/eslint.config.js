@@ -3,7 +3,17 @@ import { defineConfig } from "eslint/config";
 import typescript from "typescript-eslint";
 
 const used = [
-  ...["AbortController", "AbortSignal", "Blob", "CompressionStream", "File", "Response", "TextEncoder", "URL", "WebAssembly"],
+  ...[
+    "AbortController",
+    "AbortSignal",
+    "Blob",
+    "CompressionStream",
+    "File",
+    "Response",
+    "TextEncoder",
+    "URL",
+    "WebAssembly",
+  ],
   ...["console", "document", "fetch", "performance", "process", "setTimeout"],
 ];
 

@@ -7,7 +7,10 @@ export default {
     await ctx.put("lww", key, ((await ctx.get("lww", key))?.value ?? 0) + 1);
     if (searchParams.has("throw")) throw new Error("as asked");
     const body = await request.bytes();
-    return new Response(body.length ? body : null, { status: Number(searchParams.get("status") ?? 200), headers: request.headers });
+    return new Response(body.length ? body : null, {
+      status: Number(searchParams.get("status") ?? 200),
+      headers: request.headers,
+    });
   },
 };
 

@@ -71,7 +71,9 @@ class Gateway:
             held[device] = Held(taken.headers["Ringfort-Fence"], taken.headers["ETag"], messages)
         it = held[device]
         it.messages += 1
-        saved = send("PUT", path, json={"messages": it.messages}, headers={"Ringfort-Fence": it.fence, "If-Match": it.etag})
+        saved = send(
+            "PUT", path, json={"messages": it.messages}, headers={"Ringfort-Fence": it.fence, "If-Match": it.etag}
+        )
         if saved.status_code == 409:
             del held[device]
             return "try again"

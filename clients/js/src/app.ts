@@ -35,21 +35,36 @@ interface MethodCall {
 /** A call may wait for 5 s, and then run for 10 s. */
 const TRY_MS = 17_000;
 
-export async function call<T>(nodes: Nodes, method: string, path: string, value: unknown, options: AppOptions): Promise<AppResponse<T>> {
+export async function call<T>(
+  nodes: Nodes,
+  method: string,
+  path: string,
+  value: unknown,
+  options: AppOptions,
+): Promise<AppResponse<T>> {
   const encoded = value === undefined ? undefined : await encode(value);
   const body = encoded?.body;
   // It throws what `fetch` would, where a wrong header or a GET with a body would pass for a broken connection.
   const { url } = new Request(new URL(path, "http://node"), { method, body, headers: options.headers });
-  if (!path.startsWith("/app/") || !url.startsWith("http://node/app/")) throw new TypeError(`give a path below /app/, not "${path}"`);
+  if (!path.startsWith("/app/") || !url.startsWith("http://node/app/"))
+    throw new TypeError(`give a path below /app/, not "${path}"`);
   const headers = { ...(new Headers(options.headers).has("Content-Type") ? {} : encoded?.headers), ...options.headers };
   const retry = method === "GET" || method === "HEAD" ? "safe" : "once";
-  const answer = await nodes.send({ method, target: path, retry, headers, body, each: TRY_MS, signal: options.signal, isForApp: true }, appBytes);
-  return { status: answer.status, headers: answer.headers, value: (answer.body.byteLength ? valueOf(answer.body, answer.headers) : undefined) as T };
+  const answer = await nodes.send(
+    { method, target: path, retry, headers, body, each: TRY_MS, signal: options.signal, isForApp: true },
+    appBytes,
+  );
+  return {
+    status: answer.status,
+    headers: answer.headers,
+    value: (answer.body.byteLength ? valueOf(answer.body, answer.headers) : undefined) as T,
+  };
 }
 
 export async function callMethod<T>(nodes: Nodes, fields: MethodCall, { once, signal }: ObjectOptions): Promise<T> {
   const encoded = await encode({ ...fields, once });
   const retry = typeof once === "string" ? "repeat" : "once";
   const read = jsonWith<{ result: T }>("result");
-  return (await nodes.send({ method: "POST", target: "/v1/app/call", retry, ...encoded, each: TRY_MS, signal }, read)).body.result;
+  return (await nodes.send({ method: "POST", target: "/v1/app/call", retry, ...encoded, each: TRY_MS, signal }, read))
+    .body.result;
 }

@@ -32,16 +32,32 @@ async function documentIn<T>(response: Response): Promise<Document<T> | undefine
   if (status === 304) return undefined;
   const version = Number(/^"(\d+)/.exec(strongEtag(headers.get("ETag") ?? ""))?.[1]);
   const since = new Date(headers.get("Ringfort-From") ?? "");
-  if (!version || Number.isNaN(since.getTime())) throw new Error("the answer lacks the document's `ETag` or `Ringfort-From`");
-  return { version, value: valueOf(await storedBytes(response), headers) as T, since, isFinal: headers.get("Ringfort-Final") === "true" };
+  if (!version || Number.isNaN(since.getTime()))
+    throw new Error("the answer lacks the document's `ETag` or `Ringfort-From`");
+  return {
+    version,
+    value: valueOf(await storedBytes(response), headers) as T,
+    since,
+    isFinal: headers.get("Ringfort-Final") === "true",
+  };
 }
 
-export async function inForce<T>(nodes: Nodes, name: string, at?: Date, signal?: AbortSignal): Promise<Document<T> | undefined> {
+export async function inForce<T>(
+  nodes: Nodes,
+  name: string,
+  at?: Date,
+  signal?: AbortSignal,
+): Promise<Document<T> | undefined> {
   const request: Request = { method: "GET", target: target(["documents", name], { at }), retry: "safe", signal };
   return (await unless("no_version", nodes.send(request, documentIn<T>)))?.body;
 }
 
-export async function changed<T>(nodes: Nodes, name: string, known: number | undefined, signal?: AbortSignal): Promise<Document<T> | undefined> {
+export async function changed<T>(
+  nodes: Nodes,
+  name: string,
+  known: number | undefined,
+  signal?: AbortSignal,
+): Promise<Document<T> | undefined> {
   const request: Request = {
     method: "GET",
     target: target(["documents", name], { wait: duration(WAIT_MS) }),

@@ -18,14 +18,26 @@ interface Rest {
 const SILENCE_MS = 5000;
 
 /** Undefined for an empty file, which has no range. */
-async function restOf({ nodes, bucket, key, signal }: FileCall, etag: string | undefined, start: number): Promise<Answer<Rest> | undefined> {
+async function restOf(
+  { nodes, bucket, key, signal }: FileCall,
+  etag: string | undefined,
+  start: number,
+): Promise<Answer<Rest> | undefined> {
   const headers = { ...rangeFrom(start), ...condition(etag) };
-  const request: Request = { method: "GET", target: target(["files", bucket, key]), retry: "safe", headers, staysOpen: true, signal };
+  const request: Request = {
+    method: "GET",
+    target: target(["files", bucket, key]),
+    retry: "safe",
+    headers,
+    staysOpen: true,
+    signal,
+  };
   const begin = async (response: Response): Promise<Rest> => {
     const info = infoOf(key, response.headers);
     const isInPlace = (response.headers.get("Content-Range") ?? "bytes 0-").startsWith(`bytes ${start}-`);
     // A proxy may have ignored the range or the condition.
-    if (!response.body || !isInPlace || (start > 0 && info.etag !== etag)) throw new Error("the answer is not the wanted part of the file");
+    if (!response.body || !isInPlace || (start > 0 && info.etag !== etag))
+      throw new Error("the answer is not the wanted part of the file");
     const others = response.body.getReader();
     // The first piece belongs to the try, so that answers without progress use up the timeout.
     const { value: first = new Uint8Array() } = await others.read();
@@ -45,7 +57,7 @@ async function* arriving({ first, others }: Rest, signal?: AbortSignal): AsyncGe
   const hangUp = (): void => void others.cancel().catch(() => undefined);
   signal?.addEventListener("abort", hangUp);
   try {
-    for (let piece: Piece | undefined = first; piece && !signal?.aborted; ) {
+    for (let piece: Piece | undefined = first; piece && !signal?.aborted;) {
       yield piece;
       const timer = setTimeout(hangUp, SILENCE_MS);
       piece = (await others.read().catch(() => undefined))?.value;
@@ -58,7 +70,7 @@ async function* arriving({ first, others }: Rest, signal?: AbortSignal): AsyncGe
 }
 
 export async function* piecesOf(call: FileCall, etag?: string): AsyncGenerator<Piece> {
-  for (let start = 0; !call.signal?.aborted; ) {
+  for (let start = 0; !call.signal?.aborted;) {
     const rest = await restOf(call, etag, start);
     if (!rest) return;
     for await (const piece of arriving(rest.body, call.signal)) {

@@ -25,7 +25,8 @@ function fitsJson(value: unknown): boolean {
   if (typeof value === "number") return Number.isFinite(value);
   if (typeof value !== "object") return typeof value === "string" || typeof value === "boolean";
   if (value === null || Array.isArray(value)) return true;
-  if (isBuiltIn(value) || Symbol.asyncIterator in value || typeof (value as { then?: unknown }).then === "function") return false;
+  if (isBuiltIn(value) || Symbol.asyncIterator in value || typeof (value as { then?: unknown }).then === "function")
+    return false;
   const prototype: unknown = Object.getPrototypeOf(value);
   const isPlain = prototype === null || Object.getPrototypeOf(prototype) === null;
   // An instance without public fields would become `{}`.
@@ -43,7 +44,9 @@ function json(value: unknown): string {
     if (member === null && kindOf(this[name]) === "Date") throw new TypeError(`${path} is an invalid Date`);
     if (!fitsJson(member)) {
       const what = typeof member === "number" ? member : kindOf(member);
-      throw new TypeError(`JSON cannot hold ${path} (${what}); convert it to text, a number, an array or a plain object`);
+      throw new TypeError(
+        `JSON cannot hold ${path} (${what}); convert it to text, a number, an array or a plain object`,
+      );
     }
     if (typeof member === "object") paths.set(member, path);
     return member;

@@ -54,7 +54,11 @@ export async function refusal(response: Response): Promise<Refused> {
   const text = status < 400 ? "the server redirects; give the client the final address" : await response.text();
   // The answer to a HEAD has this type and no body.
   const isProblem = text !== "" && headers.get("Content-Type")?.startsWith("application/problem+json");
-  return new Refused(status, isProblem ? (JSON.parse(text) as Problem) : { detail: text.slice(0, 200) }, retryAfter(headers));
+  return new Refused(
+    status,
+    isProblem ? (JSON.parse(text) as Problem) : { detail: text.slice(0, 200) },
+    retryAfter(headers),
+  );
 }
 
 /** Turns the refusal with this code into `undefined`. */

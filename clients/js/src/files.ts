@@ -50,19 +50,30 @@ const ROUND_MS = 5000;
 /** With a range, `fetch` sends `Accept-Encoding: identity`, which a web page cannot set itself. */
 export const rangeFrom = (start: number): Record<string, string> => ({ Range: `bytes=${start}-` });
 
-const infoIn = (key: string, { size, sha256, etag, content_type }: Row): FileInfo => ({ key, size, sha256, etag, contentType: content_type });
+const infoIn = (key: string, { size, sha256, etag, content_type }: Row): FileInfo => ({
+  key,
+  size,
+  sha256,
+  etag,
+  contentType: content_type,
+});
 
 /** Throws for an answer that is not a file as it is stored, such as a proxy's sign-in page. */
 export function infoOf(key: string, headers: Headers): FileInfo {
   const etag = strongEtag(headers.get("ETag") ?? "");
   const size = /\d+$/.exec(headers.get("Content-Range") ?? headers.get("Content-Length") ?? "");
-  if (!/^"[0-9a-f]{64}"$/.test(etag) || !size || headers.has("Content-Encoding")) throw new Error("the answer lacks the ETag or the size of a file");
+  if (!/^"[0-9a-f]{64}"$/.test(etag) || !size || headers.has("Content-Encoding"))
+    throw new Error("the answer lacks the ETag or the size of a file");
   // A node serves types that a browser would execute under a harmless one.
   const contentType = headers.get("Ringfort-Content-Type") ?? headers.get("Content-Type") ?? "";
   return { key, size: Number(size[0]), sha256: etag.slice(1, -1), etag, contentType };
 }
 
-export async function upload({ nodes, bucket, key, signal }: FileCall, source: Uint8Array | Blob, options: UploadOptions): Promise<FileInfo> {
+export async function upload(
+  { nodes, bucket, key, signal }: FileCall,
+  source: Uint8Array | Blob,
+  options: UploadOptions,
+): Promise<FileInfo> {
   const path = target(["files", bucket, key], { sha256: options.sha256 });
   const body = uploadBody(source);
 
@@ -74,22 +85,47 @@ export async function upload({ nodes, bucket, key, signal }: FileCall, source: U
   new Headers(headers);
 
   if (signal?.aborted) throw new Unavailable(`the upload of ${key} was aborted`);
-  const request: Request = { method: "PUT", target: path, retry: "upload", headers, body, wait: uploadMs(body.size), signal };
+  const request: Request = {
+    method: "PUT",
+    target: path,
+    retry: "upload",
+    headers,
+    body,
+    wait: uploadMs(body.size),
+    signal,
+  };
   return infoIn(key, (await nodes.send(request, jsonWith<Row>("sha256"))).body);
 }
 
-export async function currentFile({ nodes, bucket, key, signal }: FileCall, known?: FileInfo, wait?: number): Promise<FileInfo | undefined> {
+export async function currentFile(
+  { nodes, bucket, key, signal }: FileCall,
+  known?: FileInfo,
+  wait?: number,
+): Promise<FileInfo | undefined> {
   const segments = ["files", bucket, key];
   const headers = { ...rangeFrom(0), ...(known && { "If-None-Match": known.etag }) };
-  const request: Request = { method: "HEAD", target: target(segments, { wait: duration(wait) }), retry: "safe", headers, wait, signal };
+  const request: Request = {
+    method: "HEAD",
+    target: target(segments, { wait: duration(wait) }),
+    retry: "safe",
+    headers,
+    wait,
+    signal,
+  };
   try {
-    return (await nodes.send(request, (response) => Promise.resolve(response.status === 304 ? known : infoOf(key, response.headers)))).body;
+    return (
+      await nodes.send(request, (response) =>
+        Promise.resolve(response.status === 304 ? known : infoOf(key, response.headers)),
+      )
+    ).body;
   } catch (error) {
     if (!(error instanceof Refused)) throw error;
     // Only a body tells an absent file from an absent bucket. This condition never holds, so no file comes.
-    await nodes.send({ method: "GET", target: target(segments), retry: "safe", headers: condition('"none"'), signal }, noContent).catch((reason: unknown) => {
-      if (!(reason instanceof Refused && (reason.code === "no_such_key" || reason.status === 412))) throw reason;
-    });
+    await nodes
+      .send({ method: "GET", target: target(segments), retry: "safe", headers: condition('"none"'), signal }, noContent)
+      .catch((reason: unknown) => {
+        if (!(reason instanceof Refused && (reason.code === "no_such_key" || reason.status === 412))) throw reason;
+      });
     if (error.status !== 404) throw error;
     return undefined;
   }
@@ -98,7 +134,7 @@ export async function currentFile({ nodes, bucket, key, signal }: FileCall, know
 export async function changedFile(call: FileCall, known: string | undefined): Promise<FileInfo | undefined> {
   // This read has the timeout, so that a wrong address does not look like a quiet file.
   let found = await currentFile(call);
-  for (let notBefore = 0; found?.etag === (known && strongEtag(known)); ) {
+  for (let notBefore = 0; found?.etag === (known && strongEtag(known));) {
     await sleep(Math.max(0, notBefore - performance.now()), call.signal);
     if (call.signal?.aborted) throw new Unavailable(`the wait for the file ${call.key} was aborted`);
     notBefore = performance.now() + ROUND_MS;
@@ -108,8 +144,18 @@ export async function changedFile(call: FileCall, known: string | undefined): Pr
 }
 
 /** It leaves out keys that are not text. */
-export async function* filesIn(nodes: Nodes, bucket: string, prefix?: string, signal?: AbortSignal): AsyncGenerator<FileInfo> {
-  for await (const [row] of rowsOf<Row>(nodes, { segments: ["files", bucket], query: { prefix }, member: "files", signal })) {
+export async function* filesIn(
+  nodes: Nodes,
+  bucket: string,
+  prefix?: string,
+  signal?: AbortSignal,
+): AsyncGenerator<FileInfo> {
+  for await (const [row] of rowsOf<Row>(nodes, {
+    segments: ["files", bucket],
+    query: { prefix },
+    member: "files",
+    signal,
+  })) {
     if (row.key !== undefined) yield infoIn(row.key, row);
   }
 }

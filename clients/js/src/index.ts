@@ -21,7 +21,22 @@ import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
 export { Refused, TokenError, Unavailable, UnknownOutcome } from "./errors.js";
 export type { Handler, Job } from "./jobs.js";
 export type { Counts, DeadJob, JobOptions, PutResult, Queue, TakeOptions, WorkOptions } from "./queues.js";
-export type { AppOptions, AppResponse, Conditions, Document, Entry, FileInfo, Message, ObjectOptions, Presence, Present, Range, Term, UploadOptions, WatchEvent };
+export type {
+  AppOptions,
+  AppResponse,
+  Conditions,
+  Document,
+  Entry,
+  FileInfo,
+  Message,
+  ObjectOptions,
+  Presence,
+  Present,
+  Range,
+  Term,
+  UploadOptions,
+  WatchEvent,
+};
 
 export interface Options {
   /** One node or several. The client finds the others, unless `discover` is false. */
@@ -47,7 +62,8 @@ export class Client {
     if (urls.length === 0 || !urls.every((one) => /^https?:\/\//.test(one) && URL.canParse(one))) {
       throw new TypeError(`give the URL of a node, such as https://n1.example:7480, not "${urls.join()}"`);
     }
-    if (typeof token !== "function" && !isToken(token)) throw new TypeError("give a token: one line of ASCII without spaces, or a function that returns one");
+    if (typeof token !== "function" && !isToken(token))
+      throw new TypeError("give a token: one line of ASCII without spaces, or a function that returns one");
     this.#nodes = new Nodes(urls, typeof token === "string" ? token.trim() : token, timeout, discover);
   }
 
@@ -72,12 +88,23 @@ export class Client {
    * Calls a path such as `/app/readings?day=1`, and returns the app's response, whatever its status. A call in doubt is sent again only if
    * it is a GET or a HEAD.
    */
-  async callApp<T = unknown>(method: string, path: string, value?: unknown, options: AppOptions = {}): Promise<AppResponse<T>> {
+  async callApp<T = unknown>(
+    method: string,
+    path: string,
+    value?: unknown,
+    options: AppOptions = {},
+  ): Promise<AppResponse<T>> {
     return call(this.#nodes, method.toUpperCase(), path, value, checked(options));
   }
 
   /** Calls a method of one of the app's objects, and returns its result. A call in doubt is sent again only if it has a `once` key. */
-  async callObject<T = unknown>(className: string, id: string, method: string, argument?: unknown, options: ObjectOptions = {}): Promise<T> {
+  async callObject<T = unknown>(
+    className: string,
+    id: string,
+    method: string,
+    argument?: unknown,
+    options: ObjectOptions = {},
+  ): Promise<T> {
     return callMethod(this.#nodes, { class: className, id: keyOf(id), method, argument }, checked(options));
   }
 
@@ -86,29 +113,56 @@ export class Client {
   }
 
   /** Stores a string, any form of bytes, or what JSON can hold; anything else throws. The conditions need a `strong` bucket. */
-  async put(bucket: string, key: string, value: unknown, options: { ttl?: number; ifMatch?: string; ifAbsent?: boolean } = {}): Promise<void> {
+  async put(
+    bucket: string,
+    key: string,
+    value: unknown,
+    options: { ttl?: number; ifMatch?: string; ifAbsent?: boolean } = {},
+  ): Promise<void> {
     const { body, headers } = await encode(value);
     if (options.ifAbsent) headers["If-None-Match"] = "*";
     const path = target(["kv", bucket, key], { ttl: duration(options.ttl) });
-    await this.#write({ method: "PUT", target: path, retry: "repeat", headers: { ...headers, ...condition(options.ifMatch) }, body });
+    await this.#write({
+      method: "PUT",
+      target: path,
+      retry: "repeat",
+      headers: { ...headers, ...condition(options.ifMatch) },
+      body,
+    });
   }
 
   async delete(bucket: string, key: string, { ifMatch }: { ifMatch?: string } = {}): Promise<void> {
-    await this.#write({ method: "DELETE", target: target(["kv", bucket, key]), retry: "repeat", headers: condition(ifMatch) });
+    await this.#write({
+      method: "DELETE",
+      target: target(["kv", bucket, key]),
+      retry: "repeat",
+      headers: condition(ifMatch),
+    });
   }
 
   /**
    * Changes fields in a `map` bucket. A repeated `add` could count twice in a merged field, so a patch in doubt is sent again only if
    * you say that its fields are `strong`.
    */
-  async patch(bucket: string, key: string, operations: object, { ttl, strong }: { ttl?: number; strong?: boolean } = {}): Promise<void> {
+  async patch(
+    bucket: string,
+    key: string,
+    operations: object,
+    { ttl, strong }: { ttl?: number; strong?: boolean } = {},
+  ): Promise<void> {
     const path = target(["kv", bucket, key], { ttl: duration(ttl) });
-    await this.#write({ method: "PATCH", target: path, retry: strong ? "repeat" : "once", ...(await encode(operations)) });
+    await this.#write({
+      method: "PATCH",
+      target: path,
+      retry: strong ? "repeat" : "once",
+      ...(await encode(operations)),
+    });
   }
 
   async #write(request: Request, id = uuid7()): Promise<{ key?: string }> {
     const headers = { ...request.headers, "Idempotency-Key": id };
-    return (await this.#nodes.send({ ...request, headers }, jsonWith<{ outcome: string; key?: string }>("outcome"))).body;
+    return (await this.#nodes.send({ ...request, headers }, jsonWith<{ outcome: string; key?: string }>("outcome")))
+      .body;
   }
 
   /** The keys of a range in byte order, with their values. Pages are read as you iterate. */
@@ -118,10 +172,20 @@ export class Client {
   }
 
   /** The keys whose indexed field equals a term, starts with a text, or lies in a range, in the order of that field. */
-  async *find<T = unknown>(bucket: string, index: string, options: Conditions & Abortable = {}): AsyncGenerator<Entry<T>> {
+  async *find<T = unknown>(
+    bucket: string,
+    index: string,
+    options: Conditions & Abortable = {},
+  ): AsyncGenerator<Entry<T>> {
     const { equals, starts, from, before, prefix, reverse, signal } = checked(options);
-    if ("equals" in options && equals === undefined) throw new TypeError("`equals` is undefined, which would match every key");
-    yield* entriesOf<T>(this.#nodes, bucket, { index: keyOf(index), equals, starts, from, before, prefix, reverse }, signal);
+    if ("equals" in options && equals === undefined)
+      throw new TypeError("`equals` is undefined, which would match every key");
+    yield* entriesOf<T>(
+      this.#nodes,
+      bucket,
+      { index: keyOf(index), equals, starts, from, before, prefix, reverse },
+      signal,
+    );
   }
 
   /** The version that holds now, or at that time. */
@@ -131,7 +195,11 @@ export class Client {
   }
 
   /** Waits, also through outages, until another version than `known` holds. Undefined stands for no version, in both places. */
-  waitForDocument<T = unknown>(name: string, known: number | undefined, { signal }: Abortable = {}): Promise<Document<T> | undefined> {
+  waitForDocument<T = unknown>(
+    name: string,
+    known: number | undefined,
+    { signal }: Abortable = {},
+  ): Promise<Document<T> | undefined> {
     return changed(this.#nodes, name, known, signal);
   }
 
@@ -142,12 +210,23 @@ export class Client {
     if (ifMatch !== undefined) headers["If-Match"] = etagOf(ifMatch);
     // Without a condition, a late repeat could replace a version that somebody else has added meanwhile.
     const retry = ifMatch === undefined ? "once" : "repeat";
-    const request: Request = { method: "PUT", target: target(["documents", name], { from: since }), retry, headers, body };
+    const request: Request = {
+      method: "PUT",
+      target: target(["documents", name], { from: since }),
+      retry,
+      headers,
+      body,
+    };
     return (await this.#nodes.send(request, jsonWith<{ version: number }>("version"))).body.version;
   }
 
   /** Uploads to a `file` bucket. After a break it begins again at another node. */
-  async putFile(bucket: string, key: string, source: Uint8Array | Blob, options: UploadOptions = {}): Promise<FileInfo> {
+  async putFile(
+    bucket: string,
+    key: string,
+    source: Uint8Array | Blob,
+    options: UploadOptions = {},
+  ): Promise<FileInfo> {
     return upload({ nodes: this.#nodes, bucket, key, signal: checked(options).signal }, source, options);
   }
 
@@ -155,7 +234,11 @@ export class Client {
    * The pieces of one version; they are complete if the loop ends without an error. After a break it goes on at another node, or throws
    * `Refused` with 412 if the file was replaced meanwhile.
    */
-  async *readFile(bucket: string, key: string, options: { ifMatch?: string } & Abortable = {}): AsyncGenerator<Uint8Array<ArrayBuffer>> {
+  async *readFile(
+    bucket: string,
+    key: string,
+    options: { ifMatch?: string } & Abortable = {},
+  ): AsyncGenerator<Uint8Array<ArrayBuffer>> {
     const { ifMatch, signal } = checked(options);
     yield* piecesOf({ nodes: this.#nodes, bucket, key, signal }, ifMatch);
   }
@@ -165,7 +248,12 @@ export class Client {
   }
 
   /** Waits, also through outages, until the file has another ETag than `known`. Undefined stands for no file, in both places. */
-  waitForFile(bucket: string, key: string, known: string | undefined, { signal }: Abortable = {}): Promise<FileInfo | undefined> {
+  waitForFile(
+    bucket: string,
+    key: string,
+    known: string | undefined,
+    { signal }: Abortable = {},
+  ): Promise<FileInfo | undefined> {
     return changedFile({ nodes: this.#nodes, bucket, key, signal }, known);
   }
 
@@ -177,7 +265,10 @@ export class Client {
 
   async deleteFile(bucket: string, key: string, options: { ifMatch?: string } = {}): Promise<void> {
     const headers = condition(checked(options).ifMatch);
-    await this.#nodes.send({ method: "DELETE", target: target(["files", bucket, key]), retry: "repeat", headers }, noContent);
+    await this.#nodes.send(
+      { method: "DELETE", target: target(["files", bucket, key]), retry: "repeat", headers },
+      noContent,
+    );
   }
 
   /** Each changed key, until the signal aborts. It begins with `reset`, and moves to another node by itself. */
@@ -190,7 +281,8 @@ export class Client {
     // Before the value is read, so that the keys have the order of the calls.
     const id = uuid7();
     const path = target(["kv", bucket], { prefix: topic });
-    return (await this.#write({ method: "POST", target: path, retry: "repeat", ...(await encode(value)) }, id)).key as string;
+    return (await this.#write({ method: "POST", target: path, retry: "repeat", ...(await encode(value)) }, id))
+      .key as string;
   }
 
   /** Each message of a topic once, and none after its expiry: first those that are stored, then new ones, also those that came during an outage. */

@@ -77,7 +77,8 @@ export class Lease<T> {
       tries,
       value,
       done: () => this.#report("done", {}),
-      fail: async (error = "", options = {}) => this.#report("fail", { error: textOf(error), delay: duration(checked(options).delay), retry: options.retry }),
+      fail: async (error = "", options = {}) =>
+        this.#report("fail", { error: textOf(error), delay: duration(checked(options).delay), retry: options.retry }),
       release: () => this.#report("release", {}),
       extend: (lease) => this.#extend(lease),
     };
@@ -107,7 +108,11 @@ export class Lease<T> {
   }
 
   /** Runs the function if the job may start, and returns the report that is due. */
-  async #attempt(handle: Handler<T>, onError: (error: unknown) => void, stop?: AbortSignal): Promise<Report | undefined> {
+  async #attempt(
+    handle: Handler<T>,
+    onError: (error: unknown) => void,
+    stop?: AbortSignal,
+  ): Promise<Report | undefined> {
     if (!this.start.isCertain()) {
       const error = new Error("the job reached its worker after its TTL or its lease");
       onError(error);
@@ -162,7 +167,7 @@ export class Lease<T> {
   }
 
   async #keep(ended: AbortSignal, onError: (error: unknown) => void): Promise<void> {
-    for (let pause = 0; ; ) {
+    for (let pause = 0; ;) {
       await sleep(Math.max(pause, this.#lifetime.ms / 3 - this.#lifetime.since.elapsed()), ended);
       if (ended.aborted || this.#loss.reasonToGiveUp) return;
       try {
@@ -198,11 +203,19 @@ export class Lease<T> {
   async #extend(ms = this.#lifetime.ms, signal?: AbortSignal): Promise<void> {
     // A frozen node must leave time to ask another.
     const each = Math.min(5000, this.#lifetime.ms / 3);
-    this.#lifetime = new Lifetime(await this.#send("extend", { lease: duration(ms) }, { retry: "safe", each, signal }), ms);
+    this.#lifetime = new Lifetime(
+      await this.#send("extend", { lease: duration(ms) }, { retry: "safe", each, signal }),
+      ms,
+    );
   }
 
   async #send(verb: string, fields: object, how: Pick<Request, "retry" | "each" | "signal">): Promise<Stopwatch> {
     const encoded = await encode({ receipt: this.#receipt, ...fields });
-    return (await this.nodes.send({ method: "POST", target: target(["queue", this.queue, verb]), ...how, ...encoded }, noContent)).sent;
+    return (
+      await this.nodes.send(
+        { method: "POST", target: target(["queue", this.queue, verb]), ...how, ...encoded },
+        noContent,
+      )
+    ).sent;
   }
 }

@@ -37,20 +37,41 @@ async function plainBody(response: Response): Promise<ArrayBuffer | undefined> {
 }
 
 /** A batch gives the bytes as they are stored. The row has no `etag` if that read found no single value. */
-async function storedRow(nodes: Nodes, bucket: string, key: string, signal?: AbortSignal): Promise<(Row & { etag?: string }) | undefined> {
+async function storedRow(
+  nodes: Nodes,
+  bucket: string,
+  key: string,
+  signal?: AbortSignal,
+): Promise<(Row & { etag?: string }) | undefined> {
   const body = JSON.stringify({ ops: [{ op: "get", bucket: keyOf(bucket), key: keyOf(key) }] });
-  const request: Request = { method: "POST", target: "/v1/batch", retry: "safe", headers: { "Content-Type": "application/json" }, body, signal };
+  const request: Request = {
+    method: "POST",
+    target: "/v1/batch",
+    retry: "safe",
+    headers: { "Content-Type": "application/json" },
+    body,
+    signal,
+  };
   const answer = await nodes.send(request, jsonWith<{ results: (Row & { etag?: string })[] }>("results"));
   return answer.body.results[0];
 }
 
-export function read<T>(nodes: Nodes, bucket: string, key: string, signal?: AbortSignal): Promise<Entry<T> | undefined> {
+export function read<T>(
+  nodes: Nodes,
+  bucket: string,
+  key: string,
+  signal?: AbortSignal,
+): Promise<Entry<T> | undefined> {
   const once = async (): Promise<(Living & { entry: Entry<T> }) | "changed"> => {
-    const answer = await nodes.send({ method: "GET", target: target(["kv", bucket, key]), retry: "safe", signal }, plainBody);
+    const answer = await nodes.send(
+      { method: "GET", target: target(["kv", bucket, key]), retry: "safe", signal },
+      plainBody,
+    );
     const { status, headers, body } = answer;
     const etag = strongEtag(headers.get("ETag") ?? "");
     const lifetime = lifetimeOf(answer);
-    if (status === 300) return { lifetime, entry: await entryIn(key, etag, (await new Response(body).json()) as { siblings: Row[] }) };
+    if (status === 300)
+      return { lifetime, entry: await entryIn(key, etag, (await new Response(body).json()) as { siblings: Row[] }) };
     if (body) return { lifetime, entry: { key, etag, value: valueOf(body, headers) as T } };
     const row = await storedRow(nodes, bucket, key, signal);
     return row?.etag === etag ? { lifetime, entry: { key, etag, value: (await valueIn(row)) as T } } : "changed";
@@ -64,8 +85,20 @@ function etagOnly({ headers }: Response): Promise<string> {
 }
 
 /** Asks whether the key still has this ETag, and how long its value lives. Undefined if it has none. */
-export function confirm(nodes: Nodes, bucket: string, key: string, etag: string, signal?: AbortSignal): Promise<(Living & { isSame: boolean }) | undefined> {
-  const request: Request = { method: "GET", target: target(["kv", bucket, key]), retry: "safe", headers: { "If-None-Match": etag }, signal };
+export function confirm(
+  nodes: Nodes,
+  bucket: string,
+  key: string,
+  etag: string,
+  signal?: AbortSignal,
+): Promise<(Living & { isSame: boolean }) | undefined> {
+  const request: Request = {
+    method: "GET",
+    target: target(["kv", bucket, key]),
+    retry: "safe",
+    headers: { "If-None-Match": etag },
+    signal,
+  };
   return whileInDoubt(key, async () => {
     const answer = await nodes.send(request, etagOnly);
     return { lifetime: lifetimeOf(answer), isSame: answer.status === 304 || answer.body === etag };

@@ -47,10 +47,16 @@ interface Page<R> extends Record<List["member"], R[]> {
 }
 
 /** Each row, with the time since its page was asked for. */
-export async function* rowsOf<R>(nodes: Nodes, { segments, query, member, signal }: List): AsyncGenerator<[R, Stopwatch]> {
-  for (let cursor: Query = {}; ; ) {
+export async function* rowsOf<R>(
+  nodes: Nodes,
+  { segments, query, member, signal }: List,
+): AsyncGenerator<[R, Stopwatch]> {
+  for (let cursor: Query = {}; ;) {
     const path = target(segments, { ...query, ...cursor });
-    const { body: page, sent } = await nodes.send({ method: "GET", target: path, retry: "safe", signal }, jsonWith<Page<R>>(member));
+    const { body: page, sent } = await nodes.send(
+      { method: "GET", target: path, retry: "safe", signal },
+      jsonWith<Page<R>>(member),
+    );
     for (const row of page[member]) yield [row, sent];
     if (!page.next && !page.next_b64) return;
     cursor = page.next_b64 ? { after_b64: page.next_b64 } : { after: page.next };
@@ -58,19 +64,45 @@ export async function* rowsOf<R>(nodes: Nodes, { segments, query, member, signal
 }
 
 /** It leaves out keys that are not text. */
-export async function* listedIn<T>(nodes: Nodes, bucket: string, query: Query, signal?: AbortSignal): AsyncGenerator<Listed<T>> {
+export async function* listedIn<T>(
+  nodes: Nodes,
+  bucket: string,
+  query: Query,
+  signal?: AbortSignal,
+): AsyncGenerator<Listed<T>> {
   type Keyed = Row & { key?: string; etag: string; expires_in_ms?: number; siblings?: Row[] };
-  for await (const [row, sent] of rowsOf<Keyed>(nodes, { segments: ["kv", bucket], query: { ...query, values: true }, member: "keys", signal })) {
-    if (row.key !== undefined) yield { entry: await entryIn<T>(row.key, row.etag, row), lifetime: new Lifetime(sent, row.expires_in_ms ?? Infinity) };
+  for await (const [row, sent] of rowsOf<Keyed>(nodes, {
+    segments: ["kv", bucket],
+    query: { ...query, values: true },
+    member: "keys",
+    signal,
+  })) {
+    if (row.key !== undefined)
+      yield {
+        entry: await entryIn<T>(row.key, row.etag, row),
+        lifetime: new Lifetime(sent, row.expires_in_ms ?? Infinity),
+      };
   }
 }
 
 /** The entry while it is certain to live. After that, what the key holds now. */
-export function living<T>(nodes: Nodes, bucket: string, { entry, lifetime }: Listed<T>, signal?: AbortSignal): Promise<Entry<T> | undefined> {
-  return lifetime.isCertain() ? Promise.resolve({ ...entry, ...lifetime.asField() }) : read<T>(nodes, bucket, entry.key, signal);
+export function living<T>(
+  nodes: Nodes,
+  bucket: string,
+  { entry, lifetime }: Listed<T>,
+  signal?: AbortSignal,
+): Promise<Entry<T> | undefined> {
+  return lifetime.isCertain()
+    ? Promise.resolve({ ...entry, ...lifetime.asField() })
+    : read<T>(nodes, bucket, entry.key, signal);
 }
 
-export async function* entriesOf<T>(nodes: Nodes, bucket: string, query: Query, signal?: AbortSignal): AsyncGenerator<Entry<T>> {
+export async function* entriesOf<T>(
+  nodes: Nodes,
+  bucket: string,
+  query: Query,
+  signal?: AbortSignal,
+): AsyncGenerator<Entry<T>> {
   for await (const listed of listedIn<T>(nodes, bucket, query, signal)) {
     const now = await living(nodes, bucket, listed, signal);
     // A newer value may no longer fit the query.

@@ -80,7 +80,10 @@ function mayHaveApplied({ body }: Request, failure: unknown): boolean {
 
 /** An expired token gets 401, or 403 during a long poll or an upload. Only a node's own 401 proves that a write has not begun. */
 function mayHaveExpired({ retry }: Request, failure: unknown): failure is Refused {
-  return failure instanceof Refused && (retry === "once" ? failure.code === "unauthorized" : [401, 403].includes(failure.status));
+  return (
+    failure instanceof Refused &&
+    (retry === "once" ? failure.code === "unauthorized" : [401, 403].includes(failure.status))
+  );
 }
 
 export class Nodes {
@@ -105,7 +108,9 @@ export class Nodes {
   }
 
   demote(url: string, others: string[] = []): void {
-    const named = others.map((other) => other.trim()).filter((other) => other && this.discover && mayFollow(other, url));
+    const named = others
+      .map((other) => other.trim())
+      .filter((other) => other && this.discover && mayFollow(other, url));
     this.order = [...new Set([...named, ...this.order])].filter((one) => one !== url).concat(url);
   }
 
@@ -116,7 +121,12 @@ export class Nodes {
   fetch(token: string, url: string, init: FetchOptions): Promise<Response> {
     // Only the routing table redirects. Any other redirect is a proxy's, and `fetch` would turn a POST into a GET.
     const redirect = new URL(url).pathname.startsWith("/d/") ? "follow" : "manual";
-    return fetch(url, { redirect, ...init, headers: { Authorization: `Bearer ${token}`, ...init.headers }, cache: "no-store" });
+    return fetch(url, {
+      redirect,
+      ...init,
+      headers: { Authorization: `Bearer ${token}`, ...init.headers },
+      cache: "no-store",
+    });
   }
 
   /** How fast a node answers, and which nodes it names. The first request pays for the connection. */
@@ -167,9 +177,16 @@ export class Nodes {
 
       const others = response.headers.get("Ringfort-Nodes");
       if (others !== null) this.demote(url, others.split(","));
-      const isAnswer = response.ok || response.status === 300 || response.status === 304 || (request.isForApp && isFromApp(response));
+      const isAnswer =
+        response.ok || response.status === 300 || response.status === 304 || (request.isForApp && isFromApp(response));
       if (!isAnswer) throw await refusal(response);
-      const answer = { status: response.status, headers: response.headers, body: await read(response), sent, node: url };
+      const answer = {
+        status: response.status,
+        headers: response.headers,
+        body: await read(response),
+        sent,
+        node: url,
+      };
       if (request.staysOpen) deadline.set(undefined);
       else deadline.end();
       return answer;
@@ -197,7 +214,13 @@ export class Nodes {
       const began = performance.now();
       try {
         // A node works on for 0.5 s after a client hangs up.
-        return await this.#try(token, url, request, read, Math.max(600, Math.min(request.each ?? 5000, deadline - began)));
+        return await this.#try(
+          token,
+          url,
+          request,
+          read,
+          Math.max(600, Math.min(request.each ?? 5000, deadline - began)),
+        );
       } catch (cause) {
         if (cause instanceof Refused && cause.code === "too_many_idempotency_keys" && !isInDoubt) {
           // A key that is written this often remembers no further write.
@@ -213,12 +236,20 @@ export class Nodes {
           // A long poll or an upload may have used up the timeout.
           if (request.wait && !isRenewed) deadline += elapsed;
 
-          const renewed = await this.currentToken(request.signal, request.wait ? this.timeout : deadline - performance.now()).catch((error: unknown) => {
-            throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause: error }) : error;
+          const renewed = await this.currentToken(
+            request.signal,
+            request.wait ? this.timeout : deadline - performance.now(),
+          ).catch((error: unknown) => {
+            throw isInDoubt
+              ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause: error })
+              : error;
           });
 
           if (renewed !== token) {
-            if (performance.now() >= deadline) throw new (isInDoubt ? UnknownOutcome : Unavailable)(`${what}: no time was left to use the renewed token`);
+            if (performance.now() >= deadline)
+              throw new (isInDoubt ? UnknownOutcome : Unavailable)(
+                `${what}: no time was left to use the renewed token`,
+              );
             token = renewed;
             isRenewed = true;
             continue;
@@ -226,19 +257,25 @@ export class Nodes {
         }
 
         if (cause instanceof Refused && isFinal(cause)) {
-          throw isInDoubt ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause }) : cause;
+          throw isInDoubt
+            ? new UnknownOutcome(`${what}: a repeat was refused with ${cause.message}`, { cause })
+            : cause;
         }
         const sourceError = request.body instanceof StreamedBody && request.body.sourceError;
         if (sourceError) {
-          throw isInDoubt ? new UnknownOutcome(`${what}: a repeat could not read the source`, { cause: sourceError }) : sourceError;
+          throw isInDoubt
+            ? new UnknownOutcome(`${what}: a repeat could not read the source`, { cause: sourceError })
+            : sourceError;
         }
         // Each repeat would count towards a rollback of the app.
-        if (request.isForApp && request.retry === "safe" && cause instanceof Refused && cause.status === 500) throw cause;
+        if (request.isForApp && request.retry === "safe" && cause instanceof Refused && cause.status === 500)
+          throw cause;
         this.demote(url);
         pauses.note(url, cause);
         if (request.retry !== "safe" && !isInDoubt && mayHaveApplied(request, cause)) {
           isInDoubt = true;
-          if (request.retry !== "upload") deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
+          if (request.retry !== "upload")
+            deadline = request.retry === "once" ? began : Math.min(deadline, began + REPEAT_WITHIN_MS);
         }
         // One long try would otherwise leave no time for the next node.
         if (request.retry === "upload" && tries <= this.order.length) deadline += performance.now() - began;

@@ -31,11 +31,18 @@ export interface Arrival {
 
 /** A node ignores the type of a presence's value: it would give the text `12` back as a number, and an empty one as none. */
 function presenceBody(value: unknown): Promise<Encoded> {
-  const isMistaken = typeof value === "string" && (value === "" || !(decode(new TextEncoder().encode(value), "json") instanceof Uint8Array));
+  const isMistaken =
+    typeof value === "string" &&
+    (value === "" || !(decode(new TextEncoder().encode(value), "json") instanceof Uint8Array));
   return encode(isMistaken ? JSON.stringify(value) : value);
 }
 
-export async function stayPresent(nodes: Nodes, bucket: string, id: string, { value, ttl = 90_000, onError }: Arrival): Promise<Presence> {
+export async function stayPresent(
+  nodes: Nodes,
+  bucket: string,
+  id: string,
+  { value, ttl = 90_000, onError }: Arrival,
+): Promise<Presence> {
   const left = new AbortController();
   const renewal: Request = {
     method: "PUT",
@@ -48,7 +55,7 @@ export async function stayPresent(nodes: Nodes, bucket: string, id: string, { va
   const renew = (): Promise<unknown> => nodes.send(renewal, jsonWith<{ id: string }>("id"));
   await renew();
   const renewals = (async (): Promise<void> => {
-    for (let pause = 0; ; ) {
+    for (let pause = 0; ;) {
       await sleep(Math.max(ttl / 3, pause), left.signal);
       if (left.signal.aborted) return;
       try {
@@ -75,7 +82,16 @@ export async function stayPresent(nodes: Nodes, bucket: string, id: string, { va
 
 export async function* presentIn<T>(nodes: Nodes, bucket: string, prefix?: string): AsyncGenerator<Present<T>> {
   type Listed = Row & Omit<Present, "since"> & { since: string };
-  for await (const [row] of rowsOf<Listed>(nodes, { segments: ["presence", bucket], query: { prefix }, member: "ids" })) {
-    yield { id: row.id, state: row.state, since: new Date(row.since), value: ("value" in row ? row.value : row.text) as T };
+  for await (const [row] of rowsOf<Listed>(nodes, {
+    segments: ["presence", bucket],
+    query: { prefix },
+    member: "ids",
+  })) {
+    yield {
+      id: row.id,
+      state: row.state,
+      since: new Date(row.since),
+      value: ("value" in row ? row.value : row.text) as T,
+    };
   }
 }

@@ -77,16 +77,21 @@ const ROUND_MS = 500;
 /** A mistyped `group` would give a job to the wrong worker. */
 function only<T extends object>(options: T, names: (keyof T & string)[]): T {
   for (const [name, value] of Object.entries(checked(options))) {
-    if (!(names as string[]).includes(name)) throw new TypeError(`\`${name}\` is none of the options ${names.join(", ")}`);
-    if (["delay", "ttl", "backoff", "wait", "lease"].includes(name) && value !== undefined && !Number.isFinite(value)) throw new TypeError(`\`${name}\` is a number of milliseconds`);
+    if (!(names as string[]).includes(name))
+      throw new TypeError(`\`${name}\` is none of the options ${names.join(", ")}`);
+    if (["delay", "ttl", "backoff", "wait", "lease"].includes(name) && value !== undefined && !Number.isFinite(value))
+      throw new TypeError(`\`${name}\` is a number of milliseconds`);
   }
   return options;
 }
 
 async function takenIn<T>(response: Response): Promise<Taken<T>[]> {
   const { jobs } = (await response.json()) as { jobs?: (Row & Taken<unknown>)[] };
-  if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row))) throw new Error("the answer has no list of jobs, so it is not from Ringfort");
-  return Promise.all(jobs.map(async (row) => ({ ...row, group: row.group ?? undefined, value: (await valueIn(row)) as T })));
+  if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row)))
+    throw new Error("the answer has no list of jobs, so it is not from Ringfort");
+  return Promise.all(
+    jobs.map(async (row) => ({ ...row, group: row.group ?? undefined, value: (await valueIn(row)) as T })),
+  );
 }
 
 /** A bucket of kind `queue`. */
@@ -107,12 +112,32 @@ export class Queue<T = unknown> {
 
   /** As `put`, and also says whether the put was a duplicate. */
   async putJob(value: T, options: JobOptions = {}): Promise<PutResult> {
-    const { group, delay, ttl, tries, backoff, once = uuid7() } = only(options, ["group", "delay", "ttl", "tries", "backoff", "once"]);
-    if (typeof once !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(once)) throw new TypeError("`once` is one line of ASCII without spaces at its ends");
+    const {
+      group,
+      delay,
+      ttl,
+      tries,
+      backoff,
+      once = uuid7(),
+    } = only(options, ["group", "delay", "ttl", "tries", "backoff", "once"]);
+    if (typeof once !== "string" || !/^[!-~]([ -~]*[!-~])?$/.test(once))
+      throw new TypeError("`once` is one line of ASCII without spaces at its ends");
 
-    const path = target(["queue", this.name], { group, delay: duration(delay), ttl: duration(ttl), tries, backoff: duration(backoff) });
+    const path = target(["queue", this.name], {
+      group,
+      delay: duration(delay),
+      ttl: duration(ttl),
+      tries,
+      backoff: duration(backoff),
+    });
     const { body, headers } = await encode(value);
-    const request: Request = { method: "POST", target: path, retry: "repeat", headers: { ...headers, "Idempotency-Key": once }, body };
+    const request: Request = {
+      method: "POST",
+      target: path,
+      retry: "repeat",
+      headers: { ...headers, "Idempotency-Key": once },
+      body,
+    };
 
     // A gateway's own JSON may well have an `id`.
     const answer = await this.#nodes.send(request, jsonWith<PutResult>("duplicate")).catch((error: unknown) => {
@@ -137,7 +162,13 @@ export class Queue<T = unknown> {
    * A planned stop or a transient refusal by Ringfort gives the try back.
    */
   async work(handle: Handler<T>, options: WorkOptions = {}): Promise<void> {
-    const { group, wait = 5000, lease, signal, onError = console.error } = only(options, ["group", "wait", "lease", "signal", "onError"]);
+    const {
+      group,
+      wait = 5000,
+      lease,
+      signal,
+      onError = console.error,
+    } = only(options, ["group", "wait", "lease", "signal", "onError"]);
     if (typeof handle !== "function") throw new TypeError("give the function for each job first, and then the options");
     while (!signal?.aborted) {
       const began = performance.now();
@@ -146,7 +177,8 @@ export class Queue<T = unknown> {
         onError(error);
         return { leases: [], pause: pauseAfter(error) };
       });
-      await (leases[0]?.run(handle, onError, signal) ?? sleep(Math.max(pause, began + ROUND_MS - performance.now()), signal));
+      await (leases[0]?.run(handle, onError, signal) ??
+        sleep(Math.max(pause, began + ROUND_MS - performance.now()), signal));
     }
   }
 
@@ -161,8 +193,19 @@ export class Queue<T = unknown> {
   /** The latest deaths first. Pages are read as you iterate. */
   async *dead(): AsyncGenerator<DeadJob<T>> {
     type Listed = Row & Omit<DeadJob, "diedAt"> & { died_at: string };
-    for await (const [row] of rowsOf<Listed>(this.#nodes, { segments: ["queue", this.name, "dead"], query: {}, member: "jobs" })) {
-      yield { id: row.id, group: row.group ?? undefined, value: (await valueIn(row)) as T, cause: row.cause, error: row.error, diedAt: new Date(row.died_at) };
+    for await (const [row] of rowsOf<Listed>(this.#nodes, {
+      segments: ["queue", this.name, "dead"],
+      query: {},
+      member: "jobs",
+    })) {
+      yield {
+        id: row.id,
+        group: row.group ?? undefined,
+        value: (await valueIn(row)) as T,
+        cause: row.cause,
+        error: row.error,
+        diedAt: new Date(row.died_at),
+      };
     }
   }
 
@@ -181,17 +224,30 @@ export class Queue<T = unknown> {
     return (await this.#order(["cancel"], which)).jobs;
   }
 
-  async #take({ group, wait, lease = 60_000, limit }: TakeOptions, signal?: AbortSignal): Promise<{ leases: Lease<T>[]; pause: number }> {
+  async #take(
+    { group, wait, lease = 60_000, limit }: TakeOptions,
+    signal?: AbortSignal,
+  ): Promise<{ leases: Lease<T>[]; pause: number }> {
     const path = target(["queue", this.name, "take"], { group, wait: duration(wait), lease: duration(lease), limit });
     // The jobs of a lost answer come again after their lease.
-    const { body, headers, sent } = await this.#nodes.send({ method: "POST", target: path, retry: "safe", wait, waitsOut: true, signal }, takenIn<T>);
-    const leases = body.map((taken) => new Lease(this.#nodes, this.name, taken, lease, new Lifetime(sent, taken.start_within_ms)));
+    const { body, headers, sent } = await this.#nodes.send(
+      { method: "POST", target: path, retry: "safe", wait, waitsOut: true, signal },
+      takenIn<T>,
+    );
+    const leases = body.map(
+      (taken) => new Lease(this.#nodes, this.name, taken, lease, new Lifetime(sent, taken.start_within_ms)),
+    );
     return { leases, pause: retryAfter(headers) };
   }
 
   async #order(below: string[], which: object): Promise<Changed> {
     // A repeat could meet jobs that have come or died meanwhile, so the one try gets all the time.
-    const request: Request = { method: "POST", target: target(["queue", this.name, ...below]), retry: "once", each: this.#nodes.timeout };
+    const request: Request = {
+      method: "POST",
+      target: target(["queue", this.name, ...below]),
+      retry: "once",
+      each: this.#nodes.timeout,
+    };
     return (await this.#nodes.send({ ...request, ...(await encode(checked(which))) }, jsonWith<Changed>("left"))).body;
   }
 }

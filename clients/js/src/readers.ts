@@ -14,12 +14,15 @@ export function jsonWith<T extends object>(member: keyof T & string): Reader<T> 
 
 /** Reads a stored value. A node never serves one as HTML, so such an answer is a proxy's page. */
 export async function storedBytes(response: Response): Promise<ArrayBuffer> {
-  if (response.headers.get("Content-Type")?.startsWith("text/html")) throw new Error("the answer is a web page, so it is not from Ringfort");
+  if (response.headers.get("Content-Type")?.startsWith("text/html"))
+    throw new Error("the answer is a web page, so it is not from Ringfort");
   return response.arrayBuffer();
 }
 
 export function noContent({ status }: Response): Promise<void> {
-  return status === 204 ? Promise.resolve() : Promise.reject(new Error(`the answer has the status ${status}, so it is not from Ringfort`));
+  return status === 204
+    ? Promise.resolve()
+    : Promise.reject(new Error(`the answer has the status ${status}, so it is not from Ringfort`));
 }
 
 /**

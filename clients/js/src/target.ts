@@ -14,8 +14,10 @@ function hasOwnText(value: unknown): boolean {
 
 function textOf(given: unknown, name: string): string {
   const value = unboxed(given);
-  if (kindOf(value) === "Uint8Array") return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value as Uint8Array);
-  if (!hasOwnText(value)) throw new TypeError(`${name} must be text or a number, not ${typeof value === "number" ? value : kindOf(value)}`);
+  if (kindOf(value) === "Uint8Array")
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value as Uint8Array);
+  if (!hasOwnText(value))
+    throw new TypeError(`${name} must be text or a number, not ${typeof value === "number" ? value : kindOf(value)}`);
   return wellFormed(String(value), name);
 }
 
@@ -39,7 +41,8 @@ export function target(segments: string[], query: Query = {}): string {
 
 /** A prefix, a term or a time in place of the options would be ignored in silence. */
 export function checked<T extends object>(options: T): T {
-  if (kindOf(options) !== "Object") throw new TypeError(`give the options as an object with names, not as ${kindOf(options)}`);
+  if (kindOf(options) !== "Object")
+    throw new TypeError(`give the options as an object with names, not as ${kindOf(options)}`);
   return options;
 }
 

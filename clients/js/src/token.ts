@@ -39,6 +39,9 @@ async function call(source: TokenFunction): Promise<string> {
   }
 
   // The message leaves out the result, which may hold a secret.
-  if (!isToken(result)) throw new TokenError(`the token function must return one line of ASCII without spaces; its result (${typeof result}) is not one`);
+  if (!isToken(result))
+    throw new TokenError(
+      `the token function must return one line of ASCII without spaces; its result (${typeof result}) is not one`,
+    );
   return result.trim();
 }

@@ -21,7 +21,12 @@ function messageOf<T>({ key, value, expires }: Partial<Message<T>> & { key: stri
   return { key, value: value as T, ...(expires && { expires }) };
 }
 
-export async function* messagesOf<T>(nodes: Nodes, bucket: string, topic: string, signal?: AbortSignal): AsyncGenerator<Message<T>> {
+export async function* messagesOf<T>(
+  nodes: Nodes,
+  bucket: string,
+  topic: string,
+  signal?: AbortSignal,
+): AsyncGenerator<Message<T>> {
   let known = new Set<string>();
   let relistAt = RELIST_AFTER;
 
@@ -40,7 +45,8 @@ export async function* messagesOf<T>(nodes: Nodes, bucket: string, topic: string
   try {
     for await (const event of follow<T>(nodes, bucket, { prefix: topic, values: true, signal })) {
       if (event.kind === "put" && !event.presence && !known.has(event.key)) {
-        const message = "value" in event ? event : await patiently(() => read<T>(nodes, bucket, event.key, signal), signal);
+        const message =
+          "value" in event ? event : await patiently(() => read<T>(nodes, bucket, event.key, signal), signal);
         known.add(event.key);
         if (message) yield messageOf(message);
       }

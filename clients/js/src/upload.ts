@@ -92,7 +92,9 @@ export class StreamedBody {
       // `openAsBlob` gives a file's size modulo 4 GiB, so the last chunk waits until the source has really ended.
       const hasEnded = !chunk || (left === 0 && (await chunks.next()).done);
       if (hasEnded ? left !== 0 : left <= 0) {
-        throw new RangeError(`the Blob is not ${this.size} bytes long, as it claims; a file of 4 GiB or more is too large to upload`);
+        throw new RangeError(
+          `the Blob is not ${this.size} bytes long, as it claims; a file of 4 GiB or more is too large to upload`,
+        );
       }
       return chunk;
     };

@@ -27,7 +27,8 @@ const UNPACKED_BYTES_MAX = 32 * 1024 * 1024;
 /** A proxy that compresses marks an ETag as weak, but a node compares `If-Match` exactly. */
 export const strongEtag = (etag: string): string => etag.replace(/^W\//, "");
 
-export const condition = (ifMatch?: string): Record<string, string> => (ifMatch === undefined ? {} : { "If-Match": strongEtag(String(ifMatch)) });
+export const condition = (ifMatch?: string): Record<string, string> =>
+  ifMatch === undefined ? {} : { "If-Match": strongEtag(String(ifMatch)) };
 
 export function decode(bytes: Uint8Array, contentType: string): unknown {
   const kind = contentType.toLowerCase();
@@ -57,7 +58,7 @@ async function unpack(bytes: Uint8Array<ArrayBuffer>, coding: string): Promise<U
   const reader = new Blob([bytes]).stream().pipeThrough(new DecompressionStream(coding)).getReader();
   const pieces: BlobPart[] = [];
   try {
-    for (let size = 0; size <= UNPACKED_BYTES_MAX; ) {
+    for (let size = 0; size <= UNPACKED_BYTES_MAX;) {
       const { value, done } = await reader.read();
       if (done) return new Uint8Array(await new Blob(pieces).arrayBuffer());
       pieces.push(value);
@@ -73,7 +74,10 @@ async function unpack(bytes: Uint8Array<ArrayBuffer>, coding: string): Promise<U
 /** A value that cannot be read comes as its stored bytes, so that it does not hide the others. */
 export async function valueIn(row: Row): Promise<unknown> {
   if ("value" in row) return row.value;
-  const stored = row.text === undefined ? Uint8Array.from(atob(row.value_b64 ?? ""), (char) => char.charCodeAt(0)) : new TextEncoder().encode(row.text);
+  const stored =
+    row.text === undefined
+      ? Uint8Array.from(atob(row.value_b64 ?? ""), (char) => char.charCodeAt(0))
+      : new TextEncoder().encode(row.text);
   const plain = row.content_encoding ? await unpack(stored, row.content_encoding.toLowerCase()) : stored;
   return plain ? decode(plain, row.content_type ?? "") : stored;
 }

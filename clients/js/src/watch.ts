@@ -14,8 +14,7 @@ import { type Row, hasValue, valueIn } from "./values.js";
  * `expires` goes by the clock of this device. A value that has expired before you take its event comes as `delete`.
  */
 export type WatchEvent<T = unknown> =
-  | { kind: "reset" | "lost" }
-  | { kind: "put" | "delete"; key: string; presence: boolean; value?: T; expires?: Date };
+  { kind: "reset" | "lost" } | { kind: "put" | "delete"; key: string; presence: boolean; value?: T; expires?: Date };
 
 export interface WatchOptions {
   prefix?: string;
@@ -39,7 +38,7 @@ const SILENCE_MS = 15_000;
 
 async function* parse(response: Response, deadline: Deadline): AsyncGenerator<[string, Data]> {
   const reader = (response.body as ReadableStream<BufferSource>).pipeThrough(new TextDecoderStream()).getReader();
-  for (let rest = ""; ; ) {
+  for (let rest = ""; ;) {
     deadline.set(SILENCE_MS);
     const { value, done } = await reader.read();
     // The time that the caller takes for an event is no silence.
@@ -48,7 +47,8 @@ async function* parse(response: Response, deadline: Deadline): AsyncGenerator<[s
     const events = (rest + value).split("\n\n");
     rest = events.pop() ?? "";
     for (const lines of events.map((event) => event.split("\n"))) {
-      const field = (name: string): string | undefined => lines.find((line) => line.startsWith(name))?.slice(name.length);
+      const field = (name: string): string | undefined =>
+        lines.find((line) => line.startsWith(name))?.slice(name.length);
       yield [field("event: ") ?? "", JSON.parse(field("data: ") || "{}") as Data];
     }
   }
@@ -81,13 +81,18 @@ class NodeClock {
   }
 }
 
-export async function* follow<T>(nodes: Nodes, bucket: string, { prefix, values, signal }: WatchOptions): AsyncGenerator<WatchEvent<T>> {
+export async function* follow<T>(
+  nodes: Nodes,
+  bucket: string,
+  { prefix, values, signal }: WatchOptions,
+): AsyncGenerator<WatchEvent<T>> {
   async function eventOf(key: string, data: Data, clock: NodeClock): Promise<WatchEvent<T> | undefined> {
     const subject = { key, presence: data.presence ?? false };
     if (data.deleted) return { kind: "delete", ...subject };
     const value = hasValue(data) ? { value: (await valueIn(data)) as T } : {};
     const lifetime = clock.lifetime(data.expires);
-    if (data.expires === undefined || lifetime.isCertain()) return { kind: "put", ...subject, ...value, ...lifetime.asField() };
+    if (data.expires === undefined || lifetime.isCertain())
+      return { kind: "put", ...subject, ...value, ...lifetime.asField() };
     // The clock errs on the late side, so only a node can say that the value is gone.
     const now = await confirm(nodes, bucket, key, data.etag ?? "", signal);
     if (!now) return { kind: "delete", ...subject };
@@ -100,7 +105,7 @@ export async function* follow<T>(nodes: Nodes, bucket: string, { prefix, values,
   const pauses = new Pauses();
   let giveUpAt = performance.now() + nodes.timeout;
   let wasUnauthorized = false;
-  for (let url = nodes.best(pauses); !signal?.aborted; ) {
+  for (let url = nodes.best(pauses); !signal?.aborted;) {
     const deadline = new Deadline(signal);
     let wasHeard = false;
     let hasLostAccess = false;
@@ -131,7 +136,13 @@ export async function* follow<T>(nodes: Nodes, bucket: string, { prefix, values,
       }
     } catch (error) {
       // The token may have expired on its way to the node.
-      if (error instanceof Refused && error.status === 401 && typeof nodes.token === "function" && !wasHeard && !wasUnauthorized) {
+      if (
+        error instanceof Refused &&
+        error.status === 401 &&
+        typeof nodes.token === "function" &&
+        !wasHeard &&
+        !wasUnauthorized
+      ) {
         wasUnauthorized = true;
         continue;
       }

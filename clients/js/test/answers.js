@@ -16,7 +16,10 @@ export const cases = {
     const value = { note: "long enough for nginx to compress it" };
     await db.put("strong", "nginx", value);
     const { etag } = await db.get("strong", "nginx");
-    same((await all(db.scan("strong", { prefix: "nginx" }))).map((entry) => entry.etag), [etag]);
+    same(
+      (await all(db.scan("strong", { prefix: "nginx" }))).map((entry) => entry.etag),
+      [etag],
+    );
     const watch = db.watch("strong", { prefix: "nginx", values: true });
     await watch.next();
     await db.put("strong", "nginx", [value], { ifMatch: etag });
@@ -41,7 +44,10 @@ export const cases = {
     const watch = lone.watch("lww");
     await withFetch(refuseOnce, () => Promise.all([db.put("lww", "later", 1), watch.next()]));
     await watch.return();
-    same(routes.map(({ times }) => times[1] - times[0] >= 990), [true, true]);
+    same(
+      routes.map(({ times }) => times[1] - times[0] >= 990),
+      [true, true],
+    );
   },
 
   async "answers: a long Retry-After gives way to the timeout, the signal and other nodes"({ urls, token }) {
@@ -70,12 +76,15 @@ export const cases = {
 
   async "answers: a page of a proxy is no receipt, value, list or stream"({ urls, token }) {
     const db = new Client({ url: urls[0], token, discover: false, timeout: 1 });
-    await withFetch(() => new Response("<p>Sign in</p>", { headers: { "Content-Type": "text/html" } }), async () => {
-      await fails(db.put("lww", "portal", 1), UnknownOutcome);
-      await fails(db.get("lww", "portal"), Unavailable);
-      await fails(all(db.scan("lww")), Unavailable);
-      await fails(db.watch("lww", { signal: AbortSignal.timeout(5000) }).next(), Unavailable);
-    });
+    await withFetch(
+      () => new Response("<p>Sign in</p>", { headers: { "Content-Type": "text/html" } }),
+      async () => {
+        await fails(db.put("lww", "portal", 1), UnknownOutcome);
+        await fails(db.get("lww", "portal"), Unavailable);
+        await fails(all(db.scan("lww")), Unavailable);
+        await fails(db.watch("lww", { signal: AbortSignal.timeout(5000) }).next(), Unavailable);
+      },
+    );
   },
 
   async "answers: a bad value comes as bytes, and the others follow"({ db, urls, token }) {

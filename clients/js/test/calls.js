@@ -25,7 +25,10 @@ export const cases = {
     same(await db.document("tariff", { at: since }), { version: staged, value: tariff(34), since, isFinal: false });
   },
 
-  async "calls: a wait for a document stays below a proxy's minute, pauses when told, and ends at an abort"({ urls, token }) {
+  async "calls: a wait for a document stays below a proxy's minute, pauses when told, and ends at an abort"({
+    urls,
+    token,
+  }) {
     const db = new Client({ url: urls[0], token, discover: false });
     const version = await db.putDocument("hours", "8-18");
     const stop = new AbortController();
@@ -48,7 +51,8 @@ export const cases = {
     same(await found({ equals: 0 }), [0]);
     same(await found({ equals: 7n }), [7]);
     same(await found({ from: 8, before: 11, reverse: true }), [10, 9, 8]);
-    for (const query of [7, { equals: undefined }, { equals: null }, { equals: [7] }, { from: NaN }]) await fails(found(query), TypeError);
+    for (const query of [7, { equals: undefined }, { equals: null }, { equals: [7] }, { from: NaN }])
+      await fails(found(query), TypeError);
     same(await found(), [...Array(1100).keys()]);
   },
 

@@ -22,7 +22,13 @@ export async function run(base, extraCases = {}) {
   for (const [name, test] of Object.entries({ ...extraCases, ...cases })) {
     if (!name.includes(setup.only)) continue;
     const tried = test({ ...setup, base, db, kill: () => fetch(`${base}/kill`, { method: "POST" }) });
-    results.push({ name, error: await tried.then(() => null, (error) => error.stack ?? String(error)) });
+    results.push({
+      name,
+      error: await tried.then(
+        () => null,
+        (error) => error.stack ?? String(error),
+      ),
+    });
   }
   await fetch(`${base}/results`, { method: "POST", body: JSON.stringify(results) });
 }

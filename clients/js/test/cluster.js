@@ -5,12 +5,20 @@ import { all, collect, fails, same, until } from "./support.js";
 
 export const cases = {
   async "any key and value comes back from get and scan"({ db }) {
-    const rows = [["k/../x", "12"], ["k/0", null], ["k/a b+c?#%", { é: [1] }], ["k/\u2028", new Uint8Array([0, 255])]];
+    const rows = [
+      ["k/../x", "12"],
+      ["k/0", null],
+      ["k/a b+c?#%", { é: [1] }],
+      ["k/\u2028", new Uint8Array([0, 255])],
+    ];
     for (const [key, value] of rows) {
       await db.put("lww", key, value);
       same((await db.get("lww", key)).value, value);
     }
-    same((await all(db.scan("lww", { prefix: "k/" }))).map(({ key, value }) => [key, value]), rows);
+    same(
+      (await all(db.scan("lww", { prefix: "k/" }))).map(({ key, value }) => [key, value]),
+      rows,
+    );
     await db.delete("lww", "k/0");
     same(await db.get("lww", "k/0"), undefined);
     await fails(db.get("lww", ".."), TypeError);
@@ -18,7 +26,10 @@ export const cases = {
   },
 
   async "a scan goes through all pages, and a busy key takes every write"({ db }) {
-    same((await all(db.scan("many", { reverse: true }))).map(({ value }) => value.n), [...Array(1100).keys()].reverse());
+    same(
+      (await all(db.scan("many", { reverse: true }))).map(({ value }) => value.n),
+      [...Array(1100).keys()].reverse(),
+    );
     for (let number = 0; number < 70; number++) await db.put("lww", "busy", number);
     same((await db.get("lww", "busy")).value, 69);
   },
@@ -91,12 +102,20 @@ export const cases = {
     same([...keys].sort(), keys);
     await until(() => watch.found.some(({ kind }) => kind === "lost") && watch.found.at(-1).kind === "reset");
     await until(async () => (await db.put("lww", "w/\u2028", [1]), watch.found.some(({ kind }) => kind === "put")));
-    same(watch.found.find(({ kind }) => kind === "put"), { kind: "put", key: "w/\u2028", presence: false, value: [1] });
+    same(
+      watch.found.find(({ kind }) => kind === "put"),
+      { kind: "put", key: "w/\u2028", presence: false, value: [1] },
+    );
     await until(() => topic.found.length >= 22);
     const sorted = topic.found.toSorted((a, b) => (a.key < b.key ? -1 : 1));
-    same(sorted.map(({ value }) => value), [0, large, ...keys.map((_, at) => at + 1)]);
+    same(
+      sorted.map(({ value }) => value),
+      [0, large, ...keys.map((_, at) => at + 1)],
+    );
 
-    await until(async () => !(await (await db.request("GET", "/v1/presence/lww/site/7")).json()).machines.includes("n1"));
+    await until(
+      async () => !(await (await db.request("GET", "/v1/presence/lww/site/7")).json()).machines.includes("n1"),
+    );
     same(await all(db.present("lww", "site/")), [{ id: "site/7", state: "present", since, value: { v: 1 } }]);
     await presence.leave();
     same(await all(db.present("lww", "site/")), []);

@@ -52,7 +52,10 @@ export const cases = {
       same((await next(watch, ({ key }) => key === "slow/4")).kind, "delete");
       endsWithinAnHour(await next(watch, ({ key }) => key === "slow/5"));
       const messages = [await next(topic), await next(topic)];
-      same(messages.map(({ value }) => value), [3, 5]);
+      same(
+        messages.map(({ value }) => value),
+        [3, 5],
+      );
       messages.forEach(endsWithinAnHour);
       await Promise.all([scan, topic, watch].map((items) => items.return()));
     });

@@ -12,7 +12,8 @@ async function holds(db, key, wanted) {
 }
 
 /** Without probes, the nodes keep the order that a case gives them. */
-const unranked = (work) => withFetch((url, init, real) => (url.endsWith("/v1/nodes") ? Response.error() : real(url, init)), work);
+const unranked = (work) =>
+  withFetch((url, init, real) => (url.endsWith("/v1/nodes") ? Response.error() : real(url, init)), work);
 
 export const cases = {
   async "files: any source and key comes back, also behind nginx with gzip"({ db: direct, nginx, token }) {
@@ -22,7 +23,10 @@ export const cases = {
         await db.putFile("files", "k/blob", new Blob([data], { type: "application/zip" })),
         await db.putFile("files", "k/empty", new Uint8Array()),
       ];
-      same(stored.map(({ contentType }) => contentType), ["text/html", "application/zip", "application/octet-stream"]);
+      same(
+        stored.map(({ contentType }) => contentType),
+        ["text/html", "application/zip", "application/octet-stream"],
+      );
       same(await all(db.listFiles("files", { prefix: "k/" })), stored);
       for (const file of stored) {
         same(await db.fileInfo("files", file.key), file);
@@ -58,13 +62,26 @@ export const cases = {
     }
   },
 
-  async "files: an upload outlasts the timeout, and a failed condition after a lost answer is in doubt"({ db, urls, slow, lossy, token }) {
+  async "files: an upload outlasts the timeout, and a failed condition after a lost answer is in doubt"({
+    db,
+    urls,
+    slow,
+    lossy,
+    token,
+  }) {
     let tries = 0;
-    const breakLate = (url, init, real) => (init.method === "PUT" && ++tries === 1 ? pause(700).then(() => Promise.reject(new Error("cut"))) : real(url, init));
-    await withFetch(breakLate, () => new Client({ url: slow, token, discover: false, timeout: 500 }).putFile("files", "long", data));
+    const breakLate = (url, init, real) =>
+      init.method === "PUT" && ++tries === 1
+        ? pause(700).then(() => Promise.reject(new Error("cut")))
+        : real(url, init);
+    await withFetch(breakLate, () =>
+      new Client({ url: slow, token, discover: false, timeout: 500 }).putFile("files", "long", data),
+    );
     same(tries, 2);
     const losing = new Client({ url: [lossy, urls[0]], token, discover: false });
-    const error = await unranked(() => fails(losing.putFile("files", "lost", data, { ifAbsent: true }), UnknownOutcome));
+    const error = await unranked(() =>
+      fails(losing.putFile("files", "lost", data, { ifAbsent: true }), UnknownOutcome),
+    );
     same(error.cause.status, 412);
     await holds(db, "lost", data);
   },
@@ -75,7 +92,10 @@ export const cases = {
     await holds(broken, "cut", data);
     await unranked(() => holds(new Client({ url: [stalling, urls[1]], token, discover: false }), "cut", data));
     const stop = new AbortController();
-    const [aborted, replaced] = [broken.readFile("files", "cut", { signal: stop.signal }), broken.readFile("files", "cut")];
+    const [aborted, replaced] = [
+      broken.readFile("files", "cut", { signal: stop.signal }),
+      broken.readFile("files", "cut"),
+    ];
     await Promise.all([aborted.next(), replaced.next()]);
     stop.abort();
     await fails(all(aborted), Unavailable);
@@ -87,12 +107,24 @@ export const cases = {
     const db = new Client({ url: urls[0], token, discover: false, timeout: 1 });
     const whole = { ETag: `"${"a".repeat(64)}"`, "Content-Length": "4" };
     const rest = { ETag: whole.ETag, "Content-Range": "bytes 2-3/4" };
-    for (const [body, headers] of [["abcd", whole], ["Sign in", {}], ["", rest], ["CD", { ...rest, ETag: `"${"b".repeat(64)}"` }]]) {
+    for (const [body, headers] of [
+      ["abcd", whole],
+      ["Sign in", {}],
+      ["", rest],
+      ["CD", { ...rest, ETag: `"${"b".repeat(64)}"` }],
+    ]) {
       const pieces = db.readFile("files", "k");
-      await withFetch(() => new Response("ab", { headers: whole }), () => pieces.next());
-      await withFetch(() => new Response(body, { headers }), () => fails(pieces.next(), Unavailable));
+      await withFetch(
+        () => new Response("ab", { headers: whole }),
+        () => pieces.next(),
+      );
+      await withFetch(
+        () => new Response(body, { headers }),
+        () => fails(pieces.next(), Unavailable),
+      );
     }
-    const page = (url) => Response.json(url.includes("after=j") ? { files: [{ key: "k" }], next: null } : { files: [], next: "j" });
+    const page = (url) =>
+      Response.json(url.includes("after=j") ? { files: [{ key: "k" }], next: null } : { files: [], next: "j" });
     same(await withFetch(page, () => all(db.listFiles("files"))), [{ key: "k" }]);
   },
 

@@ -3,15 +3,23 @@
 import { Client, Refused, Unavailable, UnknownOutcome } from "../dist/index.js";
 import { all, fails, same, until, withFetch } from "./support.js";
 
-const taken = (fields) => Response.json({ jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", start_within_ms: 60_000, value: 1, ...fields }] });
+const taken = (fields) =>
+  Response.json({
+    jobs: [{ id: "1", group: null, try: 1, tries: 5, receipt: "r", start_within_ms: 60_000, value: 1, ...fields }],
+  });
 const page = () => new Response("<p>Sign in</p>");
 const noted = () => new Response(null, { status: 204 });
-const refusing = (status, code) => () => Response.json({ code }, { status, headers: { "Content-Type": "application/problem+json" } });
+const refusing = (status, code) => () =>
+  Response.json({ code }, { status, headers: { "Content-Type": "application/problem+json" } });
 
 /** Runs `work(queue)` while `answer(verb)` stands in for the nodes. Each failed try is an outage. */
 function withAnswers({ urls, token }, answer, work) {
   const queue = new Client({ url: urls[0], token, discover: false, timeout: 0 }).queue("jobs");
-  return withFetch((url, init, real) => (url.includes("/v1/queue/") ? answer(new URL(url).pathname.split("/").at(-1), init) : real(url, init)), () => work(queue));
+  return withFetch(
+    (url, init, real) =>
+      url.includes("/v1/queue/") ? answer(new URL(url).pathname.split("/").at(-1), init) : real(url, init),
+    () => work(queue),
+  );
 }
 
 /** Runs a worker for one job, and returns its reports and errors. `answers` replaces the answers to some verbs. */
@@ -29,7 +37,9 @@ async function workOnce(setup, handle, { answers = {}, lease, stop = new AbortCo
     return (answers[verb] ?? (verb === "take" ? taken : noted))(init);
   };
 
-  await withAnswers(setup, answer, (queue) => queue.work(handle, { lease, signal: stop.signal, onError: (error) => errors.push(error) }));
+  await withAnswers(setup, answer, (queue) =>
+    queue.work(handle, { lease, signal: stop.signal, onError: (error) => errors.push(error) }),
+  );
   return { reports, errors };
 }
 
@@ -50,7 +60,9 @@ export const cases = {
 
   async "queues: a put counts once, and a full group refuses it"({ db, urls, token, lossy }) {
     const [queue, group] = [db.queue("jobs"), "puts"];
-    await new Client({ url: [lossy, urls[1]], token, discover: false }).queue("jobs").put(1, { group, delay: 3_600_000 });
+    await new Client({ url: [lossy, urls[1]], token, discover: false })
+      .queue("jobs")
+      .put(1, { group, delay: 3_600_000 });
     same(await queue.put(2, { group, once: "a b" }), await queue.put(2, { group, once: "a b" }));
     await fails(queue.put(2, { once: "a\nb" }), TypeError);
     await until(async () => (await queue.counts()).delayed === 2);
@@ -70,8 +82,14 @@ export const cases = {
     await queue.work(handle, { group, signal: stop.signal, onError() {} });
     same(seen, ["throw", "throw", "refuse", "stop"]);
     const dead = await all(queue.dead());
-    same(dead.map(({ error }) => error.slice(0, 13)), ['{"why":"no"}', "Error: \ufffd\0😀😀"]);
-    same([await queue.retry({ id: dead[0].id }), await queue.drop({ all: true }), await queue.cancel({ group })], [{ jobs: 1, left: 0 }, 1, 1]);
+    same(
+      dead.map(({ error }) => error.slice(0, 13)),
+      ['{"why":"no"}', "Error: \ufffd\0😀😀"],
+    );
+    same(
+      [await queue.retry({ id: dead[0].id }), await queue.drop({ all: true }), await queue.cancel({ group })],
+      [{ jobs: 1, left: 0 }, 1, 1],
+    );
   },
 
   async "queues: an unreadable answer is no success and no empty queue"(setup) {
@@ -96,7 +114,13 @@ export const cases = {
   },
 
   async "queues: a worker pauses as asked, and reports after an outage"(setup) {
-    const answers = [page(), Response.json({ jobs: [] }, { headers: { "Retry-After": "1" } }), taken(), page(), noted()];
+    const answers = [
+      page(),
+      Response.json({ jobs: [] }, { headers: { "Retry-After": "1" } }),
+      taken(),
+      page(),
+      noted(),
+    ];
     const [stop, asked] = [new AbortController(), []];
     const answer = (verb) => {
       asked.push({ verb, at: performance.now() });
@@ -104,7 +128,10 @@ export const cases = {
       return answers.shift();
     };
     await withAnswers(setup, answer, (queue) => queue.work(() => {}, { signal: stop.signal, onError() {} }));
-    same([asked.map(({ verb }) => verb), asked[2].at - asked[1].at >= 990], [["take", "take", "take", "done", "done"], true]);
+    same(
+      [asked.map(({ verb }) => verb), asked[2].at - asked[1].at >= 990],
+      [["take", "take", "take", "done", "done"], true],
+    );
   },
 
   async "queues: a function that gives up a lost job has not done it"(setup) {
@@ -123,7 +150,10 @@ export const cases = {
 
   async "queues: a job that outlasts its lease is reported, unless its function could hear of that"(setup) {
     const outlast = () => new Promise((resolve) => setTimeout(resolve, 100));
-    const wrapped = (handle) => (...given) => handle(...given);
+    const wrapped =
+      (handle) =>
+      (...given) =>
+        handle(...given);
     const rows = [
       [(job) => outlast().then(() => job.id), ["done"]],
       [wrapped(outlast), ["done"]],

@@ -54,11 +54,15 @@ async function startNginx(node) {
   const placeholder = createServer();
   const url = await listen(placeholder);
   await once(placeholder.close(), "close");
-  const temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map((kind) => `${kind}_temp_path ${kind};`).join(" ");
+  const temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+    .map((kind) => `${kind}_temp_path ${kind};`)
+    .join(" ");
   const site = `server { listen ${new URL(url).host}; location / { proxy_pass ${node}; } }`;
   const http = `http { access_log off; ${temporary} gzip on; gzip_types *; ${site} }`;
   writeFileSync(`${directory}/nginx.conf`, `daemon off; master_process off; pid nginx.pid; events {} ${http}`);
-  const nginx = start("nginx", ["-p", directory, "-e", "nginx.log", "-c", "nginx.conf"], { PATH: `${process.env.PATH}:/usr/sbin` });
+  const nginx = start("nginx", ["-p", directory, "-e", "nginx.log", "-c", "nginx.conf"], {
+    PATH: `${process.env.PATH}:/usr/sbin`,
+  });
   while (!(await fetch(url).catch(() => false))) {
     if (nginx.exitCode !== null) throw new Error(`nginx ended with ${nginx.exitCode}`);
     await sleep(50);
@@ -67,7 +71,15 @@ async function startNginx(node) {
 }
 
 async function startCluster() {
-  const words = ["dev", "--nodes", "3", "--port", process.env.PORT ?? "17520", "--app", fileURLToPath(new URL("../../test-app", import.meta.url))];
+  const words = [
+    "dev",
+    "--nodes",
+    "3",
+    "--port",
+    process.env.PORT ?? "17520",
+    "--app",
+    fileURLToPath(new URL("../../test-app", import.meta.url)),
+  ];
   const dev = start(process.env.RINGFORT_BINARY ?? "ringfort", words, { RINGFORT_CORS_ORIGINS: base });
   const file = `${directory}/ringfort-dev/dev.json`;
   while (!existsSync(file)) {
@@ -76,23 +88,50 @@ async function startCluster() {
   }
   const { endpoints: urls, admin_token: token, nodes } = JSON.parse(readFileSync(file, "utf8"));
   const db = new Client({ url: urls[0], token, discover: false });
-  for (const [name, kind] of [["lww", "lww"], ["strong", "strong"], ["many", "lww"], ["files", "file"], ["jobs", "queue"]]) await db.request("PUT", `/v1/buckets/${name}`, { kind });
+  for (const [name, kind] of [
+    ["lww", "lww"],
+    ["strong", "strong"],
+    ["many", "lww"],
+    ["files", "file"],
+    ["jobs", "queue"],
+  ])
+    await db.request("PUT", `/v1/buckets/${name}`, { kind });
   const rows = [...Array(1100).keys()].map((n) => `{"id":"${String(n).padStart(4, "0")}","n":${n}}\n`);
   await db.request("POST", "/v1/buckets/many/import?format=ndjson&key=id", rows.join(""));
   await db.request("PUT", "/v1/buckets/many/indexes/n", { field: "/n", type: "number" });
   await db.request("PUT", "/v1/buckets/map", { kind: "map", fields: { balance: "strong" } });
   const slow = await relay(urls[0], (client, piece) => setTimeout(() => client.write(piece), 900));
   const lossy = await relay(urls[0], (client) => client.destroy());
-  const cutting = await relay(urls[0], (client, piece) => (client.bytesWritten < 200_000 ? client.write(piece) : client.end()));
+  const cutting = await relay(urls[0], (client, piece) =>
+    client.bytesWritten < 200_000 ? client.write(piece) : client.end(),
+  );
   const stalling = await relay(urls[0], (client, piece) => client.bytesWritten < 200_000 && client.write(piece));
   const nginx = await startNginx(urls[1]);
-  return { setup: { urls, token, slow, lossy, cutting, stalling, nginx, directory, refusedUploads, only: process.argv[3] ?? "" }, victim: nodes[0].pid };
+  return {
+    setup: {
+      urls,
+      token,
+      slow,
+      lossy,
+      cutting,
+      stalling,
+      nginx,
+      directory,
+      refusedUploads,
+      only: process.argv[3] ?? "",
+    },
+    victim: nodes[0].pid,
+  };
 }
 
 /** Stands in for a web page's backend, because a page of another origin cannot create tokens. */
 async function createBriefToken({ urls, token }) {
   const admin = new Client({ url: urls[0], token, discover: false });
-  const response = await admin.request("POST", "/v1/tokens", { name: `t-${randomUUID().slice(0, 8)}`, scopes: ["data"], ttl: "3s" });
+  const response = await admin.request("POST", "/v1/tokens", {
+    name: `t-${randomUUID().slice(0, 8)}`,
+    scopes: ["data"],
+    ttl: "3s",
+  });
   return (await response.json()).token;
 }
 
@@ -106,16 +145,30 @@ try {
       response.setHeader("Content-Type", "text/html");
       response.write('<script type="module">import { run } from "/test/cases.js"; run(location.origin);</script>');
     } else if (/^\/(dist|test)\/\w+\.js$/.test(url)) {
-      response.setHeader("Content-Type", "text/javascript; charset=utf-8").write(readFileSync(new URL(`..${url}`, import.meta.url)));
+      response
+        .setHeader("Content-Type", "text/javascript; charset=utf-8")
+        .write(readFileSync(new URL(`..${url}`, import.meta.url)));
     }
     if (url !== "/results") response.end(url === "/setup" ? JSON.stringify(setup) : undefined);
   });
-  const reported = new Promise((resolve) => server.on("request", (request) => request.url === "/results" && resolve(json(request))));
-  const flags = ["--headless", "--no-sandbox", "--disable-background-networking", "--disable-component-update", "--remote-debugging-port=0"];
+  const reported = new Promise((resolve) =>
+    server.on("request", (request) => request.url === "/results" && resolve(json(request))),
+  );
+  const flags = [
+    "--headless",
+    "--no-sandbox",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--remote-debugging-port=0",
+  ];
   const offline = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1";
-  if (process.argv[2] === "chromium") start("chromium", [...flags, offline, `--user-data-dir=${directory}/browser`, base]);
+  if (process.argv[2] === "chromium")
+    start("chromium", [...flags, offline, `--user-data-dir=${directory}/browser`, base]);
   else void run(base, streaming);
-  const results = await Promise.race([reported, sleep(hangMinutes * 60_000, [{ name: "all cases end", error: `no result after ${hangMinutes} minutes` }])]);
+  const results = await Promise.race([
+    reported,
+    sleep(hangMinutes * 60_000, [{ name: "all cases end", error: `no result after ${hangMinutes} minutes` }]),
+  ]);
   for (const { name, error } of results) console.log(error ? `not ok: ${name}\n${error}` : `ok: ${name}`);
   process.exitCode = results.length === 0 || results.some(({ error }) => error) ? 1 : 0;
 } finally {

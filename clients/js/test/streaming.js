@@ -40,7 +40,9 @@ async function sparseFile(path, bytes) {
 
 /** Runs `work` with a client of a server that passes each upload to `handle`. */
 async function withServer(handle, work) {
-  const server = createServer((request, response) => (request.method === "PUT" ? handle(request, response) : response.writeHead(404).end()));
+  const server = createServer((request, response) =>
+    request.method === "PUT" ? handle(request, response) : response.writeHead(404).end(),
+  );
   await once(server.listen(0, "127.0.0.1"), "listening");
 
   try {
@@ -166,9 +168,12 @@ export const cases = {
 
   async "streaming: a connection that breaks before the end of the body leaves no doubt"() {
     let requests = 0;
-    const breakThenRefuse = (request, response) => (++requests === 1 ? request.socket.destroy() : response.writeHead(412).end());
+    const breakThenRefuse = (request, response) =>
+      ++requests === 1 ? request.socket.destroy() : response.writeHead(412).end();
 
-    const error = await withServer(breakThenRefuse, (db) => fails(db.putFile("files", "k", new Uint8Array(BODY_BYTES)), Refused));
+    const error = await withServer(breakThenRefuse, (db) =>
+      fails(db.putFile("files", "k", new Uint8Array(BODY_BYTES)), Refused),
+    );
     same([error.status, requests], [412, 2]);
   },
 
@@ -179,7 +184,9 @@ export const cases = {
       else response.writeHead(307, { Location: "/elsewhere" }).end();
     };
 
-    const error = await withServer(loseThenRedirect, (db) => fails(db.putFile("files", "k", new Uint8Array(MIB)), UnknownOutcome));
+    const error = await withServer(loseThenRedirect, (db) =>
+      fails(db.putFile("files", "k", new Uint8Array(MIB)), UnknownOutcome),
+    );
     same(error.cause.status, 307);
   },
 

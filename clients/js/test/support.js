@@ -18,7 +18,10 @@ export async function until(holds) {
 }
 
 export async function fails(call, kind) {
-  const error = await call.then(() => "no error", (thrown) => thrown);
+  const error = await call.then(
+    () => "no error",
+    (thrown) => thrown,
+  );
   if (!(error instanceof kind)) throw new Error(`${error} is no ${kind.name}`);
   return error;
 }

@@ -39,7 +39,9 @@ export const cases = {
     const watch = collect(db.watch("lww", { prefix: "renewed/", signal: stop.signal }));
     const waited = db.waitForDocument("renewed", undefined);
     const presence = await db.arrive("lww", "renewing", { ttl: 5000, onError });
-    const worker = db.queue("jobs").work(() => stop.abort(), { group: "renewed", wait: 30_000, signal: stop.signal, onError });
+    const worker = db
+      .queue("jobs")
+      .work(() => stop.abort(), { group: "renewed", wait: 30_000, signal: stop.signal, onError });
 
     await until(() => watch.found.filter(({ kind }) => kind === "reset").length >= 3);
     same((await fails(new Client({ url: urls[0], token: await issued[0] }).get("lww", "a"), Refused)).status, 401);
@@ -80,7 +82,12 @@ export const cases = {
   async "tokens: an error, a hang and a bad result reach the caller"({ urls }) {
     for (const token of [broken, async () => broken(), hang, () => undefined, () => "", () => "Bearer secret"]) {
       const db = new Client({ url: urls, token, timeout: 1 });
-      const calls = [db.put("lww", "a", 1), db.putFile("files", "a", new Uint8Array(1)), db.watch("lww").next(), db.rank()];
+      const calls = [
+        db.put("lww", "a", 1),
+        db.putFile("files", "a", new Uint8Array(1)),
+        db.watch("lww").next(),
+        db.rank(),
+      ];
 
       for (const error of await Promise.all(calls.map((call) => fails(call, TokenError)))) {
         same(/secret|http/.test(error.message), false);
@@ -100,7 +107,8 @@ export const cases = {
   async "tokens: only a lost answer puts a write in doubt"(setup) {
     const put = async (token, losses) => {
       const db = await clientWith(setup, () => token, broken);
-      const lose = (url, init, real) => (init.method === "PUT" && losses-- > 0 ? Promise.reject(new TypeError("lost")) : real(url, init));
+      const lose = (url, init, real) =>
+        init.method === "PUT" && losses-- > 0 ? Promise.reject(new TypeError("lost")) : real(url, init);
       return withFetch(lose, () => db.put("lww", "doubted", 1));
     };
 

@@ -42,8 +42,27 @@ export const cases = {
       }
     }
     const lossy = [
-      ...[new Map([[1, 2]]), new Set([1]), new WeakMap(), Promise.resolve(1), /a/, Object.assign(new Error("a"), { code: 1 })],
-      ...[NaN, -Infinity, Object(NaN), 1n, Object(1n), Symbol("a"), Object(Symbol("a")), () => 1, new Date(NaN), [undefined], Array(1)],
+      ...[
+        new Map([[1, 2]]),
+        new Set([1]),
+        new WeakMap(),
+        Promise.resolve(1),
+        /a/,
+        Object.assign(new Error("a"), { code: 1 }),
+      ],
+      ...[
+        NaN,
+        -Infinity,
+        Object(NaN),
+        1n,
+        Object(1n),
+        Symbol("a"),
+        Object(Symbol("a")),
+        () => 1,
+        new Date(NaN),
+        [undefined],
+        Array(1),
+      ],
       ...[new Blob(["a"]).stream(), new Response("a"), [1].values(), new Hidden(), { toJSON: () => new Set() }],
       { count: 1, async *[Symbol.asyncIterator]() {} },
       await inOtherRealm("new Map([[1, 2]])"),
@@ -72,7 +91,19 @@ export const cases = {
   },
 
   async "types: a key or a term means what it says, or is refused"({ db }) {
-    for (const key of [undefined, null, {}, ["a"], NaN, new Map(), () => 1, Symbol("a"), "\ud800", new Date(0), new Uint8Array([255])]) {
+    for (const key of [
+      undefined,
+      null,
+      {},
+      ["a"],
+      NaN,
+      new Map(),
+      () => 1,
+      Symbol("a"),
+      "\ud800",
+      new Date(0),
+      new Uint8Array([255]),
+    ]) {
       await fails(db.put("lww", key, 1), TypeError);
     }
     for (const prefix of [null, {}, "\ud800", new Date(NaN)]) await fails(all(db.scan("lww", { prefix })), TypeError);
@@ -82,7 +113,10 @@ export const cases = {
       same((await db.get("lww", "7")).value, typeof key);
     }
     await db.put("lww", new Date(5).toISOString(), 5);
-    same((await all(db.scan("lww", { from: new Date(0), before: new Date(9) }))).map(({ value }) => value), [5]);
+    same(
+      (await all(db.scan("lww", { from: new Date(0), before: new Date(9) }))).map(({ value }) => value),
+      [5],
+    );
   },
 
   async "types: a presence keeps a text that looks like JSON"({ db }) {

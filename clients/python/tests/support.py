@@ -126,4 +126,8 @@ class ClusterCase(Case):
         # Each node must know the buckets before a test picks one.
         for url in cls.urls:
             with ringfort.Client(url, cls.token, discover=False) as one:
-                until(lambda one=one: set(KINDS) <= {row["name"] for row in one.request("GET", "/v1/buckets").json()["buckets"]})
+                until(
+                    lambda one=one: (
+                        set(KINDS) <= {row["name"] for row in one.request("GET", "/v1/buckets").json()["buckets"]}
+                    )
+                )

@@ -26,7 +26,9 @@ class AppTest(ClusterCase):
 
     def test_any_status_of_the_app_is_returned_even_with_the_words_of_a_node(self):
         for status in (303, 404, 429, 500, 503):
-            answer = self.db.call_app("POST", f"/app/own?status={status}", UNAVAILABLE, headers=PROBLEM | {"Location": "/"})
+            answer = self.db.call_app(
+                "POST", f"/app/own?status={status}", UNAVAILABLE, headers=PROBLEM | {"Location": "/"}
+            )
             self.assertEqual((answer.status, answer.value), (status, UNAVAILABLE))
         self.assertEqual(self.calls("own"), 5)
 
@@ -74,7 +76,11 @@ class AppTest(ClusterCase):
     def test_a_failed_method_is_not_repeated(self):
         relay = Relay(self.urls[0])
         db = self.client(relay.url, discover=False)
-        for once, relay.lose, kind in [(None, 0, ringfort.Refused), ("a", 0, ringfort.Refused), ("a", 1, ringfort.UnknownOutcome)]:
+        for once, relay.lose, kind in [
+            (None, 0, ringfort.Refused),
+            ("a", 0, ringfort.Refused),
+            ("a", 1, ringfort.UnknownOutcome),
+        ]:
             self.assertRaisesRegex(kind, "500 method_failed", db.call_object, "Counter", "fails", "fail", once=once)
         self.assertEqual(relay.writes, 4)
 

@@ -229,7 +229,9 @@ class ClientTest(ClusterCase):
         self.db.request("PUT", "/v1/sinks/out", {"buckets": ["orders"], "to": "pull"})
         self.db.put("orders", "1", {"item": 7})
         dropped = next(self.db.consume("out", lease=1))[0]
-        until(lambda: dropped["id"] in [event["id"] for batch in self.db.consume("out", follow=False) for event in batch])
+        until(
+            lambda: dropped["id"] in [event["id"] for batch in self.db.consume("out", follow=False) for event in batch]
+        )
         hours = lambda: self.db.request("GET", "/v1/sinks/out/balance").json()["hours"]
         until(lambda: not list(self.db.consume("out", follow=False)) and not any(hour["waiting"] for hour in hours()))
 

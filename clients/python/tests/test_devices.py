@@ -91,7 +91,9 @@ class DevicesTest(ClusterCase):
     def test_a_hold_that_has_failed_does_not_release_its_successor(self):
         with self.db.program("unlucky") as program:
             with program.hold("register", "again") as first:
-                self.db.request("PUT", "/v1/register/register/again", 1, headers={"Ringfort-Fence": "1", "If-Match": "*"})
+                self.db.request(
+                    "PUT", "/v1/register/register/again", 1, headers={"Ringfort-Fence": "1", "If-Match": "*"}
+                )
                 self.assertRaises(ringfort.ConditionFailed, first.save, 2)
                 second = program.hold("register", "again")
             second.save(3)

@@ -227,5 +227,7 @@ class FileAnswersTest(Case):
     def test_a_list_goes_on_after_an_empty_page(self):
         first = {"files": [], "next": None, "next_b64": "/w=="}
         last = {"files": [{"key": "k", "size": 1, "sha256": SHA256, "content_type": ""}], "next": None}
-        url = serve(self, lambda request: (200, {}, json.dumps(last if "after=%FF" in request.path else first).encode()))
+        url = serve(
+            self, lambda request: (200, {}, json.dumps(last if "after=%FF" in request.path else first).encode())
+        )
         self.assertEqual([file.key for file in self.client(url).list_files("b")], ["k"])

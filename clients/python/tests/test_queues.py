@@ -9,7 +9,16 @@ from support import Case, ClusterCase, Relay, serve, until
 
 import ringfort
 
-ROW = {"id": "1", "group": None, "try": 1, "tries": 5, "receipt": "r", "start_within_ms": 60_000, "content_type": "", "value": 1}
+ROW = {
+    "id": "1",
+    "group": None,
+    "try": 1,
+    "tries": 5,
+    "receipt": "r",
+    "start_within_ms": 60_000,
+    "content_type": "",
+    "value": 1,
+}
 TAKEN = 200, {}, json.dumps({"jobs": [ROW]}).encode()
 PAGE = 200, {}, b"<h1>Sign in</h1>"
 

@@ -38,7 +38,9 @@ def record_event(job: ringfort.Job) -> None:
 
 class Reminders(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
-        if not hmac.compare_digest(self.headers.get("Authorization", "").encode(), b"Bearer " + Path("office.secret").read_bytes()):
+        if not hmac.compare_digest(
+            self.headers.get("Authorization", "").encode(), b"Bearer " + Path("office.secret").read_bytes()
+        ):
             self.send_error(401)
             return
         reminder = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

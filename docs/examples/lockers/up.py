@@ -32,12 +32,18 @@ def cluster(port: int) -> Iterator[Any]:
     # The example must not touch another cluster.
     for name in "RINGFORT_URL", "RINGFORT_TOKEN", "RINGFORT_DATA":
         os.environ.pop(name, None)
-    with subprocess.Popen(["ringfort", "dev", "--json", "--nodes", "3", "--port", str(port)], stdout=subprocess.PIPE) as nodes:
+    with subprocess.Popen(
+        ["ringfort", "dev", "--json", "--nodes", "3", "--port", str(port)], stdout=subprocess.PIPE
+    ) as nodes:
         try:
             if not nodes.stdout or not nodes.stdout.readline():
                 sys.exit(1)
             dev = json.loads(Path("ringfort-dev/dev.json").read_text())
-            os.environ.update(RINGFORT_URL=",".join(dev["endpoints"]), RINGFORT_DATA=dev["nodes"][0]["data"], LOCKERS_OFFICE=f"127.0.0.1:{port + 18}")
+            os.environ.update(
+                RINGFORT_URL=",".join(dev["endpoints"]),
+                RINGFORT_DATA=dev["nodes"][0]["data"],
+                LOCKERS_OFFICE=f"127.0.0.1:{port + 18}",
+            )
             set_up()
             yield dev
         finally:
@@ -97,13 +103,18 @@ def enter(directory: str) -> None:
 def main(port: str = "7480") -> None:
     enter("lockers-data")
     with cluster(int(port)) as dev:
-        print(f"Sign in: {dev['console']}\nThe live list: {dev['endpoints'][0]}/data/lockers\nStop with Ctrl-C.", flush=True)
+        print(
+            f"Sign in: {dev['console']}\nThe live list: {dev['endpoints'][0]}/data/lockers\nStop with Ctrl-C.",
+            flush=True,
+        )
         send_parcels(None)
 
 
 def site(parcels: str | None = None) -> None:
     if "RINGFORT_URL" not in os.environ:
-        sys.exit("Set RINGFORT_URL to the address of a machine, and for HTTPS RINGFORT_CA to a file with the output of `ringfort ca`.")
+        sys.exit(
+            "Set RINGFORT_URL to the address of a machine, and for HTTPS RINGFORT_CA to a file with the output of `ringfort ca`."
+        )
     for name in {"RINGFORT_CA", "RINGFORT_DATA"} & os.environ.keys():
         os.environ[name] = os.path.abspath(os.environ[name])
     os.environ.setdefault("LOCKERS_OFFICE", "127.0.0.1:7498")

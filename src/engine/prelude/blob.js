@@ -10,7 +10,8 @@ import { bytesOf, isObject, wellFormed, withoutBom } from "./text.js";
 export let bytesOfBlob;
 
 /** @type {(value: unknown) => value is Blob} Also one of a bundled library, whose bytes cannot be read at once. */
-export const isAnyBlob = (value) => isObject(value) && ["Blob", "File"].includes(Reflect.get(value, Symbol.toStringTag));
+export const isAnyBlob = (value) =>
+  isObject(value) && ["Blob", "File"].includes(Reflect.get(value, Symbol.toStringTag));
 
 /** @type {(part: unknown, options?: Options) => Bytes} */
 function bytesOfPart(part, options) {
@@ -40,16 +41,30 @@ export class Blob {
     this.#type = /[^ -~]/.test(type) ? "" : type.toLowerCase();
   }
 
-  get size() { return this.#bytes.length; }
-  get type() { return this.#type; }
+  get size() {
+    return this.#bytes.length;
+  }
+  get type() {
+    return this.#type;
+  }
 
   /** @type {(start?: number, end?: number, type?: unknown) => Blob} */
-  slice(start, end, type) { return new Blob([this.#bytes.subarray(start, end)], { type }); }
-  stream() { return new BodyStream({ bytes: this.#bytes.slice() }); }
+  slice(start, end, type) {
+    return new Blob([this.#bytes.subarray(start, end)], { type });
+  }
+  stream() {
+    return new BodyStream({ bytes: this.#bytes.slice() });
+  }
 
-  async text() { return withoutBom(native.decode("utf-8", this.#bytes, false) ?? ""); }
-  async bytes() { return this.#bytes.slice(); }
-  async arrayBuffer() { return this.#bytes.slice().buffer; }
+  async text() {
+    return withoutBom(native.decode("utf-8", this.#bytes, false) ?? "");
+  }
+  async bytes() {
+    return this.#bytes.slice();
+  }
+  async arrayBuffer() {
+    return this.#bytes.slice().buffer;
+  }
 }
 
 export class File extends Blob {
@@ -68,6 +83,10 @@ export class File extends Blob {
     this.#lastModified = Number(options?.lastModified ?? Date.now()) || 0;
   }
 
-  get name() { return this.#name; }
-  get lastModified() { return this.#lastModified; }
+  get name() {
+    return this.#name;
+  }
+  get lastModified() {
+    return this.#lastModified;
+  }
 }

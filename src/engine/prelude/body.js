@@ -24,7 +24,8 @@ const asJson = (bytes) => JSON.parse(asText(bytes));
 const isForm = (body) => Reflect.get(body, Symbol.toStringTag) === "FormData";
 
 /** @type {(body: object) => boolean} Whether a body takes more than its text. */
-export const hasBytes = (body) => body instanceof ArrayBuffer || ArrayBuffer.isView(body) || isStream(body) || isAnyBlob(body) || isForm(body);
+export const hasBytes = (body) =>
+  body instanceof ArrayBuffer || ArrayBuffer.isView(body) || isStream(body) || isAnyBlob(body) || isForm(body);
 
 /** @type {(body: object) => { type?: string, content: Content }} */
 function extractBytes(body) {
@@ -52,7 +53,8 @@ export function extract(body, headers) {
     return { headers: type ? withDefaultType(headers, type) : headers, content };
   }
 
-  const type = body instanceof URLSearchParams ? "application/x-www-form-urlencoded;charset=UTF-8" : "text/plain;charset=UTF-8";
+  const type =
+    body instanceof URLSearchParams ? "application/x-www-form-urlencoded;charset=UTF-8" : "text/plain;charset=UTF-8";
   return { headers: withDefaultType(headers, type), content: { bytes: wellFormed(body) } };
 }
 
@@ -88,17 +90,35 @@ export class Body {
   }
 
   /** @returns {BodyStream | null} */
-  get body() { return this.#content && (this.#stream ??= new BodyStream(this.#content)); }
-  get bodyUsed() { return this.#content !== null && this.#content.bytes === undefined; }
+  get body() {
+    return this.#content && (this.#stream ??= new BodyStream(this.#content));
+  }
+  get bodyUsed() {
+    return this.#content !== null && this.#content.bytes === undefined;
+  }
 
-  text() { return read(this.#content, asText); }
-  json() { return read(this.#content, asJson); }
-  bytes() { return read(this.#content, asArray); }
-  arrayBuffer() { return read(this.#content, (bytes) => asArray(bytes).buffer); }
-  formData() { return read(this.#content, (bytes) => decodeForm(bytes, this.headers.get("content-type") ?? "")); }
+  text() {
+    return read(this.#content, asText);
+  }
+  json() {
+    return read(this.#content, asJson);
+  }
+  bytes() {
+    return read(this.#content, asArray);
+  }
+  arrayBuffer() {
+    return read(this.#content, (bytes) => asArray(bytes).buffer);
+  }
+  formData() {
+    return read(this.#content, (bytes) => decodeForm(bytes, this.headers.get("content-type") ?? ""));
+  }
 
   blob() {
-    const type = this.headers.get("content-type")?.split(";").map((part) => part.trim()).join(";");
+    const type = this.headers
+      .get("content-type")
+      ?.split(";")
+      .map((part) => part.trim())
+      .join(";");
     return read(this.#content, (bytes) => new Blob([bytes], { type: type?.includes("/") ? type : "" }));
   }
 }

@@ -13,7 +13,8 @@ const refusal = () => new DOMException("the value cannot be cloned", "DataCloneE
 export const tagOf = (value) => Object.prototype.toString.call(value).slice("[object ".length, -1);
 
 /** @type {(target: object, key: string, value: unknown, enumerable: boolean) => object} Assigning would obey a key `__proto__`. */
-const define = (target, key, value, enumerable) => Object.defineProperty(target, key, { value, enumerable, writable: true, configurable: true });
+const define = (target, key, value, enumerable) =>
+  Object.defineProperty(target, key, { value, enumerable, writable: true, configurable: true });
 
 /** @type {(value: object, seen: Map<object, object>) => object} A copy without the members, which may refer back to it. */
 function shellOf(value, seen) {
@@ -61,7 +62,12 @@ function clone(value, seen) {
 /** @type {(value: unknown, options?: { transfer?: Iterable<ArrayBuffer> }) => unknown} */
 export function structuredClone(value, options) {
   const buffers = [...(options?.transfer ?? [])];
-  if (buffers.some((buffer, index) => !(buffer instanceof ArrayBuffer) || buffer.detached || buffers.indexOf(buffer) < index)) throw refusal();
+  if (
+    buffers.some(
+      (buffer, index) => !(buffer instanceof ArrayBuffer) || buffer.detached || buffers.indexOf(buffer) < index,
+    )
+  )
+    throw refusal();
   const copy = clone(value, new Map());
   for (const buffer of buffers) buffer.transfer(0);
   return copy;

@@ -50,7 +50,8 @@ function showMembers(value, walk) {
 function show(value, walk) {
   if (typeof value === "string") return JSON.stringify(cut(value));
   if (typeof value === "function") return `[function ${cut(value.name)}]`;
-  if (!isObject(value) || value instanceof Error || value instanceof RegExp || value instanceof URL) return cut(String(value));
+  if (!isObject(value) || value instanceof Error || value instanceof RegExp || value instanceof URL)
+    return cut(String(value));
   if (value instanceof Date) return value.toJSON() ?? "Invalid Date";
   if (value instanceof ArrayBuffer) return `[ArrayBuffer of ${value.byteLength} bytes]`;
   if (value instanceof Request) return `[Request ${value.method} ${cut(value.url)}]`;
@@ -78,7 +79,13 @@ function partOf(level, value) {
 }
 
 /** @type {(level: Level) => (...values: unknown[]) => void} */
-const logger = (level) => (...values) => native.log(level, values.map((value) => partOf(level, value)));
+const logger =
+  (level) =>
+  (...values) =>
+    native.log(
+      level,
+      values.map((value) => partOf(level, value)),
+    );
 
 const info = logger("info");
 const debug = logger("debug");
@@ -86,11 +93,23 @@ const error = logger("error");
 const ignore = () => {};
 
 export const console = {
-  debug, trace: debug,
-  info, log: info, dir: info, table: info, group: info, groupCollapsed: info,
+  debug,
+  trace: debug,
+  info,
+  log: info,
+  dir: info,
+  table: info,
+  group: info,
+  groupCollapsed: info,
   warn: logger("warn"),
   error,
-  clear: ignore, count: ignore, countReset: ignore, groupEnd: ignore, time: ignore, timeEnd: ignore, timeLog: ignore,
+  clear: ignore,
+  count: ignore,
+  countReset: ignore,
+  groupEnd: ignore,
+  time: ignore,
+  timeEnd: ignore,
+  timeLog: ignore,
 
   /** @type {(holds: unknown, ...values: unknown[]) => void} */
   assert(holds, ...values) {

@@ -31,7 +31,8 @@ export class RingfortError extends Error {
  */
 function segment(name) {
   // Otherwise a missing id would read and write the key "undefined".
-  if (typeof name !== "string" || name === "") throw new TypeError("a bucket, key or document needs a string that is not empty");
+  if (typeof name !== "string" || name === "")
+    throw new TypeError("a bucket, key or document needs a string that is not empty");
   return encodeURIComponent(name);
 }
 
@@ -45,7 +46,9 @@ const isJsonType = (type) => /^[^;]*[/+]json\s*(;|$)/i.test(type);
 async function valueOf(response) {
   const { headers } = response;
   // The node serves XML and HTML as downloads, and names their stored type apart.
-  const type = headers.has("content-encoding") ? "" : (headers.get("ringfort-content-type") ?? headers.get("content-type") ?? "");
+  const type = headers.has("content-encoding")
+    ? ""
+    : (headers.get("ringfort-content-type") ?? headers.get("content-type") ?? "");
   if (isJsonType(type)) return response.json();
   const bytes = await response.bytes();
   // Text in another encoding stays bytes, so that storing it again changes nothing.
@@ -71,15 +74,22 @@ export function valueOfText(type, text) {
 /** @typedef {{ key: string | Uint8Array, at: string, etag?: string, value?: unknown }} Entry */
 
 const LIST_OPTIONS = new Map([
-  ["prefix", "string"], ["from", "string"], ["before", "string"], ["after", "string"],
-  ["limit", "number"], ["reverse", "boolean"], ["values", "boolean"],
+  ["prefix", "string"],
+  ["from", "string"],
+  ["before", "string"],
+  ["after", "string"],
+  ["limit", "number"],
+  ["reverse", "boolean"],
+  ["values", "boolean"],
 ]);
 
 /** @type {(name: string, given: unknown) => string} */
 function listParameter(name, given) {
   if (name === "after" && given instanceof Uint8Array) return `after_b64=${encodeURIComponent(given.toBase64())}`;
   if (typeof given !== LIST_OPTIONS.get(name)) {
-    throw new TypeError("the options of ctx.list are the strings prefix, from, before and after, the number limit, and the booleans reverse and values");
+    throw new TypeError(
+      "the options of ctx.list are the strings prefix, from, before and after, the number limit, and the booleans reverse and values",
+    );
   }
   return `${name}=${encodeURIComponent(/** @type {string} */ (given))}`;
 }
@@ -87,7 +97,11 @@ function listParameter(name, given) {
 /** @type {(row: ListedRow) => Entry} */
 function entryOf(row) {
   if (row.siblings) {
-    throw Object.assign(new RingfortError(), { status: 300, code: "siblings", message: "siblings: a key has several values; list them with ctx.request" });
+    throw Object.assign(new RingfortError(), {
+      status: 300,
+      code: "siblings",
+      message: "siblings: a key has several values; list them with ctx.request",
+    });
   }
 
   let { value } = row;
@@ -112,7 +126,10 @@ export function contentOf(body, headers) {
   }
 
   // A promise or a function would be stored as {} or null.
-  if (typeof body === "symbol" || (body instanceof Object && body.constructor !== Object && (JSON.stringify(body) ?? "{}") === "{}")) {
+  if (
+    typeof body === "symbol" ||
+    (body instanceof Object && body.constructor !== Object && (JSON.stringify(body) ?? "{}") === "{}")
+  ) {
     throw new TypeError("a value must be text, bytes or what JSON can hold; is an await missing?");
   }
   return incomingResponse(200, withDefaultType(wireOf(headers), "application/json"), toJson(body));
@@ -138,7 +155,10 @@ async function checked(pending, absent, isAnswer = (response) => response.ok) {
 
 /** @type {(key: string, value: unknown) => unknown} */
 function refuseLosses(key, value) {
-  const isLost = typeof value === "number" ? !Number.isFinite(value) : typeof value === "object" && value !== null && (Symbol.toStringTag in value);
+  const isLost =
+    typeof value === "number"
+      ? !Number.isFinite(value)
+      : typeof value === "object" && value !== null && Symbol.toStringTag in value;
   if (!isLost) return value;
   // Not in the message, which a report keeps only if it is fixed.
   if (key !== "") native.log("error", ["JSON cannot hold the field", key]);
@@ -158,7 +178,13 @@ export function toJson(value) {
 }
 
 const DURATIONS = ["delay", "ttl", "backoff"];
-const UNITS = new Map([["ms", 1], ["s", 1000], ["m", 60_000], ["h", 3_600_000], ["d", 86_400_000]]);
+const UNITS = new Map([
+  ["ms", 1],
+  ["s", 1000],
+  ["m", 60_000],
+  ["h", 3_600_000],
+  ["d", 86_400_000],
+]);
 
 /** @type {(name: string, given: unknown) => string | number} */
 function jobOption(name, given) {
@@ -171,7 +197,8 @@ function jobOption(name, given) {
     if (typeof given === "number" && given === given >>> 0) return given;
     throw new TypeError("the tries of a job must be a whole number");
   }
-  if (!DURATIONS.includes(name)) throw new TypeError("the options of a job are group, delay, ttl, tries, backoff and, for ctx.enqueue, once");
+  if (!DURATIONS.includes(name))
+    throw new TypeError("the options of a job are group, delay, ttl, tries, backoff and, for ctx.enqueue, once");
   return durationMs(given);
 }
 
@@ -258,7 +285,11 @@ export class Context {
       if (typeof source === "function") source().then(enqueue, reject);
       else enqueue(source);
     });
-    return signal ? pending.finally(() => { signal.removeEventListener("abort", abort); }) : pending;
+    return signal
+      ? pending.finally(() => {
+          signal.removeEventListener("abort", abort);
+        })
+      : pending;
   }
 
   /**
@@ -271,8 +302,10 @@ export class Context {
    */
   async call(name, id, method, argument, options = {}) {
     // A mistyped option must not become a call without a key.
-    if (typeof options !== "object" || Object.keys(options).some((option) => option !== "once")) throw new TypeError("the only option of ctx.call is { once }");
-    if ([name, id, method].some((part) => typeof part !== "string")) throw new TypeError("ctx.call needs a class, an id and a method as strings");
+    if (typeof options !== "object" || Object.keys(options).some((option) => option !== "once"))
+      throw new TypeError("the only option of ctx.call is { once }");
+    if ([name, id, method].some((part) => typeof part !== "string"))
+      throw new TypeError("ctx.call needs a class, an id and a method as strings");
     const json = () => toJson({ class: name, id, method, argument, once: options.once });
     const response = await checked(this.#send(OBJECTS, "POST", "/v1/app/call", json));
     return response && /** @type {{ result: unknown }} */ (await response.json()).result;
@@ -286,9 +319,17 @@ export class Context {
    */
   async fetch(server, path = "", { method = "GET", headers, body, signal } = {}) {
     const content = () => contentOf(body ?? undefined, headers);
-    if (body !== undefined && body !== null && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a body needs a method such as POST");
-    if (this.#about.servers.includes(server) && !serverLanes.has(server)) serverLanes.set(server, new Lane(native.requestsMax[2]));
-    const pending = this.#send(serverLanes.get(server) ?? STORE, method, `server:${segment(server)} ${path}`, content, signal);
+    if (body !== undefined && body !== null && /^(GET|HEAD)$/i.test(method))
+      throw new TypeError("a body needs a method such as POST");
+    if (this.#about.servers.includes(server) && !serverLanes.has(server))
+      serverLanes.set(server, new Lane(native.requestsMax[2]));
+    const pending = this.#send(
+      serverLanes.get(server) ?? STORE,
+      method,
+      `server:${segment(server)} ${path}`,
+      content,
+      signal,
+    );
     return checked(pending, undefined, (response) => response.headers.has("ringfort-server"));
   }
 
@@ -310,7 +351,9 @@ export class Context {
   async list(bucket, options = {}) {
     if (typeof options !== "object") throw new TypeError("the options of ctx.list are an object");
     // A missing id must not become a list of all devices.
-    const given = Object.entries({ ...options, values: options.values ?? true }).filter(([name, value]) => name === "prefix" || (value ?? null) !== null);
+    const given = Object.entries({ ...options, values: options.values ?? true }).filter(
+      ([name, value]) => name === "prefix" || (value ?? null) !== null,
+    );
     const query = given.map(([name, value]) => listParameter(name, value)).join("&");
 
     const response = await checked(this.request("GET", `/v1/kv/${segment(bucket)}?${query}`));
@@ -356,8 +399,10 @@ export class Context {
   #write(method, bucket, key, value, options) {
     const { ttl, ifMatch, ifAbsent, contentType, idempotencyKey, ...unknown } = options;
     // A mistyped condition must not become a write without one.
-    if (Object.keys(unknown).length > 0) throw new TypeError("the options are ttl, ifMatch, ifAbsent, contentType and idempotencyKey");
-    if ("ifMatch" in options && !ifMatch && !ifAbsent) throw new TypeError("ifMatch needs an ETag; a new key needs ifAbsent");
+    if (Object.keys(unknown).length > 0)
+      throw new TypeError("the options are ttl, ifMatch, ifAbsent, contentType and idempotencyKey");
+    if ("ifMatch" in options && !ifMatch && !ifAbsent)
+      throw new TypeError("ifMatch needs an ETag; a new key needs ifAbsent");
     /** @type {Record<string, string>} */
     const headers = {};
     if (ifMatch) headers["if-match"] = ifMatch;
@@ -389,9 +434,13 @@ export class Context {
     if (typeof options !== "object") throw new TypeError("the options of a job are an object");
     const { once, ...others } = options;
     if ("once" in options && typeof once !== "string") throw new TypeError("once must be a string");
-    const pairs = Object.entries(jobOptions(others)).map(([name, given]) => `${name}=${encodeURIComponent(given)}${DURATIONS.includes(name) ? "ms" : ""}`);
+    const pairs = Object.entries(jobOptions(others)).map(
+      ([name, given]) => `${name}=${encodeURIComponent(given)}${DURATIONS.includes(name) ? "ms" : ""}`,
+    );
     const headers = typeof once === "string" ? { "idempotency-key": encodeURI(once) } : undefined;
-    const response = await checked(this.request("POST", `/v1/queue/${segment(queue)}?${pairs.join("&")}`, value, headers));
+    const response = await checked(
+      this.request("POST", `/v1/queue/${segment(queue)}?${pairs.join("&")}`, value, headers),
+    );
     return response && /** @type {{ id: string, duplicate: boolean }} */ (await response.json());
   }
 
@@ -401,7 +450,8 @@ export class Context {
    * @returns {Promise<{ value: unknown, version: number, final: boolean } | null>}
    */
   async document(name, { at } = {}) {
-    const query = at === undefined ? "" : `?at=${encodeURIComponent(typeof at === "string" ? at : new Date(at).toISOString())}`;
+    const query =
+      at === undefined ? "" : `?at=${encodeURIComponent(typeof at === "string" ? at : new Date(at).toISOString())}`;
     const found = await checked(this.request("GET", `/v1/documents/${segment(name)}${query}`), "no_version");
     if (!found) return null;
     const version = Number(found.headers.get("etag")?.slice(1, -1));
@@ -419,4 +469,8 @@ export class Context {
   }
 }
 
-Object.defineProperty(Context.prototype, "waitUntil", missingMember("Ringfort lacks ctx.waitUntil; await the work, or make it a job with ctx.enqueue"));
+Object.defineProperty(
+  Context.prototype,
+  "waitUntil",
+  missingMember("Ringfort lacks ctx.waitUntil; await the work, or make it a job with ctx.enqueue"),
+);

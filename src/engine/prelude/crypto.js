@@ -7,7 +7,17 @@ import { bytesOf } from "./text.js";
 
 /** @typedef {import("./keys.js").CryptoKey} CryptoKey */
 
-const INTEGER_ARRAYS = [Uint8Array, Uint8ClampedArray, Uint16Array, Uint32Array, BigUint64Array, Int8Array, Int16Array, Int32Array, BigInt64Array];
+const INTEGER_ARRAYS = [
+  Uint8Array,
+  Uint8ClampedArray,
+  Uint16Array,
+  Uint32Array,
+  BigUint64Array,
+  Int8Array,
+  Int16Array,
+  Int32Array,
+  BigInt64Array,
+];
 const RANDOM_BYTES_MAX = 65_536;
 
 /** @type {(bytes: Uint8Array<ArrayBuffer> | undefined) => Uint8Array<ArrayBuffer>} */
@@ -20,15 +30,19 @@ function succeeded(bytes) {
 const aesGcm = (usage) => async (algorithm, key, data) => {
   const { name, iv, additionalData, tagLength = 128 } = algorithmOf(algorithm, ["AES-GCM"]);
   const { bytes } = stateOf(key, [usage, name]);
-  if (bytesOf(iv).length !== 12 || Number(tagLength) !== 128) throw unsupported("AES-GCM with another iv than 12 bytes, or another tagLength than 128");
+  if (bytesOf(iv).length !== 12 || Number(tagLength) !== 128)
+    throw unsupported("AES-GCM with another iv than 12 bytes, or another tagLength than 128");
 
-  return succeeded(native[usage](bytes, bytesOf(iv), additionalData === undefined ? "" : bytesOf(additionalData), bytesOf(data))).buffer;
+  return succeeded(
+    native[usage](bytes, bytesOf(iv), additionalData === undefined ? "" : bytesOf(additionalData), bytesOf(data)),
+  ).buffer;
 };
 
 /** @type {(bits: unknown) => number} */
 function byteLength(bits) {
   const length = Number(bits ?? NaN) / 8;
-  if (!Number.isInteger(length) || length < 1) throw new DOMException("the length must be a positive multiple of 8", "OperationError");
+  if (!Number.isInteger(length) || length < 1)
+    throw new DOMException("the length must be a positive multiple of 8", "OperationError");
   return length;
 }
 
@@ -70,10 +84,17 @@ const subtle = {
     const { name, hash, saltLength } = algorithmOf(given, ["HMAC", "RSASSA-PKCS1-v1_5", "RSA-PSS", "ECDSA", "Ed25519"]);
     const { algorithm, bytes } = stateOf(key, ["verify", name]);
     const hashName = name === "ECDSA" ? hashOf(hash) : (algorithm.hash?.name ?? "");
-    if (name === "RSA-PSS" && hashName !== `SHA-${Number(saltLength) * 8}`) throw unsupported("RSA-PSS with a saltLength other than that of its hash");
+    if (name === "RSA-PSS" && hashName !== `SHA-${Number(saltLength) * 8}`)
+      throw unsupported("RSA-PSS with a saltLength other than that of its hash");
 
     const scheme = algorithm.namedCurve ?? name;
-    const isValid = native.verify(scheme, hashName, [bytes, algorithm.publicExponent ?? ""], bytesOf(data), bytesOf(signature));
+    const isValid = native.verify(
+      scheme,
+      hashName,
+      [bytes, algorithm.publicExponent ?? ""],
+      bytesOf(data),
+      bytesOf(signature),
+    );
     if (isValid === undefined) throw unsupported(`${scheme} with ${hashName}`);
     return isValid;
   },
@@ -97,22 +118,26 @@ const subtle = {
   async exportKey(format, key) {
     const { type, algorithm, bytes, extractable, usages } = stateOf(key);
     if (!extractable) throw new DOMException("the key is not extractable", "InvalidAccessError");
-    if (type !== "secret" || (format !== "raw" && format !== "jwk")) throw unsupported(`the export of a ${type} key as ${format}`);
+    if (type !== "secret" || (format !== "raw" && format !== "jwk"))
+      throw unsupported(`the export of a ${type} key as ${format}`);
     if (format === "raw") return bytes.slice().buffer;
 
     const k = bytes.toBase64({ alphabet: "base64url", omitPadding: true });
     return { key_ops: [...usages], ext: true, kty: "oct", k, alg: jwkAlgorithms(algorithm)[0] };
   },
 };
-for (const name of ["wrapKey", "unwrapKey"]) Object.defineProperty(subtle, name, missingMember("Ringfort lacks wrapKey and unwrapKey"));
+for (const name of ["wrapKey", "unwrapKey"])
+  Object.defineProperty(subtle, name, missingMember("Ringfort lacks wrapKey and unwrapKey"));
 
 export const crypto = {
   subtle,
 
   /** @type {(array: ArrayBufferView) => ArrayBufferView} */
   getRandomValues(array) {
-    if (!INTEGER_ARRAYS.some((type) => array instanceof type)) throw new DOMException("the array must hold integers", "TypeMismatchError");
-    if (array.byteLength > RANDOM_BYTES_MAX) throw new DOMException("the array has more than 65,536 bytes", "QuotaExceededError");
+    if (!INTEGER_ARRAYS.some((type) => array instanceof type))
+      throw new DOMException("the array must hold integers", "TypeMismatchError");
+    if (array.byteLength > RANDOM_BYTES_MAX)
+      throw new DOMException("the array has more than 65,536 bytes", "QuotaExceededError");
     bytesOf(array).set(succeeded(native.random(array.byteLength)));
     return array;
   },

@@ -11,7 +11,18 @@ import { native } from "./native.js";
 
 export const DATE_OPTIONS = ["year", "month", "day", "weekday", "dateStyle"];
 export const TIME_OPTIONS = ["hour", "minute", "second", "fractionalSecondDigits", "timeStyle"];
-const COMPONENTS = ["weekday", "era", "year", "month", "day", "hour", "minute", "second", "fractionalSecondDigits", "timeZoneName"];
+const COMPONENTS = [
+  "weekday",
+  "era",
+  "year",
+  "month",
+  "day",
+  "hour",
+  "minute",
+  "second",
+  "fractionalSecondDigits",
+  "timeZoneName",
+];
 
 const FAR_FUTURE_MS = Date.UTC(9000);
 /** The calendar repeats after 400 years, and with it the rules of each zone. */
@@ -34,7 +45,10 @@ export function flatten(options) {
 /** @type {(options: Options, needed: string[], defaults: string[][]) => Options} Adds the three numbers of a date or time. */
 export function withDefaults(options, needed, defaults) {
   if (hasAny(options, needed)) return flatten(options);
-  return { ...flatten(options), ...Object.fromEntries(defaults.flatMap((names) => names.slice(0, 3)).map((name) => [name, "numeric"])) };
+  return {
+    ...flatten(options),
+    ...Object.fromEntries(defaults.flatMap((names) => names.slice(0, 3)).map((name) => [name, "numeric"])),
+  };
 }
 
 /** @type {(locale: Locale, options: Options) => unknown} */
@@ -72,8 +86,10 @@ function fieldsOf(locale, options) {
   let pattern = patternOf(locale, options);
   const digits = countOption(options, "fractionalSecondDigits", 1, 3);
   if (digits) {
-    if (!options.second || !options.minute) throw new RangeError("Ringfort lacks a format with fractionalSecondDigits and without minute and second");
-    if (options.weekday && !options.day) throw new RangeError("Ringfort lacks a format with fractionalSecondDigits, a weekday and no day");
+    if (!options.second || !options.minute)
+      throw new RangeError("Ringfort lacks a format with fractionalSecondDigits and without minute and second");
+    if (options.weekday && !options.day)
+      throw new RangeError("Ringfort lacks a format with fractionalSecondDigits, a weekday and no day");
     pattern = pattern.replace(/\{s\d\}/, `$&${locale.digits.decimal}{S${digits}}`);
   }
 
@@ -148,7 +164,11 @@ export class DateTimeFormat {
 
   /** @returns {(date?: unknown) => string} As in Node, only the parts have narrow spaces. */
   get format() {
-    return (date) => this.formatToParts(date).map((part) => part.value).join("").replaceAll("\u202f", " ");
+    return (date) =>
+      this.formatToParts(date)
+        .map((part) => part.value)
+        .join("")
+        .replaceAll("\u202f", " ");
   }
 
   /** @type {(date?: unknown) => { type: string, value: string }[]} */
@@ -176,7 +196,9 @@ export class DateTimeFormat {
 
     const name = names && (year >= names.since || this.#zone === "UTC") && names.byOffset[offset];
     if (name) return name;
-    throw new RangeError(`Ringfort lacks the ${style} name of ${this.#zone} in ${year} for ${this.#tag}; use timeZoneName: "${style}Offset"`);
+    throw new RangeError(
+      `Ringfort lacks the ${style} name of ${this.#zone} in ${year} for ${this.#tag}; use timeZoneName: "${style}Offset"`,
+    );
   }
 
   /** @returns {Options} */

@@ -8,12 +8,16 @@ const BuiltinDate = globalThis.Date;
 let movedMs = 0;
 
 /** @type {(ms: number) => void} Follows the node's clock, which `ringfort app test` moves. */
-export function moveClock(ms) { movedMs = ms; }
+export function moveClock(ms) {
+  movedMs = ms;
+}
 export const systemNow = BuiltinDate.now;
 const now = () => systemNow() + movedMs;
 
-const ISO = /^(\d{4}|[+-]\d{6})(?:-(\d\d)(?:-(\d\d))?)?(?:T(\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?(?:Z|([+-])([01]\d|2[0-3]):?([0-5]\d))?)?$/i;
-const CLOCK = /(?<![\da-z:+])(?<!(?:gmt|utc?|z)\s*-)(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?(?=$|[\s+z-])(?:\s+([ap])m\b)?/;
+const ISO =
+  /^(\d{4}|[+-]\d{6})(?:-(\d\d)(?:-(\d\d))?)?(?:T(\d\d):(\d\d)(?::(\d\d)(?:\.(\d+))?)?(?:Z|([+-])([01]\d|2[0-3]):?([0-5]\d))?)?$/i;
+const CLOCK =
+  /(?<![\da-z:+])(?<!(?:gmt|utc?|z)\s*-)(\d\d?):(\d\d?)(?::(\d\d?)(?:\.(\d+))?)?(?=$|[\s+z-])(?:\s+([ap])m\b)?/;
 const ZONE = /(?<![a-z])(z|utc?|gmt|[ecmp][sd]t)(?![a-z])/;
 const OFFSET = /(?:^|\s)([+-])(?:(\d\d?):([0-5]\d)|(\d\d?)(\d\d)|(\d\d?))(?=$|\s)/;
 /** Numbers and words. A hyphen must directly follow one. */
@@ -36,12 +40,14 @@ function timeOfDay([hour = "0", minute = "0", second = "0", fraction = "", half]
   if (Number(minute) > 59 || Number(second) > 59 || (half && Number(hour) > 12)) return NaN;
 
   const hours = half ? (Number(hour) % 12) + (half === "p" ? 12 : 0) : Number(hour);
-  const ms = hours * HOUR_MS + Number(minute) * 60_000 + Number(second) * 1000 + Number(fraction.slice(0, 3).padEnd(3, "0"));
+  const ms =
+    hours * HOUR_MS + Number(minute) * 60_000 + Number(second) * 1000 + Number(fraction.slice(0, 3).padEnd(3, "0"));
   return ms > 24 * HOUR_MS ? NaN : ms;
 }
 
 /** @type {(digits: Digits) => number} */
-const offsetOf = ([sign, hours = "0", minutes = "0"]) => (sign === "-" ? -1 : 1) * (Number(hours) * HOUR_MS + Number(minutes) * 60_000);
+const offsetOf = ([sign, hours = "0", minutes = "0"]) =>
+  (sign === "-" ? -1 : 1) * (Number(hours) * HOUR_MS + Number(minutes) * 60_000);
 
 /** @type {(text: string, allowsWords: boolean) => number} Reads "7/1/26", "2026/07/01" or "wed, 1 jul 2026". */
 function parseCalendar(text, allowsWords) {
@@ -61,7 +67,10 @@ function parseCalendar(text, allowsWords) {
   const startsWithYear = first < 1 || first > 31;
   /** @type {(year: number) => number} */
   const fullYear = (year) => (year >= 100 ? year : year + (year < 50 ? 2000 : 1900));
-  if (namedMonth) return startsWithYear ? midnightOf(fullYear(first), namedMonth, second) : midnightOf(fullYear(second), namedMonth, first);
+  if (namedMonth)
+    return startsWithYear
+      ? midnightOf(fullYear(first), namedMonth, second)
+      : midnightOf(fullYear(second), namedMonth, first);
   return startsWithYear ? midnightOf(fullYear(first), second, third) : midnightOf(fullYear(third), first, second);
 }
 
@@ -84,7 +93,9 @@ function parseInformal(text) {
   tail = tail.replace(ZONE, " ").replace(OFFSET, " ");
 
   const day = parseCalendar(`${head} ${tail}`, /\d/.test(head));
-  return day + timeOfDay(clock?.slice(1) ?? []) - (offset ? offsetOf(offset.slice(1).filter(Boolean)) : zoneHours * HOUR_MS);
+  return (
+    day + timeOfDay(clock?.slice(1) ?? []) - (offset ? offsetOf(offset.slice(1).filter(Boolean)) : zoneHours * HOUR_MS)
+  );
 }
 
 /** @type {(value: unknown) => number} */
@@ -94,7 +105,9 @@ function parse(value) {
 
   const iso = ISO.exec(text);
   const ms = iso
-    ? midnightOf(Number(iso[1]), Number(iso[2] ?? 1), Number(iso[3] ?? 1)) + timeOfDay(iso.slice(4, 8)) - offsetOf(iso.slice(8))
+    ? midnightOf(Number(iso[1]), Number(iso[2] ?? 1), Number(iso[3] ?? 1)) +
+      timeOfDay(iso.slice(4, 8)) -
+      offsetOf(iso.slice(8))
     : parseInformal(text.toLowerCase().replace(/\s\([^()]*\)/g, " "));
   return Math.abs(ms) <= 8.64e15 ? ms : NaN;
 }
@@ -121,10 +134,13 @@ export function Date(...values) {
 
 Object.defineProperty(Date, "length", { value: BuiltinDate.length });
 Object.defineProperty(Date, "prototype", { value: BuiltinDate.prototype });
-for (const value of [now, BuiltinDate.UTC, parse]) Object.defineProperty(Date, value.name, { value, writable: true, configurable: true });
+for (const value of [now, BuiltinDate.UTC, parse])
+  Object.defineProperty(Date, value.name, { value, writable: true, configurable: true });
 BuiltinDate.prototype.constructor = Date;
 
 for (const name of /** @type {const} */ (["toString", "toTimeString"])) {
   const builtin = BuiltinDate.prototype[name];
-  BuiltinDate.prototype[name] = function () { return builtin.call(this).replace(/GMT\+0000$/, "$& (Coordinated Universal Time)"); };
+  BuiltinDate.prototype[name] = function () {
+    return builtin.call(this).replace(/GMT\+0000$/, "$& (Coordinated Universal Time)");
+  };
 }

@@ -35,23 +35,53 @@ export class Event {
     this.#init = { ...init };
   }
 
-  get type() { return this.#type; }
-  get bubbles() { return Boolean(this.#init.bubbles); }
-  get cancelable() { return Boolean(this.#init.cancelable); }
-  get composed() { return Boolean(this.#init.composed); }
-  get isTrusted() { return this.#dispatch.isTrusted; }
-  get timeStamp() { return this.#timeStamp; }
-  get defaultPrevented() { return this.#isPrevented; }
-  get cancelBubble() { return this.#cancelBubble; }
+  get type() {
+    return this.#type;
+  }
+  get bubbles() {
+    return Boolean(this.#init.bubbles);
+  }
+  get cancelable() {
+    return Boolean(this.#init.cancelable);
+  }
+  get composed() {
+    return Boolean(this.#init.composed);
+  }
+  get isTrusted() {
+    return this.#dispatch.isTrusted;
+  }
+  get timeStamp() {
+    return this.#timeStamp;
+  }
+  get defaultPrevented() {
+    return this.#isPrevented;
+  }
+  get cancelBubble() {
+    return this.#cancelBubble;
+  }
   /** @returns {EventTarget | null} */
-  get target() { return this.#dispatch.target; }
-  get currentTarget() { return this.#dispatch.isActive ? this.target : null; }
-  get eventPhase() { return this.#dispatch.isActive ? 2 : 0; }
+  get target() {
+    return this.#dispatch.target;
+  }
+  get currentTarget() {
+    return this.#dispatch.isActive ? this.target : null;
+  }
+  get eventPhase() {
+    return this.#dispatch.isActive ? 2 : 0;
+  }
 
-  composedPath() { return this.#dispatch.isActive ? [this.target] : []; }
-  preventDefault() { this.#isPrevented = this.cancelable; }
-  stopPropagation() { this.#cancelBubble = true; }
-  stopImmediatePropagation() { this.#dispatch.isStopped = true; }
+  composedPath() {
+    return this.#dispatch.isActive ? [this.target] : [];
+  }
+  preventDefault() {
+    this.#isPrevented = this.cancelable;
+  }
+  stopPropagation() {
+    this.#cancelBubble = true;
+  }
+  stopImmediatePropagation() {
+    this.#dispatch.isStopped = true;
+  }
 }
 
 export class CustomEvent extends Event {
@@ -66,7 +96,9 @@ export class CustomEvent extends Event {
     this.#detail = init?.detail ?? null;
   }
 
-  get detail() { return this.#detail; }
+  get detail() {
+    return this.#detail;
+  }
 }
 
 /** @type {(options?: ListenerOptions | boolean) => ListenerOptions} */
@@ -78,7 +110,9 @@ export class EventTarget {
 
   /** @type {(type: unknown, callback: Callback, capture: unknown) => Listener | undefined} */
   #find(type, callback, capture) {
-    return this.#listeners.values().find((it) => it.callback === callback && it.type === `${type}` && it.capture === Boolean(capture));
+    return this.#listeners
+      .values()
+      .find((it) => it.callback === callback && it.type === `${type}` && it.capture === Boolean(capture));
   }
 
   /** @type {(type: unknown, callback: Callback | null, options?: ListenerOptions | boolean) => void} */
@@ -155,7 +189,9 @@ export class AbortSignal extends EventTarget {
   }
 
   /** @type {(reason?: unknown) => AbortSignal} */
-  static abort(reason) { return abort(new AbortSignal(INTERNAL), reason); }
+  static abort(reason) {
+    return abort(new AbortSignal(INTERNAL), reason);
+  }
 
   /** @type {(ms: number) => AbortSignal} */
   static timeout(ms) {
@@ -176,9 +212,15 @@ export class AbortSignal extends EventTarget {
     return signal;
   }
 
-  get aborted() { return this.#reason !== undefined; }
-  get reason() { return this.#reason; }
-  get onabort() { return this.#onabort ?? null; }
+  get aborted() {
+    return this.#reason !== undefined;
+  }
+  get reason() {
+    return this.#reason;
+  }
+  get onabort() {
+    return this.#onabort ?? null;
+  }
   set onabort(handler) {
     if (this.#onabort === undefined) this.addEventListener("abort", (event) => this.#onabort?.(event));
     this.#onabort = handler ?? null;
@@ -192,8 +234,12 @@ export class AbortSignal extends EventTarget {
 export class AbortController {
   #signal = new AbortSignal(INTERNAL);
 
-  get signal() { return this.#signal; }
+  get signal() {
+    return this.#signal;
+  }
 
   /** @param {unknown} [reason] */
-  abort(reason) { abort(this.#signal, reason); }
+  abort(reason) {
+    abort(this.#signal, reason);
+  }
 }

@@ -19,15 +19,21 @@ import { Response } from "./response.js";
  */
 export function checkExports(exports, about) {
   for (const name of about.jobs) {
-    if (typeof exports[name] !== "function") throw new TypeError(`app.toml names app:${name}, so the code needs \`export function ${name}\``);
+    if (typeof exports[name] !== "function")
+      throw new TypeError(`app.toml names app:${name}, so the code needs \`export function ${name}\``);
   }
   return Object.entries(about.classes).flatMap(([name, format]) => {
     const methods = /** @type {Class | undefined} */ (exports[name]);
-    if (methods?.constructor !== Object) throw new TypeError(`app.toml names objects.${name}, so the code needs \`export const ${name} = { … }\``);
-    if (format > 1 && typeof methods.migrate !== "function") throw new TypeError(`${name} has a format above 1, so it needs migrate(state, from)`);
-    if (typeof methods.initial === "function") throw new TypeError(`${name}.initial must be the first state, not a function`);
+    if (methods?.constructor !== Object)
+      throw new TypeError(`app.toml names objects.${name}, so the code needs \`export const ${name} = { … }\``);
+    if (format > 1 && typeof methods.migrate !== "function")
+      throw new TypeError(`${name} has a format above 1, so it needs migrate(state, from)`);
+    if (typeof methods.initial === "function")
+      throw new TypeError(`${name}.initial must be the first state, not a function`);
     toJson(methods.initial);
-    return Object.keys(methods).filter((key) => typeof methods[key] === "function" && key !== "migrate").map((key) => `${name}.${key}`);
+    return Object.keys(methods)
+      .filter((key) => typeof methods[key] === "function" && key !== "migrate")
+      .map((key) => `${name}.${key}`);
   });
 }
 
@@ -45,10 +51,12 @@ export async function runExport(exports, json, ctx, about) {
   if ("job" in call) {
     if (systemNow() >= call.start_by) return "late";
     const { text, value_b64: bytes, ...job } = call.job;
-    if (!("value" in job)) job.value = bytes === undefined ? valueOfText(job.content_type, text ?? "") : Uint8Array.fromBase64(bytes);
+    if (!("value" in job))
+      job.value = bytes === undefined ? valueOfText(job.content_type, text ?? "") : Uint8Array.fromBase64(bytes);
     const answer = await run(job, ctx);
     // `return ctx.fetch(…)` must not take a refusal for success.
-    if (answer instanceof Response && !answer.ok) throw new Error(`the export returned a Response with status ${String(answer.status)}`);
+    if (answer instanceof Response && !answer.ok)
+      throw new Error(`the export returned a Response with status ${String(answer.status)}`);
     return "";
   }
   const result = await run(call.input, ctx);

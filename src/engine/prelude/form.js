@@ -17,7 +17,10 @@ function entryOf(name, value, fileName) {
     if (fileName !== undefined) throw new TypeError("only a Blob can have a file name");
     return [wellFormed(name), wellFormed(value)];
   }
-  return [wellFormed(name), value instanceof File && fileName === undefined ? value : new File([value], fileName ?? "blob", value)];
+  return [
+    wellFormed(name),
+    value instanceof File && fileName === undefined ? value : new File([value], fileName ?? "blob", value),
+  ];
 }
 
 export class FormData {
@@ -36,13 +39,19 @@ export class FormData {
   }
 
   /** @type {(name: unknown) => Entry[1] | null} */
-  get(name) { return this.getAll(name)[0] ?? null; }
+  get(name) {
+    return this.getAll(name)[0] ?? null;
+  }
 
   /** @type {(name: unknown) => boolean} */
-  has(name) { return this.get(name) !== null; }
+  has(name) {
+    return this.get(name) !== null;
+  }
 
   /** @type {(name: unknown, value: unknown, fileName?: unknown) => void} */
-  append(name, value, fileName) { this.#entries.push(entryOf(name, value, fileName)); }
+  append(name, value, fileName) {
+    this.#entries.push(entryOf(name, value, fileName));
+  }
 
   /** @type {(name: unknown, value: unknown, fileName?: unknown) => void} */
   set(name, value, fileName) {
@@ -53,16 +62,25 @@ export class FormData {
   }
 
   /** @type {(name: unknown) => void} */
-  delete(name) { this.#entries = this.#entries.filter((entry) => entry[0] !== wellFormed(name)); }
+  delete(name) {
+    this.#entries = this.#entries.filter((entry) => entry[0] !== wellFormed(name));
+  }
 
   /** @returns {Generator<Entry>} */
   *entries() {
-    for (let index = 0; index < this.#entries.length; index++) yield /** @type {Entry} */ (this.#entries[index]?.slice());
+    for (let index = 0; index < this.#entries.length; index++)
+      yield /** @type {Entry} */ (this.#entries[index]?.slice());
   }
 
-  keys() { return this.entries().map((entry) => entry[0]); }
-  values() { return this.entries().map((entry) => entry[1]); }
-  [Symbol.iterator]() { return this.entries(); }
+  keys() {
+    return this.entries().map((entry) => entry[0]);
+  }
+  values() {
+    return this.entries().map((entry) => entry[1]);
+  }
+  [Symbol.iterator]() {
+    return this.entries();
+  }
 
   /** @type {(visit: (value: Entry[1], name: string, form: FormData) => void, self?: unknown) => void} */
   forEach(visit, self) {
@@ -86,7 +104,11 @@ export function encodeForm(form) {
     const [name, value] = entryOf(...entry);
     const head = `--${boundary}\r\nContent-Disposition: form-data; name="${escapeName(withCrLf(name))}"`;
     if (typeof value === "string") return [`${head}\r\n\r\n${withCrLf(value)}\r\n`];
-    return [`${head}; filename="${escapeName(value.name)}"\r\nContent-Type: ${value.type || "application/octet-stream"}\r\n\r\n`, bytesOfBlob(value), "\r\n"];
+    return [
+      `${head}; filename="${escapeName(value.name)}"\r\nContent-Type: ${value.type || "application/octet-stream"}\r\n\r\n`,
+      bytesOfBlob(value),
+      "\r\n",
+    ];
   });
   return { type: `multipart/form-data; boundary=${boundary}`, bytes: concat([...pieces, `--${boundary}--\r\n`]) };
 }
@@ -94,14 +116,20 @@ export function encodeForm(form) {
 /** @type {(header: string) => Map<string | undefined, string | undefined>} */
 function parametersOf(header) {
   const found = header.matchAll(/;\s*([\w*]+)=(?:"((?:\\"(?!;|$)|[^"])*)"|([^\s;]*))/g);
-  return new Map(Array.from(found, ([, name, quoted, bare]) => [name?.toLowerCase(), quoted?.replaceAll('\\"', '"') ?? bare]));
+  return new Map(
+    Array.from(found, ([, name, quoted, bare]) => [name?.toLowerCase(), quoted?.replaceAll('\\"', '"') ?? bare]),
+  );
 }
 
 /** @type {(head: string, body: Uint8Array) => Entry} */
 function decodePart(head, body) {
   const lines = head.split("\r\n");
   /** @type {(name: string) => string | undefined} */
-  const header = (name) => lines.find((line) => line.toLowerCase().startsWith(`${name}:`))?.slice(name.length + 1).trim();
+  const header = (name) =>
+    lines
+      .find((line) => line.toLowerCase().startsWith(`${name}:`))
+      ?.slice(name.length + 1)
+      .trim();
 
   const parameters = parametersOf(header("content-disposition") ?? "");
   const name = parameters.get("name");
@@ -111,7 +139,10 @@ function decodePart(head, body) {
   const fileName = extended === undefined ? parameters.get("filename") : decodeURIComponent(extended);
   const bytes = header("content-transfer-encoding") === "base64" ? Uint8Array.fromBase64(utf8(body)) : body;
   if (fileName === undefined) return [unescapeName(name), utf8(bytes)];
-  return [unescapeName(name), new File([bytes], unescapeName(fileName), { type: header("content-type") ?? "text/plain" })];
+  return [
+    unescapeName(name),
+    new File([bytes], unescapeName(fileName), { type: header("content-type") ?? "text/plain" }),
+  ];
 }
 
 /** @type {(bytes: Uint8Array, boundary: string | undefined) => Generator<Entry>} */
@@ -124,7 +155,7 @@ function* decodeMultipart(bytes, boundary) {
   const first = `\r\n${text}`.indexOf(delimiter);
   if (first < 0) throw new TypeError("the form does not have its boundary");
 
-  for (let start = first + delimiter.length - 2; !text.startsWith("--", start); ) {
+  for (let start = first + delimiter.length - 2; !text.startsWith("--", start);) {
     const headEnd = text.indexOf("\r\n\r\n", start);
     const end = text.indexOf(delimiter, start);
     if (!text.startsWith("\r\n", start) || headEnd < 0 || end <= headEnd || headEnd - start > HEAD_BYTES_MAX) {
@@ -144,7 +175,9 @@ export function decodeForm(bytes, type) {
   }
 
   const form = new FormData();
-  const entries = isMultipart ? decodeMultipart(asArray(bytes), parametersOf(type).get("boundary")) : new URLSearchParams(utf8(bytes));
+  const entries = isMultipart
+    ? decodeMultipart(asArray(bytes), parametersOf(type).get("boundary"))
+    : new URLSearchParams(utf8(bytes));
   for (const [name, value] of entries) form.append(name, value);
   return form;
 }

@@ -37,12 +37,24 @@ interface Native {
   /** `scheme` is Ed25519, or the hash of an HMAC. */
   sign(scheme: string, secret: Bytes, data: Bytes): Uint8Array<ArrayBuffer> | undefined;
   /** `scheme` is an algorithm or a curve. Undefined if it does not exist with this hash. */
-  verify(scheme: string, hash: string, key: [bytes: Bytes, rsaExponent: Bytes], data: Bytes, signature: Bytes): boolean | undefined;
+  verify(
+    scheme: string,
+    hash: string,
+    key: [bytes: Bytes, rsaExponent: Bytes],
+    data: Bytes,
+    signature: Bytes,
+  ): boolean | undefined;
   /** Modulus and exponent. */
   parseRsaKey(spki: Bytes): Uint8Array[] | undefined;
   encrypt(key: Bytes, nonce: Bytes, additional: Bytes, data: Bytes): Uint8Array<ArrayBuffer> | undefined;
   decrypt: Native["encrypt"];
-  pbkdf2(hash: string, password: Bytes, salt: Bytes, iterations: number, length: number): Uint8Array<ArrayBuffer> | undefined;
+  pbkdf2(
+    hash: string,
+    password: Bytes,
+    salt: Bytes,
+    iterations: number,
+    length: number,
+  ): Uint8Array<ArrayBuffer> | undefined;
 
   /** The line of `../locales.ndjson` with this name. */
   localeTable(name: string): string | undefined;
@@ -51,7 +63,13 @@ interface Native {
   zoneName(name: string): string | undefined;
   /** In seconds east of Greenwich. */
   zoneOffset(zone: string, unixSeconds: number): number | undefined;
-  collator(locale: string, sensitivity: string, caseFirst: string, numeric: boolean | undefined, ignoresPunctuation: boolean): ((left: unknown, right: unknown) => number) | undefined;
+  collator(
+    locale: string,
+    sensitivity: string,
+    caseFirst: string,
+    numeric: boolean | undefined,
+    ignoresPunctuation: boolean,
+  ): ((left: unknown, right: unknown) => number) | undefined;
   /** Makes it falsy, with the type "undefined", like a browser's `document.all`. */
   makeUndetectable(value: object): void;
 }

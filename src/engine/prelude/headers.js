@@ -47,7 +47,10 @@ function valuesOf(wire, name) {
 /** @type {(wire: string, name: string) => string} */
 function without(wire, name) {
   if (!wire.includes(name)) return wire;
-  return wire.split("\n").filter((_, index, lines) => lines[index - (index % 2)] !== name).join("\n");
+  return wire
+    .split("\n")
+    .filter((_, index, lines) => lines[index - (index % 2)] !== name)
+    .join("\n");
 }
 
 /** @type {(wire: string) => Pair[]} */
@@ -74,10 +77,14 @@ function sortedPairs(wire) {
 const separator = (name) => (name === "cookie" ? "; " : ", ");
 
 /** @type {(wire: string) => string} A copy combines repeated names and trims the result, which shows only after an empty value. */
-const combined = (wire) => sortedPairs(wire).map((pair) => `${pair[0]}\n${pair[1].replace(/ $/, "")}\n`).join("");
+const combined = (wire) =>
+  sortedPairs(wire)
+    .map((pair) => `${pair[0]}\n${pair[1].replace(/ $/, "")}\n`)
+    .join("");
 
 /** @type {(wire: string, type: string) => string} */
-export const withDefaultType = (wire, type) => (wire && valuesOf(wire, "content-type").length > 0 ? wire : `${wire}content-type\n${type}\n`);
+export const withDefaultType = (wire, type) =>
+  wire && valuesOf(wire, "content-type").length > 0 ? wire : `${wire}content-type\n${type}\n`;
 
 /** @type {(init: unknown) => string} Checks what `new Headers` takes. */
 export let wireOf;
@@ -117,13 +124,19 @@ export class Headers {
     return values.length > 1 ? values.join(separator(key)) : (values[0] ?? null);
   }
 
-  getSetCookie() { return valuesOf(this.#wire, "set-cookie"); }
+  getSetCookie() {
+    return valuesOf(this.#wire, "set-cookie");
+  }
 
   /** @type {(name: unknown) => boolean} */
-  has(name) { return valuesOf(this.#wire, checkedName(name)).length > 0; }
+  has(name) {
+    return valuesOf(this.#wire, checkedName(name)).length > 0;
+  }
 
   /** @type {(name: unknown, value: unknown) => void} */
-  append(name, value) { this.#become(this.#wire + field(name, value)); }
+  append(name, value) {
+    this.#become(this.#wire + field(name, value));
+  }
 
   /** @type {(name: unknown, value: unknown) => void} */
   set(name, value) {
@@ -132,7 +145,9 @@ export class Headers {
   }
 
   /** @type {(name: unknown) => void} */
-  delete(name) { this.#become(without(this.#wire, checkedName(name))); }
+  delete(name) {
+    this.#become(without(this.#wire, checkedName(name)));
+  }
 
   /** @returns {Generator<Pair>} */
   *entries() {
@@ -144,9 +159,15 @@ export class Headers {
     }
   }
 
-  keys() { return this.entries().map((pair) => pair[0]); }
-  values() { return this.entries().map((pair) => pair[1]); }
-  [Symbol.iterator]() { return this.entries(); }
+  keys() {
+    return this.entries().map((pair) => pair[0]);
+  }
+  values() {
+    return this.entries().map((pair) => pair[1]);
+  }
+  [Symbol.iterator]() {
+    return this.entries();
+  }
 
   /** @type {(visit: (value: string, name: string, headers: Headers) => void, self?: unknown) => void} */
   forEach(visit, self) {

@@ -43,13 +43,33 @@ const rejections = new WeakMap();
  */
 function trackRejection(promise, reason, isHandled) {
   if (isHandled) clearTimeout(rejections.get(promise) ?? 0);
-  else rejections.set(promise, setTimeout(() => { native.noteUnhandled(reason); }));
+  else
+    rejections.set(
+      promise,
+      setTimeout(() => {
+        native.noteUnhandled(reason);
+      }),
+    );
 }
 
 Object.defineProperty(globalThis, "__ringfortRejection", { value: trackRejection });
 const classes = {
-  AbortController, AbortSignal, Blob, CryptoKey, CustomEvent, Event, EventTarget, File, FormData, Headers, Request, Response,
-  TextDecoder, TextEncoder, URL, URLSearchParams,
+  AbortController,
+  AbortSignal,
+  Blob,
+  CryptoKey,
+  CustomEvent,
+  Event,
+  EventTarget,
+  File,
+  FormData,
+  Headers,
+  Request,
+  Response,
+  TextDecoder,
+  TextEncoder,
+  URL,
+  URLSearchParams,
 };
 // Libraries and `structuredClone` tell these from plain objects by the tag.
 for (const { name, prototype } of Object.values(classes)) {
@@ -59,7 +79,17 @@ for (const { name, prototype } of Object.values(classes)) {
 const now = performance.now.bind(performance);
 Object.assign(globalThis, { performance: { now, timeOrigin: globalThis.Date.now() - now() } });
 
-Object.assign(globalThis, classes, { Date, Intl, RingfortError, clearTimeout, console, crypto, self: globalThis, setTimeout, structuredClone });
+Object.assign(globalThis, classes, {
+  Date,
+  Intl,
+  RingfortError,
+  clearTimeout,
+  console,
+  crypto,
+  self: globalThis,
+  setTimeout,
+  structuredClone,
+});
 
 /**
  * @param {number} call
@@ -76,8 +106,11 @@ export async function start(call, evaluated, exports, json) {
     if (about.is_test) return native.respond(call, 200, "", JSON.stringify(testNames(exports.default)));
 
     const methods = checkExports(exports, about);
-    const found = exports.default ?? (methods.length + about.jobs.length > 0 ? { fetch: () => new Response(null, { status: 404 }) } : undefined);
-    if (typeof found?.fetch !== "function") throw new TypeError("the default export needs a method fetch(request, ctx)");
+    const found =
+      exports.default ??
+      (methods.length + about.jobs.length > 0 ? { fetch: () => new Response(null, { status: 404 }) } : undefined);
+    if (typeof found?.fetch !== "function")
+      throw new TypeError("the default export needs a method fetch(request, ctx)");
     handler = found;
     native.respond(call, 200, "", JSON.stringify(methods));
   } catch (error) {
@@ -115,7 +148,12 @@ export async function fetch(call, method, url, headers, body, fleet, id) {
 export async function invoke(call, json) {
   try {
     const ctx = new Context(call, about, null);
-    native.respond(call, 200, "", await (about.is_test ? runTest(named.default, json, ctx, about) : runExport(named, json, ctx, about)));
+    native.respond(
+      call,
+      200,
+      "",
+      await (about.is_test ? runTest(named.default, json, ctx, about) : runExport(named, json, ctx, about)),
+    );
   } catch (error) {
     // Nobody else sees why a job or a timer has to try again.
     if (error instanceof RingfortError && error.status > 500) console.warn(error.message);

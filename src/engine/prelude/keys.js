@@ -64,16 +64,25 @@ export class CryptoKey {
     throw new TypeError("only crypto.subtle makes a CryptoKey");
   }
 
-  get type() { return stateOf(this).type; }
-  get extractable() { return stateOf(this).extractable; }
-  get usages() { return [...stateOf(this).usages]; }
-  get algorithm() { return { ...stateOf(this).algorithm }; }
+  get type() {
+    return stateOf(this).type;
+  }
+  get extractable() {
+    return stateOf(this).extractable;
+  }
+  get usages() {
+    return [...stateOf(this).usages];
+  }
+  get algorithm() {
+    return { ...stateOf(this).algorithm };
+  }
 }
 
 /** @type {(data: unknown, member: string, expected: Record<string, string>) => Uint8Array} */
 function jwkBytes(data, member, expected) {
   const jwk = /** @type {Jwk} */ (data);
-  if (typeof jwk[member] !== "string" || Object.entries(expected).some(([name, value]) => jwk[name] !== value)) throw invalidKey();
+  if (typeof jwk[member] !== "string" || Object.entries(expected).some(([name, value]) => jwk[name] !== value))
+    throw invalidKey();
 
   try {
     return Uint8Array.fromBase64(jwk[member].replaceAll("-", "+").replaceAll("_", "/"));
@@ -109,7 +118,10 @@ function importSecret(format, data, { name, hash, length }) {
 
 /** @type {Importer} */
 function importRsa(format, data, { name, hash }) {
-  const numbers = format === "jwk" ? ["n", "e"].map((member) => jwkBytes(data, member, { kty: "RSA" })) : native.parseRsaKey(bytesOf(data));
+  const numbers =
+    format === "jwk"
+      ? ["n", "e"].map((member) => jwkBytes(data, member, { kty: "RSA" }))
+      : native.parseRsaKey(bytesOf(data));
   const [bytes, publicExponent] = (numbers ?? []).map((number) => number.slice(number.findIndex(Boolean)));
   if (!bytes || !publicExponent) throw invalidKey();
 
@@ -142,7 +154,10 @@ function importPoint(format, data, { name, namedCurve }) {
 /** @type {Importer} */
 function importPrivate(format, data, { name }) {
   if (name !== "Ed25519") throw unsupported(`private keys for ${name}; it signs with Ed25519 and HMAC`);
-  const bytes = format === "jwk" ? afterPrefix(jwkBytes(data, "d", { kty: "OKP", crv: name }), "", 32) : afterPrefix(data, ED25519_PKCS8, 32);
+  const bytes =
+    format === "jwk"
+      ? afterPrefix(jwkBytes(data, "d", { kty: "OKP", crv: name }), "", 32)
+      : afterPrefix(data, ED25519_PKCS8, 32);
   return { type: "private", algorithm: { name }, bytes };
 }
 
@@ -168,20 +183,27 @@ export function jwkAlgorithms({ name, hash, length, namedCurve }) {
 function checkRestrictions({ alg, ext, key_ops: operations, use }, { algorithm, extractable, usages }) {
   if (alg !== undefined && !jwkAlgorithms(algorithm).includes(alg)) throw invalidKey();
   if (use !== undefined && use !== (algorithm.name === "AES-GCM" ? "enc" : "sig")) throw invalidKey();
-  if ((ext === false && extractable) || (operations && usages.some((usage) => !operations.includes(usage)))) throw invalidKey();
+  if ((ext === false && extractable) || (operations && usages.some((usage) => !operations.includes(usage))))
+    throw invalidKey();
 }
 
 /** @type {(format: string, data: unknown, algorithm: unknown, extractable: unknown, usages: Iterable<string>) => Promise<CryptoKey>} */
 export async function importKey(format, data, given, extractable, usages) {
-  if (!["raw", "jwk", "spki", "pkcs8"].includes(format)) throw new TypeError("the format of a key is raw, jwk, spki or pkcs8");
+  if (!["raw", "jwk", "spki", "pkcs8"].includes(format))
+    throw new TypeError("the format of a key is raw, jwk, spki or pkcs8");
   const algorithm = algorithmOf(given, Object.keys(IMPORTERS));
   const jwk = format === "jwk" ? /** @type {Jwk} */ (data) : undefined;
-  const importer = format === "pkcs8" || jwk?.d !== undefined ? importPrivate : /** @type {Importer} */ (IMPORTERS[algorithm.name]);
+  const importer =
+    format === "pkcs8" || jwk?.d !== undefined ? importPrivate : /** @type {Importer} */ (IMPORTERS[algorithm.name]);
   const material = importer(format, data, algorithm);
 
   const wanted = new Set(usages);
   const allowed = (USAGES[material.type] ?? USAGES[algorithm.name] ?? []).filter((usage) => wanted.has(usage));
-  if (wanted.size > allowed.length || (wanted.size === 0 && material.type !== "public") || (extractable && algorithm.name === "PBKDF2")) {
+  if (
+    wanted.size > allowed.length ||
+    (wanted.size === 0 && material.type !== "public") ||
+    (extractable && algorithm.name === "PBKDF2")
+  ) {
     throw new DOMException("the usages do not fit the key", "SyntaxError");
   }
 

@@ -25,7 +25,11 @@ const NAMED = {
 const HISTORY = Array.from({ length: 361 }, (_, back) => Date.UTC(2030, -2 * back, 15));
 
 /** @type {(axes: import("./locale-tables.js").Axes) => Options[]} In the order of `indexOf`. */
-const combinations = (axes) => Object.entries(axes).reduce((all, [name, values]) => all.flatMap((some) => values.map((value) => ({ ...some, [name]: value }))), [{}]);
+const combinations = (axes) =>
+  Object.entries(axes).reduce(
+    (all, [name, values]) => all.flatMap((some) => values.map((value) => ({ ...some, [name]: value }))),
+    [{}],
+  );
 
 /** @type {<T>(list: T[], item: T) => number} */
 function intern(list, item) {
@@ -42,13 +46,15 @@ function partAt(locale, options, type, times) {
 /** @type {(locale: string, options: Options, names: string[][]) => string} */
 function patternOf(locale, options, names) {
   const parts = new Intl.DateTimeFormat(locale, { timeZone: "UTC", ...options }).formatToParts(SAMPLE);
-  return parts.map(({ type, value }) => {
-    const letter = Object.keys(FIELDS).find((known) => FIELDS[known] === type);
-    if (type === "literal") return value;
-    if (type === "timeZoneName") return "{z}";
-    if (/^\d+$/.test(value)) return `{${letter}${value.length === 2 ? 2 : 1}}`;
-    return `{${letter}#${intern(names, partAt(locale, options, type, NAMED[type] ?? []))}}`;
-  }).join("");
+  return parts
+    .map(({ type, value }) => {
+      const letter = Object.keys(FIELDS).find((known) => FIELDS[known] === type);
+      if (type === "literal") return value;
+      if (type === "timeZoneName") return "{z}";
+      if (/^\d+$/.test(value)) return `{${letter}${value.length === 2 ? 2 : 1}}`;
+      return `{${letter}#${intern(names, partAt(locale, options, type, NAMED[type] ?? []))}}`;
+    })
+    .join("");
 }
 
 /** @type {(locale: string) => Pick<Locale, "patterns" | "names" | "dates" | "joins" | "times" | "styles">} */
@@ -65,7 +71,9 @@ function patternsOf(locale) {
   const clock = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
   const dates = table(DATES, (date) => (date.era && !date.year ? null : pattern(date)));
   const joins = table(DATES, (date) => {
-    const join = pattern({ ...date, ...clock }).replace(pattern(date), "{date}").replace(pattern(clock), "{time}");
+    const join = pattern({ ...date, ...clock })
+      .replace(pattern(date), "{date}")
+      .replace(pattern(clock), "{time}");
     return join.includes("{date}") && join.includes("{time}") ? join : null;
   });
   const times = table(TIMES, (time) => {
@@ -83,10 +91,13 @@ for (const name of process.argv.slice(2).filter((name) => name !== "Factory")) {
   const { timeZone } = new Intl.DateTimeFormat("en", { timeZone: name }).resolvedOptions();
   if (timeZone !== name) aliases[name] = timeZone;
 
-  offsets.set(timeZone, partAt("en", { timeZone, timeZoneName: "longOffset" }, "timeZoneName", HISTORY).map((text) => {
-    const [hours = 0, minutes = 0, seconds = 0] = text.slice("GMT+".length).split(":").map(Number);
-    return (text.includes("-") ? -1 : 1) * (hours * 3600 + minutes * 60 + seconds);
-  }));
+  offsets.set(
+    timeZone,
+    partAt("en", { timeZone, timeZoneName: "longOffset" }, "timeZoneName", HISTORY).map((text) => {
+      const [hours = 0, minutes = 0, seconds = 0] = text.slice("GMT+".length).split(":").map(Number);
+      return (text.includes("-") ? -1 : 1) * (hours * 3600 + minutes * 60 + seconds);
+    }),
+  );
 }
 
 /** @type {(locale: string, timeZoneName: string, zones: Iterable<string>) => ZoneNames[]} */
@@ -126,7 +137,8 @@ function zonesOf(locale) {
 /** @type {(locale: string) => Pick<Locale, "digits" | "numbers">} */
 function numbersOf(locale) {
   /** @type {(value: number, options?: Options) => import("./locale-tables.js").NumberPattern} */
-  const parts = (value, options) => new Intl.NumberFormat(locale, options).formatToParts(value).map((part) => [part.type, part.value]);
+  const parts = (value, options) =>
+    new Intl.NumberFormat(locale, options).formatToParts(value).map((part) => [part.type, part.value]);
   const { decimal = "", group = "" } = Object.fromEntries(parts(1234567.5));
 
   /** @type {Locale["numbers"]} */
@@ -135,7 +147,11 @@ function numbersOf(locale) {
     /** @type {Options} */
     const options = CURRENCIES.includes(name) ? { style: "currency", currency: name } : { style: name };
     const whole = { ...options, maximumFractionDigits: 0 };
-    numbers[name] = [new Intl.NumberFormat(locale, options).resolvedOptions().maximumFractionDigits ?? 0, parts(1, whole), parts(-1, whole)];
+    numbers[name] = [
+      new Intl.NumberFormat(locale, options).resolvedOptions().maximumFractionDigits ?? 0,
+      parts(1, whole),
+      parts(-1, whole),
+    ];
   }
   return { digits: { decimal, group, groupsFrom: parts(1000).length > 1 ? 4 : 5 }, numbers };
 }

@@ -3,8 +3,17 @@
 import { native } from "./native.js";
 
 // QuickJS does not keep the last match, so these would be undefined.
-for (const name of [...Array.from("123456789_&+`'", (sign) => `$${sign}`), "input", "lastMatch", "lastParen", "leftContext", "rightContext"]) {
-  const get = () => { throw new TypeError("Ringfort lacks RegExp.$1 and its relatives; use the result of exec or match"); };
+for (const name of [
+  ...Array.from("123456789_&+`'", (sign) => `$${sign}`),
+  "input",
+  "lastMatch",
+  "lastParen",
+  "leftContext",
+  "rightContext",
+]) {
+  const get = () => {
+    throw new TypeError("Ringfort lacks RegExp.$1 and its relatives; use the result of exec or match");
+  };
   Object.defineProperty(RegExp, name, { get, configurable: true });
 }
 
@@ -14,7 +23,9 @@ for (const name of [...Array.from("123456789_&+`'", (sign) => `$${sign}`), "inpu
  * @returns {PropertyDescriptor}
  */
 export function missingMember(message) {
-  const value = function () { throw new TypeError(message); };
+  const value = function () {
+    throw new TypeError(message);
+  };
   native.makeUndetectable(value);
   return { value, writable: true, configurable: true };
 }
@@ -26,6 +37,7 @@ export function missingMember(message) {
  */
 export function refuseOptions(options, defaults) {
   for (const [name, value] of Object.entries(defaults)) {
-    if (options[name] !== undefined && options[name] !== value) throw new RangeError(`Ringfort lacks the option ${name}: ${options[name]}`);
+    if (options[name] !== undefined && options[name] !== value)
+      throw new RangeError(`Ringfort lacks the option ${name}: ${options[name]}`);
   }
 }

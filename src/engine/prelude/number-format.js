@@ -6,9 +6,17 @@ import { refuseOptions } from "./missing.js";
 /** @typedef {{ type: string, value: string }} Part */
 
 const DEFAULTS = {
-  numberingSystem: "latn", notation: "standard", signDisplay: "auto", currencyDisplay: "symbol", currencySign: "standard",
-  roundingMode: "halfExpand", roundingIncrement: 1, roundingPriority: "auto", trailingZeroDisplay: "auto",
-  minimumSignificantDigits: undefined, maximumSignificantDigits: undefined,
+  numberingSystem: "latn",
+  notation: "standard",
+  signDisplay: "auto",
+  currencyDisplay: "symbol",
+  currencySign: "standard",
+  roundingMode: "halfExpand",
+  roundingIncrement: 1,
+  roundingPriority: "auto",
+  trailingZeroDisplay: "auto",
+  minimumSignificantDigits: undefined,
+  maximumSignificantDigits: undefined,
 };
 const DECIMAL = /^-?(\d+)(?:\.(\d+))?(?:e([+-]?\d{1,3}))?$/;
 
@@ -46,22 +54,30 @@ export class NumberFormat {
 
     const name = style === "currency" ? `${currency}`.toUpperCase() : `${style}`;
     const patterns = Object.hasOwn(numbers, name) && numbers[name];
-    if (!patterns) throw new RangeError(`Ringfort lacks the number format ${name}; it has ${Object.keys(numbers).join(", ")}`);
+    if (!patterns)
+      throw new RangeError(`Ringfort lacks the number format ${name}; it has ${Object.keys(numbers).join(", ")}`);
     this.#patterns = patterns;
     this.#symbols = digits;
     this.#isPercent = style === "percent";
     this.#isEnglish = tag.startsWith("en");
-    this.#groupsFrom = useGrouping ? ({ true: 4, always: 4, min2: 5 }[`${useGrouping}`] ?? digits.groupsFrom) : Infinity;
+    this.#groupsFrom = useGrouping
+      ? ({ true: 4, always: 4, min2: 5 }[`${useGrouping}`] ?? digits.groupsFrom)
+      : Infinity;
 
     const most = countOption(options, "maximumFractionDigits", 0, 20);
     this.#integerMin = countOption(options, "minimumIntegerDigits", 1, 21) ?? 1;
-    this.#fractionMin = countOption(options, "minimumFractionDigits", 0, most ?? 20) ?? Math.min(style === "currency" ? patterns[0] : 0, most ?? 20);
+    this.#fractionMin =
+      countOption(options, "minimumFractionDigits", 0, most ?? 20) ??
+      Math.min(style === "currency" ? patterns[0] : 0, most ?? 20);
     this.#fractionMax = most ?? Math.max(patterns[0], this.#fractionMin);
   }
 
   /** @returns {(value: unknown) => string} */
   get format() {
-    return (value) => this.formatToParts(value).map((part) => part.value).join("");
+    return (value) =>
+      this.formatToParts(value)
+        .map((part) => part.value)
+        .join("");
   }
 
   /** @type {(value: unknown) => Part[]} */
@@ -79,12 +95,20 @@ export class NumberFormat {
 
   /** @type {(text: string) => Part[]} */
   #digitsOf(text) {
-    const all = scaled(text, this.#fractionMax + (this.#isPercent ? 2 : 0)).padStart(this.#fractionMax + this.#integerMin, "0");
+    const all = scaled(text, this.#fractionMax + (this.#isPercent ? 2 : 0)).padStart(
+      this.#fractionMax + this.#integerMin,
+      "0",
+    );
     const whole = all.slice(0, all.length - this.#fractionMax);
     const fraction = all.slice(whole.length).replace(/0+$/, "").padEnd(this.#fractionMin, "0");
 
     const groups = whole.length >= this.#groupsFrom ? whole.split(/(?=(?:\d{3})+$)/) : [whole];
-    const parts = groups.flatMap((value) => [{ type: "group", value: this.#symbols.group }, { type: "integer", value }]).slice(1);
+    const parts = groups
+      .flatMap((value) => [
+        { type: "group", value: this.#symbols.group },
+        { type: "integer", value },
+      ])
+      .slice(1);
     if (fraction) parts.push({ type: "decimal", value: this.#symbols.decimal }, { type: "fraction", value: fraction });
     return parts;
   }

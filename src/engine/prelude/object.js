@@ -40,7 +40,10 @@ function timeOf(time) {
 
 /** @type {(effects: Effects) => never} */
 function refuseTime(effects) {
-  effects.refusal = Object.assign(new RingfortError("clock_disputed: the clocks of the machines disagree, so me.now is unknown"), { status: 503, code: "clock_disputed" });
+  effects.refusal = Object.assign(
+    new RingfortError("clock_disputed: the clocks of the machines disagree, so me.now is unknown"),
+    { status: 503, code: "clock_disputed" },
+  );
   throw effects.refusal;
 }
 
@@ -93,9 +96,12 @@ class Me {
     if (isOver) throw new TypeError("the method has ended; await its work before you return");
     if (options !== undefined) throw new TypeError("me.put takes no options");
     if (!this.#about.outputs.includes(bucket)) {
-      throw new TypeError("me.put needs an lww, siblings or strong bucket of app.toml that holds no objects and is no mirror");
+      throw new TypeError(
+        "me.put needs an lww, siblings or strong bucket of app.toml that holds no objects and is no mirror",
+      );
     }
-    if (typeof key !== "string" || key === "" || !key.isWellFormed()) throw new TypeError("me.put needs a string as its key");
+    if (typeof key !== "string" || key === "" || !key.isWellFormed())
+      throw new TypeError("me.put needs a string as its key");
     const place = `"bucket":"${bucket}","key":${JSON.stringify(within(key, 1, "a key may have 1 KiB"))}`;
     if (puts.size >= PUTS_MAX && !puts.has(place)) throw new RangeError("a call may put 64 values");
     puts.set(place, `{${place},"value":${encodeValue(value)}}`);
@@ -112,7 +118,10 @@ class Me {
     if (isOver) throw new TypeError("the method has ended; await its work before you return");
     if (!this.#about.queues.includes(queue)) throw new TypeError("app.toml declares no such queue");
     if (puts.size >= PUTS_MAX) throw new RangeError("a call may put 64 values and jobs");
-    puts.set(String(puts.size), `{"bucket":"${queue}","key":"","value":${encodeValue(value)},"job":${JSON.stringify(jobOptions(options))}}`);
+    puts.set(
+      String(puts.size),
+      `{"bucket":"${queue}","key":"","value":${encodeValue(value)},"job":${JSON.stringify(jobOptions(options))}}`,
+    );
   }
 
   /**
@@ -156,11 +165,13 @@ export async function runMethod(methods, input, ctx, about) {
   effects.isOver = true;
 
   if (Object.keys(me).length > 4) throw new TypeError("only me.state and me.wakeAt can be set");
-  if (me.state === undefined || typeof me.state === "function") throw new TypeError("me.state must be JSON, or null to remove the object");
+  if (me.state === undefined || typeof me.state === "function")
+    throw new TypeError("me.state must be JSON, or null to remove the object");
   const state = within(toJson(me.state), 128, "the state of an object may have 128 KiB");
   const wakeAt = me.wakeAt === input.wake_at ? input.wake_at : timeOf(me.wakeAt);
   // A later version may have left a timer before it was rolled back.
-  if (wakeAt !== null && wakeAt !== input.wake_at && !methods.wake) throw new TypeError("an object with a timer needs a method wake(me)");
+  if (wakeAt !== null && wakeAt !== input.wake_at && !methods.wake)
+    throw new TypeError("an object with a timer needs a method wake(me)");
   const out = within([...effects.puts.values()].join(), 512, "the puts of a call may have 512 KiB");
   within(result, input.is_once ? 16 : 128, "a result may have 128 KiB, and 16 KiB with a once key");
   // A mere look at an id creates no object.

@@ -31,9 +31,13 @@ function stateOf(input, init) {
   const source = input instanceof Request ? input : null;
   const url = source ? source.url : checkedUrl(input);
   const method = init.method === undefined ? (source?.method ?? "GET") : checkedMethod(init.method);
-  const { headers, content } = extract(init.body, source && init.headers === undefined ? headOf(source) : wireOf(init.headers));
+  const { headers, content } = extract(
+    init.body,
+    source && init.headers === undefined ? headOf(source) : wireOf(init.headers),
+  );
   const inherited = source && contentOf(source);
-  if ((content || inherited) && (method === "GET" || method === "HEAD")) throw new TypeError("GET and HEAD cannot have a body");
+  if ((content || inherited) && (method === "GET" || method === "HEAD"))
+    throw new TypeError("GET and HEAD cannot have a body");
   const signal = init.signal === undefined ? source?.signal : init.signal;
   return { method, url, headers, signal, content: content ?? (inherited && { bytes: take(inherited) }) };
 }
@@ -51,13 +55,21 @@ export class Request extends Body {
     this.#state = state;
   }
 
-  get method() { return this.#state.method; }
-  get url() { return this.#state.url; }
+  get method() {
+    return this.#state.method;
+  }
+  get url() {
+    return this.#state.url;
+  }
   /** @returns {Signal} */
-  get signal() { return (this.#state.signal ??= new AbortController().signal); }
+  get signal() {
+    return (this.#state.signal ??= new AbortController().signal);
+  }
 
   /** @returns {Request} */
-  clone() { return new Request(CHECKED, { ...this.#state, headers: headOf(this), content: copy(this.#state.content) }); }
+  clone() {
+    return new Request(CHECKED, { ...this.#state, headers: headOf(this), content: copy(this.#state.content) });
+  }
 }
 
 /** @type {(method: string, url: string, headers: string, body: Bytes) => Request} */

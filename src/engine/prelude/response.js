@@ -19,7 +19,8 @@ function stateOf(init, { headers, content }) {
   const statusText = init.statusText === undefined ? "" : `${init.statusText}`;
   if (status < 200 || status > 599) throw new RangeError("the status must be from 200 to 599");
   if (statusText && /[^\t -~\x80-\xff]/.test(statusText)) throw new TypeError("the status text is not valid");
-  if (content && (status === 204 || status === 205 || status === 304)) throw new TypeError("this status cannot have a body");
+  if (content && (status === 204 || status === 205 || status === 304))
+    throw new TypeError("this status cannot have a body");
   return { status, statusText, headers, content };
 }
 
@@ -40,7 +41,9 @@ export class Response extends Body {
   static json(value, init) {
     const bytes = JSON.stringify(value);
     if (bytes === undefined) throw new TypeError("the value cannot be written as JSON");
-    const headers = init ? withDefaultType(wireOf(init.headers), "application/json") : "content-type\napplication/json\n";
+    const headers = init
+      ? withDefaultType(wireOf(init.headers), "application/json")
+      : "content-type\napplication/json\n";
     return new Response(CHECKED, stateOf(init, { headers, content: { bytes } }));
   }
 
@@ -48,21 +51,38 @@ export class Response extends Body {
   static redirect(url, code = 302) {
     const headers = `location\n${new URL(url).href}\n`;
     const status = code & 0xffff;
-    if (![301, 302, 303, 307, 308].includes(status)) throw new RangeError("the status of a redirect must be 301, 302, 303, 307 or 308");
+    if (![301, 302, 303, 307, 308].includes(status))
+      throw new RangeError("the status of a redirect must be 301, 302, 303, 307 or 308");
     return new Response(CHECKED, { status, headers, content: null, isImmutable: true });
   }
 
-  static error() { return new Response(CHECKED, { status: 0, headers: "", content: null, isImmutable: true }); }
+  static error() {
+    return new Response(CHECKED, { status: 0, headers: "", content: null, isImmutable: true });
+  }
 
-  get status() { return this.#state.status; }
-  get statusText() { return this.#state.statusText ?? ""; }
-  get ok() { return this.#state.status >= 200 && this.#state.status < 300; }
-  get type() { return this.#state.status === 0 ? "error" : "default"; }
-  get url() { return ""; }
-  get redirected() { return false; }
+  get status() {
+    return this.#state.status;
+  }
+  get statusText() {
+    return this.#state.statusText ?? "";
+  }
+  get ok() {
+    return this.#state.status >= 200 && this.#state.status < 300;
+  }
+  get type() {
+    return this.#state.status === 0 ? "error" : "default";
+  }
+  get url() {
+    return "";
+  }
+  get redirected() {
+    return false;
+  }
 
   /** @returns {Response} */
-  clone() { return new Response(CHECKED, { ...this.#state, headers: headOf(this), content: copy(this.#state.content) }); }
+  clone() {
+    return new Response(CHECKED, { ...this.#state, headers: headOf(this), content: copy(this.#state.content) });
+  }
 }
 
 /** @type {(status: number, headers: string, body: Bytes) => Response} */

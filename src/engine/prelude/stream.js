@@ -56,12 +56,15 @@ export function copy(content) {
 }
 
 /** @type {(value: object) => value is Stream} */
-export const isStream = (value) => Symbol.asyncIterator in value || typeof Reflect.get(value, "getReader") === "function";
+export const isStream = (value) =>
+  Symbol.asyncIterator in value || typeof Reflect.get(value, "getReader") === "function";
 
 /** @type {(stream: Stream) => Promise<Bytes[]>} */
 async function drain(stream) {
   const reader = stream.getReader?.();
-  const iterator = reader ? { next: () => reader.read(), return: () => reader.cancel?.() } : stream[Symbol.asyncIterator]();
+  const iterator = reader
+    ? { next: () => reader.read(), return: () => reader.cancel?.() }
+    : stream[Symbol.asyncIterator]();
   const chunks = [];
   let size = 0;
 
@@ -100,10 +103,16 @@ export class BodyStream {
     this.#content = content;
   }
 
-  get [Symbol.toStringTag]() { return "ReadableStream"; }
-  get locked() { return this.#isLocked; }
+  get [Symbol.toStringTag]() {
+    return "ReadableStream";
+  }
+  get locked() {
+    return this.#isLocked;
+  }
 
-  async cancel() { this.#content.bytes = undefined; }
+  async cancel() {
+    this.#content.bytes = undefined;
+  }
 
   /** @type {(options?: { mode?: unknown }) => Reader & { releaseLock(): void }} */
   getReader(options) {
@@ -118,7 +127,9 @@ export class BodyStream {
         return value.length > 0 ? { value, done: false } : { value: undefined, done: true };
       },
       cancel: () => this.cancel(),
-      releaseLock: () => { this.#isLocked = false; },
+      releaseLock: () => {
+        this.#isLocked = false;
+      },
     };
   }
 
@@ -129,5 +140,9 @@ export class BodyStream {
 }
 
 for (const name of ["pipeThrough", "pipeTo", "tee"]) {
-  Object.defineProperty(BodyStream.prototype, name, missingMember("Ringfort lacks pipeThrough, pipeTo and tee; read the body with bytes() or getReader()"));
+  Object.defineProperty(
+    BodyStream.prototype,
+    name,
+    missingMember("Ringfort lacks pipeThrough, pipeTo and tee; read the body with bytes() or getReader()"),
+  );
 }

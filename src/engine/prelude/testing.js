@@ -29,11 +29,15 @@ function canonical(value) {
   if (!isObject(value)) return String(value);
   if (Array.isArray(value)) return `[${value.map(canonical).join(", ")}]`;
   if (value instanceof Date) return `Date ${value.toJSON()}`;
-  if (value instanceof Set || value instanceof Map) return `${tagOf(value)} [${[...value].map(canonical).sort().join(", ")}]`;
+  if (value instanceof Set || value instanceof Map)
+    return `${tagOf(value)} [${[...value].map(canonical).sort().join(", ")}]`;
   if (Symbol.iterator in value) return `${tagOf(value)} ${canonical([.../** @type {Iterable<unknown>} */ (value)])}`;
   if (tagOf(value) !== "Object") throw new TypeError(`t.equal cannot compare a ${tagOf(value)}; is an await missing?`);
 
-  return `{ ${Object.keys(value).sort().map((key) => `${canonical(key)}: ${canonical(Reflect.get(value, key))}`).join(", ")} }`;
+  return `{ ${Object.keys(value)
+    .sort()
+    .map((key) => `${canonical(key)}: ${canonical(Reflect.get(value, key))}`)
+    .join(", ")} }`;
 }
 
 /** @type {(message: string) => Error} */
@@ -56,33 +60,45 @@ async function jsonOf(pending) {
 }
 
 /** @type {(ctx: Context, caller: string) => (path: string, init?: Init) => Promise<Response>} */
-const fetchAs = (ctx, caller) => async (path, { method = "GET", headers, body } = {}) => {
-  if (body !== undefined && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a body needs a method such as POST");
-  const { pathname, search } = new URL(path, "http://localhost");
-  return tracked("a fetch", ctx.request(method, `/v1/test/${caller}${pathname}${search}`, body, headers));
-};
+const fetchAs =
+  (ctx, caller) =>
+  async (path, { method = "GET", headers, body } = {}) => {
+    if (body !== undefined && /^(GET|HEAD)$/i.test(method)) throw new TypeError("a body needs a method such as POST");
+    const { pathname, search } = new URL(path, "http://localhost");
+    return tracked("a fetch", ctx.request(method, `/v1/test/${caller}${pathname}${search}`, body, headers));
+  };
 
 /** @type {(ctx: Context, mock: Mock | undefined, request: MockedRequest) => Promise<void>} */
 async function respond(ctx, mock, { id, server, method, path, headers, body }) {
   if (!mock) console.warn(`the app has called server ${server}, which has no mock; see t.server`);
-  const request = new Request(`http://${server}.test${path}`, { method, headers, body: body ? Uint8Array.fromBase64(body) : null });
+  const request = new Request(`http://${server}.test${path}`, {
+    method,
+    headers,
+    body: body ? Uint8Array.fromBase64(body) : null,
+  });
   const result = mock ? await mock(request) : Response.error();
 
   const response = result instanceof Response ? result : contentOf(result, undefined);
-  const parts = { id, status: response.status, headers: [...response.headers], body: (await response.bytes()).toBase64() };
+  const parts = {
+    id,
+    status: response.status,
+    headers: [...response.headers],
+    body: (await response.bytes()).toBase64(),
+  };
   await jsonOf(ctx.request("POST", "/v1/test/response", parts));
 }
 
 /** @type {(ctx: Context, mocks: Map<string, Mock>) => Promise<never>} Rejects if a mock throws. */
-const serveMocks = (ctx, mocks) => new Promise((_never, reject) => {
-  const serve = async () => {
-    for (;;) {
-      const request = /** @type {MockedRequest} */ (await jsonOf(ctx.request("POST", "/v1/test/request")));
-      respond(ctx, mocks.get(request.server), request).catch(reject);
-    }
-  };
-  serve().catch(reject);
-});
+const serveMocks = (ctx, mocks) =>
+  new Promise((_never, reject) => {
+    const serve = async () => {
+      for (;;) {
+        const request = /** @type {MockedRequest} */ (await jsonOf(ctx.request("POST", "/v1/test/request")));
+        respond(ctx, mocks.get(request.server), request).catch(reject);
+      }
+    };
+    serve().catch(reject);
+  });
 
 /** @type {(ctx: Context, about: About, mocks: Map<string, Mock>) => object} */
 const toolsOf = (ctx, about, mocks) => ({
@@ -107,14 +123,15 @@ const toolsOf = (ctx, about, mocks) => ({
   },
 
   /** @type {(name: string, id: string) => Promise<unknown>} */
-  object: (name, id) => jsonOf(ctx.request("GET", `/v1/app/object?class=${encodeURIComponent(name)}&id=${encodeURIComponent(id)}`)),
+  object: (name, id) =>
+    jsonOf(ctx.request("GET", `/v1/app/object?class=${encodeURIComponent(name)}&id=${encodeURIComponent(id)}`)),
 
   /** @type {(check: () => unknown) => Promise<unknown>} */
   async until(check) {
     // A stack loses its callers at the first `await`.
     const late = failure("t.until got no true value in 15 s");
     const poll = async () => {
-      for (const end = performance.now() + UNTIL_MS; performance.now() < end; ) {
+      for (const end = performance.now() + UNTIL_MS; performance.now() < end;) {
         const value = await check();
         if (value) return value;
         await new Promise((resolve) => setTimeout(resolve, POLL_MS));

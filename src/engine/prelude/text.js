@@ -54,10 +54,14 @@ function completeLength(bytes) {
 }
 
 export class TextEncoder {
-  get encoding() { return "utf-8"; }
+  get encoding() {
+    return "utf-8";
+  }
 
   /** @param {unknown} text */
-  encode(text = "") { return native.encode(`${text}`); }
+  encode(text = "") {
+    return native.encode(`${text}`);
+  }
 
   /**
    * @param {unknown} text
@@ -95,9 +99,15 @@ export class TextDecoder {
     this.#ignoreBOM = Boolean(options?.ignoreBOM);
   }
 
-  get encoding() { return this.#encoding; }
-  get fatal() { return this.#fatal; }
-  get ignoreBOM() { return this.#ignoreBOM; }
+  get encoding() {
+    return this.#encoding;
+  }
+  get fatal() {
+    return this.#fatal;
+  }
+  get ignoreBOM() {
+    return this.#ignoreBOM;
+  }
 
   /**
    * @param {unknown} input

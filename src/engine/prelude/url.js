@@ -16,7 +16,10 @@ const decode = (text) => (text.includes("%") ? text.replace(/(?:%[\da-f]{2})+/gi
 const encodeMark = (mark) => `%${mark.charCodeAt(0).toString(16).toUpperCase()}`;
 
 /** @type {(text: string) => string} */
-const encode = (text) => encodeURIComponent(text).replace(/[!'()~]/g, encodeMark).replaceAll("%20", "+");
+const encode = (text) =>
+  encodeURIComponent(text)
+    .replace(/[!'()~]/g, encodeMark)
+    .replaceAll("%20", "+");
 
 /**
  * @param {string} search
@@ -24,10 +27,14 @@ const encode = (text) => encodeURIComponent(text).replace(/[!'()~]/g, encodeMark
  */
 function parseQuery(search) {
   const query = search[0] === "?" ? search.slice(1) : search;
-  return query.replaceAll("+", " ").split("&").filter(Boolean).map((field) => {
-    const equals = field.indexOf("=");
-    return equals < 0 ? [decode(field), ""] : [decode(field.slice(0, equals)), decode(field.slice(equals + 1))];
-  });
+  return query
+    .replaceAll("+", " ")
+    .split("&")
+    .filter(Boolean)
+    .map((field) => {
+      const equals = field.indexOf("=");
+      return equals < 0 ? [decode(field), ""] : [decode(field.slice(0, equals)), decode(field.slice(equals + 1))];
+    });
 }
 
 /**
@@ -59,19 +66,29 @@ export class URLSearchParams {
 
   /** @param {unknown} init */
   constructor(init = "") {
-    this.#pairs = isObject(init) ? pairsOf(init).map((pair) => [wellFormed(pair[0]), wellFormed(pair[1])]) : parseQuery(wellFormed(init));
+    this.#pairs = isObject(init)
+      ? pairsOf(init).map((pair) => [wellFormed(pair[0]), wellFormed(pair[1])])
+      : parseQuery(wellFormed(init));
   }
 
-  get size() { return this.#pairs.length; }
+  get size() {
+    return this.#pairs.length;
+  }
 
   /** @type {(name: unknown) => string | null} */
-  get(name) { return this.#pairs.find(matching(name))?.[1] ?? null; }
+  get(name) {
+    return this.#pairs.find(matching(name))?.[1] ?? null;
+  }
 
   /** @type {(name: unknown) => string[]} */
-  getAll(name) { return this.#pairs.filter(matching(name)).map((pair) => pair[1]); }
+  getAll(name) {
+    return this.#pairs.filter(matching(name)).map((pair) => pair[1]);
+  }
 
   /** @type {(name: unknown, value?: unknown) => boolean} */
-  has(name, value) { return this.#pairs.some(matching(name, value)); }
+  has(name, value) {
+    return this.#pairs.some(matching(name, value));
+  }
 
   /** @type {(name: unknown, value: unknown) => void} */
   append(name, value) {
@@ -106,16 +123,24 @@ export class URLSearchParams {
     for (let index = 0; index < this.#pairs.length; index++) yield /** @type {Pair} */ (this.#pairs[index]?.slice());
   }
 
-  keys() { return this.entries().map((pair) => pair[0]); }
-  values() { return this.entries().map((pair) => pair[1]); }
-  [Symbol.iterator]() { return this.entries(); }
+  keys() {
+    return this.entries().map((pair) => pair[0]);
+  }
+  values() {
+    return this.entries().map((pair) => pair[1]);
+  }
+  [Symbol.iterator]() {
+    return this.entries();
+  }
 
   /** @type {(visit: (value: string, name: string, params: URLSearchParams) => void, self?: unknown) => void} */
   forEach(visit, self) {
     for (const pair of this.entries()) visit.call(self, pair[1], pair[0], this);
   }
 
-  toString() { return this.#pairs.map((pair) => `${encode(pair[0])}=${encode(pair[1])}`).join("&"); }
+  toString() {
+    return this.#pairs.map((pair) => `${encode(pair[0])}=${encode(pair[1])}`).join("&");
+  }
 }
 
 /** @type {(input: unknown, base?: unknown) => string | undefined} */
@@ -146,38 +171,80 @@ export class URL {
   }
 
   /** @type {(input: unknown, base?: unknown) => boolean} */
-  static canParse(input, base) { return parse(input, base) !== undefined; }
+  static canParse(input, base) {
+    return parse(input, base) !== undefined;
+  }
 
   /** @type {(input: unknown, base?: unknown) => URL | null} */
-  static parse(input, base) { return URL.canParse(input, base) ? new URL(input, base) : null; }
+  static parse(input, base) {
+    return URL.canParse(input, base) ? new URL(input, base) : null;
+  }
 
-  get href() { return this.#current()[0]; }
+  get href() {
+    return this.#current()[0];
+  }
   set href(value) {
     this.#parts = partsOf(parse(value));
     this.#fillParams();
   }
-  get protocol() { return this.#parts[1]; }
-  set protocol(value) { this.#change("protocol", value); }
-  get username() { return this.#parts[2]; }
-  set username(value) { this.#change("username", value); }
-  get password() { return this.#parts[3]; }
-  set password(value) { this.#change("password", value); }
-  get host() { return this.#parts[4]; }
-  set host(value) { this.#change("host", value); }
-  get hostname() { return this.#parts[5]; }
-  set hostname(value) { this.#change("hostname", value); }
-  get port() { return this.#parts[6]; }
-  set port(value) { this.#change("port", value); }
-  get pathname() { return this.#current()[7]; }
-  set pathname(value) { this.#change("pathname", value); }
-  get search() { return this.#current()[8]; }
+  get protocol() {
+    return this.#parts[1];
+  }
+  set protocol(value) {
+    this.#change("protocol", value);
+  }
+  get username() {
+    return this.#parts[2];
+  }
+  set username(value) {
+    this.#change("username", value);
+  }
+  get password() {
+    return this.#parts[3];
+  }
+  set password(value) {
+    this.#change("password", value);
+  }
+  get host() {
+    return this.#parts[4];
+  }
+  set host(value) {
+    this.#change("host", value);
+  }
+  get hostname() {
+    return this.#parts[5];
+  }
+  set hostname(value) {
+    this.#change("hostname", value);
+  }
+  get port() {
+    return this.#parts[6];
+  }
+  set port(value) {
+    this.#change("port", value);
+  }
+  get pathname() {
+    return this.#current()[7];
+  }
+  set pathname(value) {
+    this.#change("pathname", value);
+  }
+  get search() {
+    return this.#current()[8];
+  }
   set search(value) {
     this.#change("search", value);
     this.#fillParams();
   }
-  get hash() { return this.#parts[9]; }
-  set hash(value) { this.#change("hash", value); }
-  get origin() { return this.#parts[10]; }
+  get hash() {
+    return this.#parts[9];
+  }
+  set hash(value) {
+    this.#change("hash", value);
+  }
+  get origin() {
+    return this.#parts[10];
+  }
 
   get searchParams() {
     if (!this.#params) {
@@ -187,8 +254,12 @@ export class URL {
     return this.#params;
   }
 
-  toString() { return this.href; }
-  toJSON() { return this.href; }
+  toString() {
+    return this.href;
+  }
+  toJSON() {
+    return this.href;
+  }
 
   /** @returns {Parts} */
   #current() {
@@ -207,6 +278,9 @@ export class URL {
 
   #fillParams() {
     this.#isQueryStale = false;
-    if (this.#params) attach(this.#params, this.search, () => { this.#isQueryStale = true; });
+    if (this.#params)
+      attach(this.#params, this.search, () => {
+        this.#isQueryStale = true;
+      });
   }
 }

@@ -1,15 +1,15 @@
 """Measures what three nodes cost once they hold many keys. Needs root, an idle machine, and about 30 GB of disk.
 
-  steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
-  outage   a node misses 300,000 writes at the larger size, while its peers restart
-  quiet    two readings a second, with pauses, beside 1 GB of files
-  resize   from three nodes to four and back, then `bucket rm`, under load
-  rollback nodes switch between this binary and --old under writes, deletes and kills; kept trees must match scanned ones
-  history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
-  uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
-  move     the files of --old leave the tree, through 20 kills
-  restore  how soon an app's objects respond during the restore of its readings
-  s3       what `tests/run --s3` runs
+steady   the same load at two sizes: readings, as many expiries, queue jobs, and 1 GB of files at rest
+outage   a node misses 300,000 writes at the larger size, while its peers restart
+quiet    two readings a second, with pauses, beside 1 GB of files
+resize   from three nodes to four and back, then `bucket rm`, under load
+rollback nodes switch between this binary and --old under writes, deletes and kills; kept trees must match scanned ones
+history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
+uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
+move     the files of --old leave the tree, through 20 kills
+restore  how soon an app's objects respond during the restore of its readings
+s3       what `tests/run --s3` runs
 """
 
 import argparse
@@ -196,7 +196,9 @@ def quiet():
 
 def resize():
     def put_and_list(client, key, value):
-        requests = [("PUT", f"/v1/kv/settings/{key}", value)] + [("GET", "/v1/kv/settings?limit=1")] * (key[5:7] == "00")
+        requests = [("PUT", f"/v1/kv/settings/{key}", value)] + [("GET", "/v1/kv/settings?limit=1")] * (
+            key[5:7] == "00"
+        )
         return all(client.send(*request) is not None for request in requests)
 
     def wait_for_stored_keys(most):
@@ -265,12 +267,17 @@ def rollback():
 
 
 PARTS = {part.__name__: part for part in (steady, outage, quiet, resize, rollback)}
-PARTS |= {it.__name__: lambda it=it: it(options) for it in (large.history, large.uploads, large.move, large.restore, seaweed.s3)}
+PARTS |= {
+    it.__name__: lambda it=it: it(options)
+    for it in (large.history, large.uploads, large.move, large.restore, seaweed.s3)
+}
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
 parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"])
-parser.add_argument("--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them")
+parser.add_argument(
+    "--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them"
+)
 parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)
 parser.add_argument("--restore-keys", type=int, default=10_000_000)

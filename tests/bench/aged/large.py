@@ -123,7 +123,10 @@ def uploads(options):
 
             time.sleep(30)
             written = [(node.usage() - then)["MB written"] / 2000 for node, then in zip(cluster.nodes, before)]
-            print(f"{binary.name}, {nodes} nodes: {rate:.1f} MB/s, at most {max(written):.2f} bytes written for each", flush=True)
+            print(
+                f"{binary.name}, {nodes} nodes: {rate:.1f} MB/s, at most {max(written):.2f} bytes written for each",
+                flush=True,
+            )
 
 
 def move(options):
@@ -158,7 +161,9 @@ def move(options):
 
         wait_for("a tree without chunks", lambda: megabytes("index/**/tables/*") < options.files_mb / 10, 900)
         check(range(len(images)))
-        print(f"all files are whole; tree {megabytes('index/**/tables/*')} MB, chunk files {megabytes('index/chunks/*')} MB")
+        print(
+            f"all files are whole; tree {megabytes('index/**/tables/*')} MB, chunk files {megabytes('index/chunks/*')} MB"
+        )
 
 
 def make_backup_of_app(options, file):
@@ -189,11 +194,16 @@ def restore(options):
         node.command("config", "set", "app_unsigned", "true")
 
         began = time.monotonic()
-        command = subprocess.Popen([options.binary, "restore", file], env=os.environ | {"RINGFORT_DATA": str(node.data)})
+        command = subprocess.Popen(
+            [options.binary, "restore", file], env=os.environ | {"RINGFORT_DATA": str(node.data)}
+        )
         assert client.retry("POST", "/app/", "m000007") == b"2"
         first = time.monotonic() - began
         assert command.wait() == 0
         whole = time.monotonic() - began
 
-        print(f"{options.nodes} nodes: an object responds after {first:.1f} of {whole:.1f} s: {first / whole:.3f}", flush=True)
+        print(
+            f"{options.nodes} nodes: an object responds after {first:.1f} of {whole:.1f} s: {first / whole:.3f}",
+            flush=True,
+        )
         assert client.retry("GET", "/v1/kv/readings/m000007/new-2") == b"1"

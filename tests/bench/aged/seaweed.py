@@ -60,11 +60,15 @@ class Storage:
         identity = {"name": "site", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
         (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
 
-        self.ports = {f"{it}.port{kind}": free_port() for it in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
+        self.ports = {
+            f"{it}.port{kind}": free_port() for it in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")
+        }
         command = ["weed", "server", "-s3", f"-dir={directory}", f"-s3.config={directory}/s3.json", "-ip=127.0.0.1"]
         command += ["-ip.bind=127.0.0.1", "-s3.port.iceberg=0", "-volume.max=100", "-master.telemetry=false"]
         with open(directory / "log", "w") as log:
-            server = subprocess.Popen(command + [f"-{name}={port}" for name, port in self.ports.items()], stdout=log, stderr=log)
+            server = subprocess.Popen(
+                command + [f"-{name}={port}" for name, port in self.ports.items()], stdout=log, stderr=log
+            )
         cleanups.callback(lambda: (server.kill(), server.wait()))
 
         self.proxy = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Proxy)
@@ -75,7 +79,9 @@ class Storage:
     def rclone(self, *words, check=True):
         flags = [f"--s3-endpoint=http://127.0.0.1:{self.ports['s3.port']}", "--s3-provider=SeaweedFS", "--config="]
         flags += ["--s3-access-key-id=ringfort", f"--s3-secret-access-key={SECRET}"]
-        ended = subprocess.run(["rclone", *flags, *words], stdout=subprocess.PIPE, check=check, env={"PATH": os.environ["PATH"]})
+        ended = subprocess.run(
+            ["rclone", *flags, *words], stdout=subprocess.PIPE, check=check, env={"PATH": os.environ["PATH"]}
+        )
         return None if ended.returncode else ended.stdout
 
     def backups(self):
@@ -128,7 +134,10 @@ def upload_under_faults(cluster, storage, key):
 
     wait_for("the backup", storage.backups, 1800)
     assert not storage.unfinished() and storage.proxy.cuts and storage.proxy.refused
-    print(f"killed {uploader}; {storage.proxy.cuts} cuts, {storage.proxy.refused} times 503; no abandoned upload", flush=True)
+    print(
+        f"killed {uploader}; {storage.proxy.cuts} cuts, {storage.proxy.refused} times 503; no abandoned upload",
+        flush=True,
+    )
     return digests
 
 

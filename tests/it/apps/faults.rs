@@ -155,5 +155,5 @@ async fn no_text_of_a_device_reaches_a_bundle_or_a_mail() {
         all += &String::from_utf8_lossy(&bytes);
         assert!(!all.contains(MARKER) && !all.contains("[not declared]\""), "{name}");
     }
-    assert!(all.contains("a device sent [withheld]") && all.contains("the own words") && all.contains("app.js:32:"));
+    assert!(all.contains("a device sent [withheld]") && all.contains("the own words") && all.contains("app.js:34:"));
 }

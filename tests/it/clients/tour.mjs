@@ -20,10 +20,13 @@ await call(304, "GET", "/v1/kv/tour/a", undefined, { "If-None-Match": read.etag 
 
 const ops = ["b", "c"].map((key) => ({ op: "put", bucket: "tour", key, value: 2 }));
 const batch = await call(200, "POST", "/v1/batch", JSON.stringify({ ops }), json);
-assert.deepEqual(batch.json.results.map((result) => result.status), [200, 200]);
+assert.deepEqual(
+  batch.json.results.map((result) => result.status),
+  [200, 200],
+);
 
 const keys = [];
-for (let after = ""; after !== null; ) {
+for (let after = ""; after !== null;) {
   const page = (await call(200, "GET", `/v1/kv/tour?limit=2&after=${encodeURIComponent(after)}`)).json;
   keys.push(...page.keys.map((entry) => entry.key));
   after = page.next;

@@ -44,7 +44,9 @@ def call_object(nodes: Nodes, fields: dict[str, Any]) -> Any:
     body, headers = encode_json(fields)
     json.loads(body, parse_int=check_exact)
     retry: Retry = "once" if fields["once"] is None else "repeat"
-    return nodes.ask("POST", "/v1/app/call", retry, headers=headers, body=body, each=TRY_S, reader=read_result)["result"]
+    return nodes.ask("POST", "/v1/app/call", retry, headers=headers, body=body, each=TRY_S, reader=read_result)[
+        "result"
+    ]
 
 
 def check_exact(digits: str) -> None:
@@ -55,6 +57,10 @@ def check_exact(digits: str) -> None:
 def read_result(streamed: httpx.Response, sent: float) -> httpx.Response:
     """A success without a result, such as a proxy's page, counts as a lost answer."""
     response = read(streamed, sent)
-    if not response.is_error and not response.has_redirect_location and "result" not in (object_in(response.content) or {}):
+    if (
+        not response.is_error
+        and not response.has_redirect_location
+        and "result" not in (object_in(response.content) or {})
+    ):
         raise httpx.RemoteProtocolError(f"the answer has no result: {response.text[:200]!r}")
     return response

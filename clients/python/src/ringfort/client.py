@@ -91,12 +91,16 @@ class Client:
         merged.update(headers)
         return self._nodes.send(method, path, retry, query=query, headers=merged, body=body)
 
-    def call_app(self, method: str, path: str, value: Any = None, *, headers: Mapping[str, str] | None = None) -> AppResponse:
+    def call_app(
+        self, method: str, path: str, value: Any = None, *, headers: Mapping[str, str] | None = None
+    ) -> AppResponse:
         """Calls a path such as `/app/readings?day=1`, and returns the app's response, whatever its status. A call in
         doubt is sent again only if it is a GET or a HEAD."""
         return app.call(self._nodes, method, path, value, headers)
 
-    def call_object(self, class_name: str, id: str, method: str, argument: Any = ..., *, once: str | None = None) -> Any:
+    def call_object(
+        self, class_name: str, id: str, method: str, argument: Any = ..., *, once: str | None = None
+    ) -> Any:
         """Calls a method of one of the app's objects, and returns its result. A call in doubt is sent again only if it
         has a `once` key."""
         fields = {"class": class_name, "id": id, "method": method, "once": once}
@@ -154,7 +158,13 @@ class Client:
                 return new
 
     def scan(
-        self, bucket: str, prefix: Key = "", *, start: Key | None = None, before: Key | None = None, reverse: bool = False
+        self,
+        bucket: str,
+        prefix: Key = "",
+        *,
+        start: Key | None = None,
+        before: Key | None = None,
+        reverse: bool = False,
     ) -> Iterator[Entry]:
         """The keys with a prefix in byte order, with their values. Pages are read as you iterate."""
         return self._pages(bucket, {"prefix": prefix, "from": start, "before": before}, reverse)
@@ -338,7 +348,9 @@ class Client:
                 if this_process() != process:
                     continue  # only the parent knows whether it has finished its batch
                 try:
-                    self._write("POST", path_of("sinks", sink, "done"), "repeat", {"batch": got["batch"]}, write_headers())
+                    self._write(
+                        "POST", path_of("sinks", sink, "done"), "repeat", {"batch": got["batch"]}, write_headers()
+                    )
                 except Error as error:
                     log.info("a batch of %s will come again: %s", sink, error)
             elif not follow:

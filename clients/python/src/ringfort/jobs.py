@@ -23,7 +23,9 @@ log = logging.getLogger("ringfort")
 
 # A node keeps no more of an error.
 ERROR_BYTES_MAX = 1024
-NOT_PLAIN = "the function must finish its job before it returns; wrap an async one: lambda job: asyncio.run(handle(job))"
+NOT_PLAIN = (
+    "the function must finish its job before it returns; wrap an async one: lambda job: asyncio.run(handle(job))"
+)
 
 
 class Job:

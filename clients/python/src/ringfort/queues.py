@@ -95,7 +95,13 @@ class Queue:
 
         body, headers = encode(value)
         headers["Idempotency-Key"] = once or str(uuid.uuid4())
-        query = {"group": group, "delay": duration(delay), "ttl": duration(ttl), "tries": tries, "backoff": duration(backoff)}
+        query = {
+            "group": group,
+            "delay": duration(delay),
+            "ttl": duration(ttl),
+            "tries": tries,
+            "backoff": duration(backoff),
+        }
 
         try:
             result, _ = self._ask("POST", "", "repeat", put_result_in, query=query, headers=headers, body=body)
@@ -226,7 +232,14 @@ def counts_in(answer: dict[str, Any]) -> Counts:
 
 def dead_in(answer: dict[str, Any]) -> tuple[list[DeadJob], str | None]:
     jobs = [
-        DeadJob(row["id"], row["group"], value_in(row), row["cause"], row.get("error"), datetime.fromisoformat(row["died_at"]))
+        DeadJob(
+            row["id"],
+            row["group"],
+            value_in(row),
+            row["cause"],
+            row.get("error"),
+            datetime.fromisoformat(row["died_at"]),
+        )
         for row in rows_in(answer)
     ]
     return jobs, answer.get("next")

@@ -16,20 +16,36 @@ declare namespace Ringfort {
     /** JSON arrives parsed, text as a string, and all else as a Uint8Array. Null if there is no value. */
     get<T = unknown>(bucket: string, key: string): Promise<{ value: T; etag: string } | null>;
     /** One page in key order. It is empty only at the end; pass `next` as `after` until it is null. A key that is not UTF-8 is a Uint8Array. */
-    list<T = unknown>(bucket: string, options?: ListOptions): Promise<{ entries: { key: string; value: T; etag: string; at: string }[]; next: string | null }>;
+    list<T = unknown>(
+      bucket: string,
+      options?: ListOptions,
+    ): Promise<{ entries: { key: string; value: T; etag: string; at: string }[]; next: string | null }>;
     /** Stores a string as text, bytes, a Blob or a `body` as they are, and all else as JSON. Returns when it is on disk. Only a strong bucket gives the new ETag. */
     put(bucket: string, key: string, value: unknown, options?: WriteOptions): Promise<{ etag: string | null }>;
     delete(bucket: string, key: string, options?: Pick<WriteOptions, "ifMatch" | "idempotencyKey">): Promise<void>;
     /** The version in force now or at that time. `final` says that the answer for that time never changes. */
-    document<T = unknown>(name: string, options?: { at?: string | number | Date }): Promise<{ value: T; version: number; final: boolean } | null>;
+    document<T = unknown>(
+      name: string,
+      options?: { at?: string | number | Date },
+    ): Promise<{ value: T; version: number; final: boolean } | null>;
     /** Any route below /v1/, for the buckets and documents in app.toml. Unlike the others, it returns a refusal. */
     request(method: string, path: string, body?: unknown, headers?: Record<string, string>): Promise<Response>;
     /** Runs a method of an object. A repeat with the same `once` key returns the first result. */
-    call<T = unknown>(className: string, id: string, method: string, argument?: unknown, options?: { once?: string | null }): Promise<T>;
+    call<T = unknown>(
+      className: string,
+      id: string,
+      method: string,
+      argument?: unknown,
+      options?: { once?: string | null },
+    ): Promise<T>;
     /** Puts a job, and returns its id. A repeat with the same `once` key puts no second one. */
     enqueue(queue: string, value: unknown, options?: JobOptions & { once?: string }): Promise<string>;
     /** Like `enqueue`, and also says whether an earlier put with that `once` key has made the job. */
-    putJob(queue: string, value: unknown, options?: JobOptions & { once?: string }): Promise<{ id: string; duplicate: boolean }>;
+    putJob(
+      queue: string,
+      value: unknown,
+      options?: JobOptions & { once?: string },
+    ): Promise<{ id: string; duplicate: boolean }>;
     /** Calls a server in app.toml. The body is a value as for `put`, or a form. Any status is returned. */
     fetch(server: string, path?: string, init?: FetchOptions & { signal?: AbortSignal }): Promise<Response>;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
@@ -55,7 +71,10 @@ declare namespace Ringfort {
     server(name: string, mock: (request: Request) => unknown): void;
     /** Moves the clock, as by "2h", and returns when the due timers of objects have run. */
     advance(duration: string): Promise<void>;
-    object<State = any>(className: string, id: string): Promise<{ state: State; wake_at: string | null; alarms: string[]; last_failure: { error: string } | null }>;
+    object<State = any>(
+      className: string,
+      id: string,
+    ): Promise<{ state: State; wake_at: string | null; alarms: string[]; last_failure: { error: string } | null }>;
     /** Repeats the check for up to 15 s, and returns its first true result. */
     until<T>(check: () => T | Promise<T>): Promise<NonNullable<T>>;
     /** Compares deeply. */

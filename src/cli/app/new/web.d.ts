@@ -7,7 +7,10 @@ type RequestInfo = Request | string;
 
 declare const self: typeof globalThis;
 declare const performance: { now(): number };
-declare const console: Record<"debug" | "log" | "info" | "warn" | "error" | "trace" | "assert" | "dir" | "table", (...values: unknown[]) => void>;
+declare const console: Record<
+  "debug" | "log" | "info" | "warn" | "error" | "trace" | "assert" | "dir" | "table",
+  (...values: unknown[]) => void
+>;
 
 declare function atob(base64: string): string;
 declare function btoa(text: string): string;
@@ -95,7 +98,11 @@ declare class Blob {
 }
 
 declare class File extends Blob {
-  constructor(parts: Iterable<string | BufferSource | Blob>, name: string, options?: { type?: string; lastModified?: number });
+  constructor(
+    parts: Iterable<string | BufferSource | Blob>,
+    name: string,
+    options?: { type?: string; lastModified?: number },
+  );
   readonly name: string;
   readonly lastModified: number;
 }
@@ -201,11 +208,21 @@ declare class AbortController {
 type KeyUsage = "sign" | "verify" | "encrypt" | "decrypt" | "deriveBits" | "deriveKey";
 type HashName = "SHA-1" | "SHA-256" | "SHA-384" | "SHA-512";
 type SignatureName = "HMAC" | "Ed25519" | "ECDSA" | "RSASSA-PKCS1-v1_5" | "RSA-PSS";
-type NamedAlgorithm<Name> = Name | { name: Name; hash?: NamedAlgorithm<HashName>; length?: number; namedCurve?: "P-256" | "P-384"; saltLength?: number };
+type NamedAlgorithm<Name> =
+  | Name
+  | {
+      name: Name;
+      hash?: NamedAlgorithm<HashName>;
+      length?: number;
+      namedCurve?: "P-256" | "P-384";
+      saltLength?: number;
+    };
 type AesGcmParams = { name: "AES-GCM"; iv: BufferSource; additionalData?: BufferSource; tagLength?: 128 };
 type Pbkdf2Params = { name: "PBKDF2"; hash: NamedAlgorithm<HashName>; salt: BufferSource; iterations: number };
 
-interface JsonWebKey extends Partial<Record<"kty" | "kid" | "alg" | "use" | "crv" | "k" | "n" | "e" | "x" | "y" | "d", string>> {
+interface JsonWebKey extends Partial<
+  Record<"kty" | "kid" | "alg" | "use" | "crv" | "k" | "n" | "e" | "x" | "y" | "d", string>
+> {
   ext?: boolean;
   key_ops?: string[];
 }
@@ -221,12 +238,27 @@ declare class CryptoKey {
 interface SubtleCrypto {
   digest(hash: NamedAlgorithm<HashName>, data: BufferSource): Promise<ArrayBuffer>;
   sign(algorithm: NamedAlgorithm<"HMAC" | "Ed25519">, key: CryptoKey, data: BufferSource): Promise<ArrayBuffer>;
-  verify(algorithm: NamedAlgorithm<SignatureName>, key: CryptoKey, signature: BufferSource, data: BufferSource): Promise<boolean>;
+  verify(
+    algorithm: NamedAlgorithm<SignatureName>,
+    key: CryptoKey,
+    signature: BufferSource,
+    data: BufferSource,
+  ): Promise<boolean>;
   encrypt(algorithm: AesGcmParams, key: CryptoKey, data: BufferSource): Promise<ArrayBuffer>;
   decrypt(algorithm: AesGcmParams, key: CryptoKey, data: BufferSource): Promise<ArrayBuffer>;
   deriveBits(algorithm: Pbkdf2Params, key: CryptoKey, bits: number): Promise<ArrayBuffer>;
-  deriveKey(algorithm: Pbkdf2Params, key: CryptoKey, derived: NamedAlgorithm<"AES-GCM" | "HMAC">, extractable: boolean, usages: KeyUsage[]): Promise<CryptoKey>;
-  generateKey(algorithm: NamedAlgorithm<"AES-GCM" | "HMAC">, extractable: boolean, usages: KeyUsage[]): Promise<CryptoKey>;
+  deriveKey(
+    algorithm: Pbkdf2Params,
+    key: CryptoKey,
+    derived: NamedAlgorithm<"AES-GCM" | "HMAC">,
+    extractable: boolean,
+    usages: KeyUsage[],
+  ): Promise<CryptoKey>;
+  generateKey(
+    algorithm: NamedAlgorithm<"AES-GCM" | "HMAC">,
+    extractable: boolean,
+    usages: KeyUsage[],
+  ): Promise<CryptoKey>;
   importKey(
     format: "raw" | "jwk" | "spki" | "pkcs8",
     key: BufferSource | JsonWebKey,

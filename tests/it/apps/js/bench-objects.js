@@ -18,7 +18,8 @@ export default {
   async fetch(request, ctx) {
     if (request.method === "PUT") return Response.json(await ctx.call("Counter", request.url.split("/").pop(), "add"));
     const { method, from, count, at, every } = await request.json();
-    const call = (_, step) => ctx.call("Counter", `meter-${from + step}`, method, { at: at + 2 * (from + step), every });
+    const call = (_, step) =>
+      ctx.call("Counter", `meter-${from + step}`, method, { at: at + 2 * (from + step), every });
     return Response.json((await Promise.all(Array.from({ length: count }, call))).flat());
   },
 };

@@ -22,8 +22,12 @@ const kinds = Object.keys(KINDS).filter((kind) => kind.startsWith(only));
 // As in an app.
 process.env.TZ = "UTC";
 
-for (const [seed, kind] of Array.from({ length: Number(seeds) }, (_, at) => kinds.map((kind) => [at + 1, kind])).flat()) {
-  const request = new Request(new URL(`/app/web?seed=${seed}&kind=${kind}`, base), { headers: { authorization: `Bearer ${token}` } });
+for (const [seed, kind] of Array.from({ length: Number(seeds) }, (_, at) =>
+  kinds.map((kind) => [at + 1, kind]),
+).flat()) {
+  const request = new Request(new URL(`/app/web?seed=${seed}&kind=${kind}`, base), {
+    headers: { authorization: `Bearer ${token}` },
+  });
   const expected = await casesOf(await app.fetch(request));
   const actual = await casesOf(await fetch(request));
   count += expected.length;

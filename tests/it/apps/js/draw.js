@@ -6,7 +6,9 @@
 let state = 0;
 
 /** @param {number} seed */
-export function reseed(seed) { state = Math.imul(seed, 0x9e3779b1); }
+export function reseed(seed) {
+  state = Math.imul(seed, 0x9e3779b1);
+}
 
 /** @type {(limit: number) => number} */
 export function below(limit) {
@@ -31,6 +33,8 @@ export async function outcome(run) {
     return result instanceof ArrayBuffer ? { buffer: [...new Uint8Array(result)] } : result;
   } catch (error) {
     const { name, message } = /** @type {Error} */ (error);
-    return message.startsWith("Ringfort lacks") && !(error instanceof DOMException) ? "refused" : { threw: name, isDomException: error instanceof DOMException };
+    return message.startsWith("Ringfort lacks") && !(error instanceof DOMException)
+      ? "refused"
+      : { threw: name, isDomException: error instanceof DOMException };
   }
 }

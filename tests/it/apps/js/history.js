@@ -21,10 +21,16 @@ export default {
   async fetch(request, ctx) {
     const id = request.url.split("/").pop();
     const absent = { status: 404, code: "no_such_key" };
-    if (request.method === "GET") return ctx.call("Cell", id, "read").then((value) => (value ? answer(value) : refusal(absent)), refusal);
-    const [ifMatch, ifAbsent, once] = ["if-match", "if-none-match", "idempotency-key"].map((name) => request.headers.get(name));
+    if (request.method === "GET")
+      return ctx.call("Cell", id, "read").then((value) => (value ? answer(value) : refusal(absent)), refusal);
+    const [ifMatch, ifAbsent, once] = ["if-match", "if-none-match", "idempotency-key"].map((name) =>
+      request.headers.get(name),
+    );
     const value = await request.text();
     const written = ctx.call("Cell", id, "write", { value, ifMatch, ifAbsent }, once ? { once } : {});
-    return written.then((isDone) => (isDone ? answer(value) : refusal({ status: 412, code: "condition_failed" })), refusal);
+    return written.then(
+      (isDone) => (isDone ? answer(value) : refusal({ status: 412, code: "condition_failed" })),
+      refusal,
+    );
   },
 };

@@ -2,8 +2,12 @@
 
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const MISTAKES = {
-  throws: (me) => { throw new Error(me.id); },
-  loops() { for (let turn = 0; ; turn++) Math.abs(turn); },
+  throws: (me) => {
+    throw new Error(me.id);
+  },
+  loops() {
+    for (let turn = 0; ; turn++) Math.abs(turn);
+  },
   map: (me) => (me.state.seen = new Map()),
   nan: (me) => (me.state.count += undefined),
   large: (me) => (me.state.text = "ä".repeat(70_000)),
@@ -62,7 +66,11 @@ export async function task(run, ctx) {
 
 export async function consume(events, ctx) {
   if (events.some(({ data }) => data === "poison")) return new Response(null, { status: 500 });
-  await Promise.all(events.filter(({ data }) => data !== "bad").map(({ subject }) => ctx.call("Counter", "sum", "add", null, { once: subject })));
+  await Promise.all(
+    events
+      .filter(({ data }) => data !== "bad")
+      .map(({ subject }) => ctx.call("Counter", "sum", "add", null, { once: subject })),
+  );
   return { refused: events.filter(({ data }) => data === "bad").map(({ id }) => ({ id, why: "no good" })) };
 }
 

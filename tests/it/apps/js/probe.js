@@ -2,6 +2,8 @@
 
 const kept = [];
 
+// A route that fails stays on the line of its name, because the tests check the line number in its report.
+// prettier-ignore
 const routes = {
   version: (request, ctx) => ctx.version,
   async echo(request, { device }) {

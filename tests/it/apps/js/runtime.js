@@ -2,12 +2,18 @@
 
 let table;
 
-export const Clock = { arm(me, at) { me.wakeAt = at; }, wake() {} };
+export const Clock = {
+  arm(me, at) {
+    me.wakeAt = at;
+  },
+  wake() {},
+};
 
 const ROUTES = {
   "/app": () => Date.now(),
   "/app/store": (request, ctx) => ctx.put("values", "upload", request.body),
-  "/app/relay": async (request, ctx) => (await ctx.fetch("erp", "/", { method: "POST", body: await request.formData() })).text(),
+  "/app/relay": async (request, ctx) =>
+    (await ctx.fetch("erp", "/", { method: "POST", body: await request.formData() })).text(),
   "/app/abort": (_request, ctx) => ctx.fetch("erp", "/", { signal: AbortSignal.timeout(50) }),
   "/app/garbage"() {
     table ??= new Uint8Array(100 << 20);

@@ -4,15 +4,28 @@ const post = async (t, path, body, headers) => (await t.fetch(path, { method: "P
 
 export default {
   async bodies(t) {
-    await post(t, "/app/store", (async function* () { yield new Uint8Array([255]); yield "a"; })());
+    await post(
+      t,
+      "/app/store",
+      (async function* () {
+        yield new Uint8Array([255]);
+        yield "a";
+      })(),
+    );
     t.equal((await t.ctx.get("values", "upload")).value, new Uint8Array([255, 97]));
     await t.ctx.put("values", "xml", new Blob(["<a/>"], { type: "text/xml" }));
     t.equal((await t.ctx.get("values", "xml")).value, "<a/>");
 
     const form = new URLSearchParams({ a: "ü" });
-    t.server("erp", async (request) => (await request.formData()).get("a") + request.headers.get("user-agent").split("/")[0]);
+    t.server(
+      "erp",
+      async (request) => (await request.formData()).get("a") + request.headers.get("user-agent").split("/")[0],
+    );
     t.equal(await post(t, "/app/relay", form), "üringfort");
-    t.server("erp", () => new Response("a secret", { status: 503, headers: { "x-squid-error": "ERR_CONNECT_FAIL 111" } }));
+    t.server(
+      "erp",
+      () => new Response("a secret", { status: 503, headers: { "x-squid-error": "ERR_CONNECT_FAIL 111" } }),
+    );
     t.equal(await post(t, "/app/relay", form), "server_unavailable");
     t.server("erp", () => new Promise(() => {}));
     t.equal(await post(t, "/app/abort"), "TimeoutError");
@@ -21,7 +34,10 @@ export default {
   async "clock and memory"(t) {
     const before = Date.now();
     await t.advance("400d");
-    t.equal([await post(t, "/app"), Date.now()].map((now) => Math.round((now - before) / 86_400_000)), [400, 400]);
+    t.equal(
+      [await post(t, "/app"), Date.now()].map((now) => Math.round((now - before) / 86_400_000)),
+      [400, 400],
+    );
 
     for (let round = 0; round < 5; round++) t.equal(await post(t, "/app/garbage"), 100 << 20);
   },
@@ -32,7 +48,10 @@ export default {
   },
 
   "rare values"(t) {
-    t.equal(new Date("9999-12-31T23:59:59Z").toLocaleString("de", { timeZone: "Australia/Sydney" }), "1.1.10000, 10:59:59");
+    t.equal(
+      new Date("9999-12-31T23:59:59Z").toLocaleString("de", { timeZone: "Australia/Sydney" }),
+      "1.1.10000, 10:59:59",
+    );
     t.equal(new Date(0).toLocaleTimeString("de", Object.create({ timeZone: "Asia/Tokyo" })), "09:00:00");
     t.equal(new Set([1, 2]), new Set([2, 1]));
     t.ok(Math.abs(performance.timeOrigin + performance.now() - Date.now()) < 60_000);

@@ -30,21 +30,82 @@ const NUMBER = ["numeric", "2-digit"];
 const NAME = ["narrow", "short", "long"];
 const STYLE = ["full", "long", "medium", "short"];
 const CYCLE = [{}, {}, { hour12: true }, { hour12: false }, { hourCycle: "h23" }, { hourCycle: "h12" }];
-const GARBAGE = ["2026", "07", "1", "31", "08:05", "24:00", ":00", ".5", "-", "-", "/", " ", " ", ", ", "+", "T", "Z", "GMT", "EST", "Jul", "Wed", "pm", "(a)", "0500"];
+const GARBAGE = [
+  "2026",
+  "07",
+  "1",
+  "31",
+  "08:05",
+  "24:00",
+  ":00",
+  ".5",
+  "-",
+  "-",
+  "/",
+  " ",
+  " ",
+  ", ",
+  "+",
+  "T",
+  "Z",
+  "GMT",
+  "EST",
+  "Jul",
+  "Wed",
+  "pm",
+  "(a)",
+  "0500",
+];
 
 /** @type {(options: Record<string, unknown[]>) => object} */
-const someOf = (options) => Object.fromEntries(Object.entries(options).filter(flag).map(([name, values]) => [name, pick(values)]));
+const someOf = (options) =>
+  Object.fromEntries(
+    Object.entries(options)
+      .filter(flag)
+      .map(([name, values]) => [name, pick(values)]),
+  );
 /** @type {(limit: number) => string} */
 const twoDigits = (limit) => String(below(limit)).padStart(2, "0");
 
 function dateText() {
-  const [year, month, day] = [mostly([1950 + below(100)], [100, 9999]), String(1 + below(12)).padStart(2, "0"), String(1 + below(31)).padStart(2, "0")];
+  const [year, month, day] = [
+    mostly([1950 + below(100)], [100, 9999]),
+    String(1 + below(12)).padStart(2, "0"),
+    String(1 + below(31)).padStart(2, "0"),
+  ];
   const name = pick(["Jan", "february", "Sept", "DEC"]);
   const time = `${twoDigits(25)}:${twoDigits(60)}${pick(["", `:${twoDigits(60)}`, `:${twoDigits(60)}.${below(1e6)}`])}`;
   const offset = pick(["+", "-"]) + twoDigits(15) + pick(["", "00", ":00", "30", ":45"]);
-  const zone = pick(["", "Z", offset, offset, ` ${offset}`, " UTC", ` GMT${offset}`, ` GMT${offset} (Some Time)`, " EDT", " CET", " PM", " am PST"]);
-  const date = pick([`${year}-${month}-${day}`, `${year}/${month}/${day}`, `${Number(month)}/${day}/${year},`, `${day}.${month}.${year}`, `Wed, ${day} ${name} ${year}`, `${name} ${day}, ${year}`, `${day}-${name}-${twoDigits(100)}`]);
-  return pick([date, `${date} ${time}${zone}`, `${date} ${time}${zone}`, `${year}-${month}-${day}${pick(["T", " "])}${time}${zone}`, `Wed ${name} ${day} ${time} ${year} ${pick(["", "GMT", offset])}`]);
+  const zone = pick([
+    "",
+    "Z",
+    offset,
+    offset,
+    ` ${offset}`,
+    " UTC",
+    ` GMT${offset}`,
+    ` GMT${offset} (Some Time)`,
+    " EDT",
+    " CET",
+    " PM",
+    " am PST",
+  ]);
+  const date = pick([
+    `${year}-${month}-${day}`,
+    `${year}/${month}/${day}`,
+    `${Number(month)}/${day}/${year},`,
+    `${day}.${month}.${year}`,
+    `Wed, ${day} ${name} ${year}`,
+    `${name} ${day}, ${year}`,
+    `${day}-${name}-${twoDigits(100)}`,
+  ]);
+  return pick([
+    date,
+    `${date} ${time}${zone}`,
+    `${date} ${time}${zone}`,
+    `${year}-${month}-${day}${pick(["T", " "])}${time}${zone}`,
+    `Wed ${name} ${day} ${time} ${year} ${pick(["", "GMT", offset])}`,
+  ]);
 }
 
 /** @type {import("./draw.js").Kinds} */
@@ -53,7 +114,14 @@ export default {
     draw: () => [dateText()],
     run(text) {
       const date = new (class extends Date {})(text);
-      return [Date.parse(text), date, date instanceof Date, String(date), Date.parse(date.toLocaleString("en-US")), new Date(Object(text))];
+      return [
+        Date.parse(text),
+        date,
+        date instanceof Date,
+        String(date),
+        Date.parse(date.toLocaleString("en-US")),
+        new Date(Object(text)),
+      ];
     },
   },
   dateGarbageOrRefused: {
@@ -65,10 +133,15 @@ export default {
       const [timeZone, changes] = pick(Object.entries(CHANGES));
       return [pick(LOCALES), { timeZone, ...pick(CYCLE) }, pick(changes), some(3, () => below(2e8) - 1e8)];
     },
-    run: (locale, options, change, steps) => [-1, 0, ...steps].map((step) => {
-      const date = new Date(Date.parse(change) + step);
-      return [date.toLocaleString(locale, { ...options, timeZoneName: "longOffset" }), date.toLocaleDateString(locale, options), date.toLocaleTimeString(locale, options)];
-    }),
+    run: (locale, options, change, steps) =>
+      [-1, 0, ...steps].map((step) => {
+        const date = new Date(Date.parse(change) + step);
+        return [
+          date.toLocaleString(locale, { ...options, timeZoneName: "longOffset" }),
+          date.toLocaleDateString(locale, options),
+          date.toLocaleTimeString(locale, options),
+        ];
+      }),
   },
   dateFormatOrRefused: {
     draw: () => [
@@ -76,32 +149,73 @@ export default {
       {
         timeZone: mostly(["UTC", ...Object.keys(CHANGES)], ["Mars/Base", "+01:00", "Etc/GMT+5", "Etc/UTC", "GMT"]),
         ...pick(CYCLE),
-        ...(below(4) ? someOf({ weekday: NAME, year: NUMBER, month: [...NUMBER, ...NAME], day: NUMBER, hour: NUMBER, minute: NUMBER, second: NUMBER }) : someOf({ dateStyle: STYLE, timeStyle: STYLE })),
-        ...(below(3) ? {} : someOf({ timeZoneName: ["short", "long", "shortOffset", "longOffset"], era: ["short"], fractionalSecondDigits: [1, 3] })),
+        ...(below(4)
+          ? someOf({
+              weekday: NAME,
+              year: NUMBER,
+              month: [...NUMBER, ...NAME],
+              day: NUMBER,
+              hour: NUMBER,
+              minute: NUMBER,
+              second: NUMBER,
+            })
+          : someOf({ dateStyle: STYLE, timeStyle: STYLE })),
+        ...(below(3)
+          ? {}
+          : someOf({
+              timeZoneName: ["short", "long", "shortOffset", "longOffset"],
+              era: ["short"],
+              fractionalSecondDigits: [1, 3],
+            })),
       },
       below(1.75e12),
     ],
     run(locale, options, ms) {
       const format = Intl.DateTimeFormat(locale, options);
       // Node 20 takes the letters of a word in the pattern for further fields.
-      const resolved = ["locale", "timeZone", "year", "dateStyle", "hourCycle"].map((name) => Reflect.get(format.resolvedOptions(), name));
+      const resolved = ["locale", "timeZone", "year", "dateStyle", "hourCycle"].map((name) =>
+        Reflect.get(format.resolvedOptions(), name),
+      );
       return [format.format(ms), format.formatToParts(ms), resolved];
     },
   },
   numberFormat: {
     draw: () => [
       pick(LOCALES),
-      { currency: pick(["EUR", "usd", "JPY", "CHF"]), ...someOf({ style: ["percent", "currency"], minimumFractionDigits: [0, 1, 4], maximumFractionDigits: [0, 2, 20], minimumIntegerDigits: [1, 2, 4], useGrouping: [true, false, "min2"] }) },
-      mostly([String((below(2e6) - 1e6) / 10 ** below(8))], ["-0", "NaN", "-Infinity", "1.005", "1e21", "1e-7", "999.9996"]),
+      {
+        currency: pick(["EUR", "usd", "JPY", "CHF"]),
+        ...someOf({
+          style: ["percent", "currency"],
+          minimumFractionDigits: [0, 1, 4],
+          maximumFractionDigits: [0, 2, 20],
+          minimumIntegerDigits: [1, 2, 4],
+          useGrouping: [true, false, "min2"],
+        }),
+      },
+      mostly(
+        [String((below(2e6) - 1e6) / 10 ** below(8))],
+        ["-0", "NaN", "-Infinity", "1.005", "1e21", "1e-7", "999.9996"],
+      ),
     ],
-    run: (locale, options, text) => [[Number(text), null, 2n ** 70n].toLocaleString(locale, options), new Intl.NumberFormat(locale, options).formatToParts(text)],
+    run: (locale, options, text) => [
+      [Number(text), null, 2n ** 70n].toLocaleString(locale, options),
+      new Intl.NumberFormat(locale, options).formatToParts(text),
+    ],
   },
   collation: {
     draw: () => [
       pick(["en-US", "de", "sv", "cs", "ru"]),
-      someOf({ sensitivity: ["base", "accent", "case"], numeric: [true], caseFirst: ["upper"], ignorePunctuation: [true] }),
+      someOf({
+        sensitivity: ["base", "accent", "case"],
+        numeric: [true],
+        caseFirst: ["upper"],
+        ignorePunctuation: [true],
+      }),
       some(8, () => joined(["a", "A", "ä", "z", "ch", "ß", "2", "10", "-", "_", " ", "я"])),
     ],
-    run: (locale, options, words) => [words.toSorted(new Intl.Collator(locale, options).compare), words[0]?.localeCompare(words[1], locale, options)],
+    run: (locale, options, words) => [
+      words.toSorted(new Intl.Collator(locale, options).compare),
+      words[0]?.localeCompare(words[1], locale, options),
+    ],
   },
 };

@@ -73,7 +73,8 @@ function makeProvider() {
 // It takes a click, so that the way back begins on this site.
 async function interact(provider, context) {
   if (context.method === "GET") {
-    context.body = '<!doctype html><link rel="icon" href="data:,"><form method="post"><button id="agree">Agree</button></form>';
+    context.body =
+      '<!doctype html><link rel="icon" href="data:,"><form method="post"><button id="agree">Agree</button></form>';
     return;
   }
   const { params } = await provider.interactionDetails(context.req, context.res);
