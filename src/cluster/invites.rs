@@ -1,4 +1,5 @@
-//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether one has ended with its maker.
+//! Adds, lists, checks and removes invites. `proto::access::maker` decides whether an invite is revoked because the
+//! admin who created it has lost access.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ use ringfort_runtime::error::NodeError;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InviteView {
     pub id: u64,
-    /// The name of the token or user that made it.
+    /// The name of the token or user that created the invite.
     pub by: String,
     pub via: Via,
     #[schemars(transform = schema::time)]
@@ -46,6 +47,7 @@ impl<'g> Invites<'g> {
         self.group.catch_up().await?;
         let state = self.group.state();
         let now_ms = time::wall_ms();
+
         let view = |(id, invite): (&u64, &Invite)| {
             let maker = Maker::of_invite(&state, invite)?;
             maker.still_backs(&state, invite.made_ms, now_ms).then(|| InviteView {
@@ -57,6 +59,7 @@ impl<'g> Invites<'g> {
                 replaces: invite.replaces,
             })
         };
+
         let open = state.invites.iter().filter(|(_, invite)| invite.used_by.is_none() && now_ms < invite.expires_ms);
         Ok(open.filter_map(view).collect())
     }
@@ -72,7 +75,8 @@ impl<'g> Invites<'g> {
                  takes it out"
             )));
         }
-        self.order(
+
+        self.propose_audited(
             caller,
             AuditAction::Remove.into(),
             format!("removes invite {id}"),
@@ -86,13 +90,14 @@ impl<'g> Invites<'g> {
     pub async fn add(&self, caller: &Caller, invite: Invite) -> Result<u64, NodeError> {
         let record = caller.as_maker(&self.group.state())?.audit_record(&invite);
         self.remove_revoked(caller).await;
+
         let Invite { hash, made_ms, expires_ms, replaces, .. } = invite;
         let command = Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces });
-        let applied = self.order(caller, record, command.in_words(), command).await?;
+        let applied = self.propose_audited(caller, record, command.in_words(), command).await?;
         if let Applied::InviteAdded(id) = applied { Ok(id) } else { Err(NodeError::Unknown) }
     }
 
-    /// Refuses an invite that has ended with its maker. The state machine checks everything else.
+    /// Refuses an invite whose creator has lost access. The state machine checks everything else.
     pub async fn check(&self, hash: &[u8; 32]) -> Result<(), NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
@@ -101,8 +106,8 @@ impl<'g> Invites<'g> {
         if valid { Ok(()) } else { Err(NodeError::Control(Refused::NotInvited)) }
     }
 
-    /// Removes the invites that have ended with their maker. That frees their slots, and nodes of an older release refuse
-    /// them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
+    /// Removes the invites whose creator has lost access. That frees their slots, and makes nodes of an older release
+    /// refuse them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.group.state();
         let now_ms = time::wall_ms();
@@ -110,9 +115,15 @@ impl<'g> Invites<'g> {
             if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {
                 continue;
             }
+
             let what = format!("removes invite {id}, whose maker has lost access");
             match self
-                .order(caller, AuditAction::Remove.into(), what, Command::Cluster(Change::RemoveInvite { id }))
+                .propose_audited(
+                    caller,
+                    AuditAction::Remove.into(),
+                    what,
+                    Command::Cluster(Change::RemoveInvite { id }),
+                )
                 .await
             {
                 Ok(_) | Err(NodeError::NotFound { .. } | NodeError::Control(_)) => {}
@@ -124,7 +135,7 @@ impl<'g> Invites<'g> {
         }
     }
 
-    async fn order(
+    async fn propose_audited(
         &self,
         caller: &Caller,
         record: AuditRecord,

@@ -1,5 +1,5 @@
-//! Restarts one machine by order, if the others can serve without it. The launcher starts the next worker, and the
-//! listening sockets stay open meanwhile, as in an update.
+//! Restarts one machine on request, if the others can serve without it. The launcher starts the next worker process,
+//! and the listening sockets stay open meanwhile, as in an update.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,17 +23,18 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
 
-/// Within this time the others notice that a machine has begun to stop.
+/// The minimum time between restarts of different machines, long enough for the peers to notice that one is stopping.
 pub const APART: Duration = Duration::from_secs(5);
-/// The machine reads its configuration first.
-const ASK_WITHIN: Duration = Duration::from_secs(10);
-const SHARE_WITHIN: Duration = Duration::from_secs(1);
+/// The timeout of a restart request. The target validates its configuration before it responds.
+const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stopping leader waits for each peer in [`Restarts::share_view`].
+const SHARE_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Restarts {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
-    /// Makes this worker give way to the next one.
+    /// Sending `true` makes this worker process hand over to its successor.
     switch: watch::Sender<bool>,
 }
 
@@ -51,38 +52,39 @@ impl Restarts {
         }
     }
 
-    /// Returns when the machine has begun to stop. Refuses if the restart would fail requests or disturb an update, or
-    /// if the machine would not start again.
+    /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would fail requests or disturb an
+    /// update, or if the machine would not start again.
     pub async fn order(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
         let name = &state.member(node).ok_or_else(missing)?.name;
-        self.check(&state, node, name)?;
-        self.take_turn(caller, node, format!("asks node {node} ({name}) to restart")).await?;
+        self.check_restart(&state, node, name)?;
+        self.claim_restart(caller, node, format!("asks node {node} ({name}) to restart")).await?;
 
-        let done = if node == self.cluster.who.node {
+        let result = if node == self.cluster.who.node {
             self.here().await
         } else {
-            self.cluster.ask_json(node, Question::Restart, ASK_WITHIN).await.map(drop)
+            self.cluster.ask_json(node, Question::Restart, RESTART_REQUEST_TIMEOUT).await.map(drop)
         };
-        done.map_err(|why| refused(format!("{name} does not restart: {why}")))
+        result.map_err(|why| refused(format!("{name} does not restart: {why}")))
     }
 
     /// Records the restart in the audit log, unless another machine is restarting.
-    async fn take_turn(&self, caller: &Caller, node: NodeId, what: String) -> Result<(), NodeError> {
+    async fn claim_restart(&self, caller: &Caller, node: NodeId, audit_text: String) -> Result<(), NodeError> {
         let record = AuditAction::RestartNode.on_node(node);
-        check_turn(&self.control.state(), node, u64::MAX)?;
-        self.control.note(caller, record.clone(), what).await?;
+        check_no_recent_restart(&self.control.state(), node, u64::MAX)?;
+        self.control.note(caller, record.clone(), audit_text).await?;
 
-        // The audit has one order on all machines. Of two restarts that were asked for at once, the later one gives way.
+        // The audit log has the same order on all machines, so the later of two concurrent restarts is refused.
         let state = self.control.state();
-        let own = state.audit.entries().rev().find(|entry| entry.record == record).map_or(u64::MAX, |entry| entry.seq);
-        check_turn(&state, node, own)
+        let own_seq =
+            state.audit.entries().rev().find(|entry| entry.record == record).map_or(u64::MAX, |entry| entry.seq);
+        check_no_recent_restart(&state, node, own_seq)
     }
 
-    /// Restarts this machine by its own decision, after the caller has made the checks. `prepare` runs when nothing else can
-    /// refuse the restart.
+    /// Restarts this machine on its own initiative. The caller must have checked that a restart is safe. `prepare` runs
+    /// when nothing else can refuse the restart.
     pub(crate) async fn order_own(
         &self,
         purpose: &str,
@@ -90,59 +92,69 @@ impl Restarts {
     ) -> Result<(), NodeError> {
         let who = &self.cluster.who;
         let caller = Caller { name: who.name.as_str().into(), ..Caller::local() };
-        self.take_turn(&caller, who.node, format!("asks node {} ({}) to restart and {purpose}", who.node, who.name))
-            .await?;
+        self.claim_restart(
+            &caller,
+            who.node,
+            format!("asks node {} ({}) to restart and {purpose}", who.node, who.name),
+        )
+        .await?;
 
         prepare.await?;
         self.switch.send_replace(true);
         Ok(())
     }
 
-    /// Like the check of an ordered restart, but it also refuses in a cluster that has no spare copy.
+    /// Whether the cluster can serve without this node. Unlike [`Self::check_restart`], it makes no exception for a
+    /// cluster that has no spare replica.
     pub(crate) fn can_spare_this_node(&self) -> bool {
         let state = self.control.state();
         let mut others = self.cluster.serving();
         others.remove(&self.cluster.who.node);
-        self.is_enough(&state, &others) && self.check(&state, self.cluster.who.node, &self.cluster.who.name).is_ok()
+        self.has_quorums(&state, &others)
+            && self.check_restart(&state, self.cluster.who.node, &self.cluster.who.name).is_ok()
     }
 
-    fn is_enough(&self, state: &State, there: &BTreeSet<NodeId>) -> bool {
+    /// Whether the nodes in `up` form a majority of the control group and a quorum for all data.
+    fn has_quorums(&self, state: &State, up: &BTreeSet<NodeId>) -> bool {
         let voters = self.control.group.voters();
-        let has_majority = 2 * voters.iter().filter(|voter| there.contains(voter)).count() > voters.len();
-        has_majority && margin(state, there).is_none_or(|margin| margin.left.is_some())
+        let has_majority = 2 * voters.iter().filter(|voter| up.contains(voter)).count() > voters.len();
+        has_majority && margin(state, up).is_none_or(|margin| margin.left.is_some())
     }
 
-    fn check(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
+    fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
         if state.update.rollout.as_ref().is_some_and(|rollout| !rollout.is_complete(&state.members)) {
             return Err(refused("an update is under way; let it finish, or go back"));
         }
+
         let others: BTreeSet<NodeId> =
             state.members.keys().copied().filter(|it| *it != node && state.member(*it).is_some()).collect();
-        let there: BTreeSet<NodeId> = others.intersection(&self.cluster.serving()).copied().collect();
-        if self.is_enough(state, &there) {
+        let up: BTreeSet<NodeId> = others.intersection(&self.cluster.serving()).copied().collect();
+        if self.has_quorums(state, &up) {
             return Ok(());
         }
-        let away: Vec<&str> =
-            others.difference(&there).filter_map(|it| Some(state.member(*it)?.name.as_str())).collect();
-        if !away.is_empty() {
-            return Err(refused(format!("requests would fail without {name}; bring {} back first", away.join(", "))));
+
+        let down: Vec<&str> = others.difference(&up).filter_map(|it| Some(state.member(*it)?.name.as_str())).collect();
+        if !down.is_empty() {
+            return Err(refused(format!("requests would fail without {name}; bring {} back first", down.join(", "))));
         }
         if !is_synced(state) {
             return Err(refused(format!("requests would fail without {name}; wait until all data is copied")));
         }
-        // This cluster was built without a spare copy, so no later moment is better.
+        // All peers are up and synced, so this cluster simply has no spare replica. Waiting would not help.
         Ok(())
     }
 
-    /// Keeps a leader that stops until the others know its last commit. If only one of them did, its requests would wait at
-    /// the other for the next election, and fail.
+    /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows the commit would send
+    /// requests that a lagging peer cannot serve before the next election, and they would time out.
     pub async fn share_view(&self) {
         let me = self.cluster.who.node;
         let is_leader = self.control.group.leader() == Some(me);
         let others = self.cluster.serving().into_iter().filter(|node| is_leader && *node != me);
-        // A node answers any request about data only once it has the sender's view.
+
+        // An empty request is enough, because a node responds to a data request only once it has the sender's view.
         join_all(
-            others.map(|node| self.cluster.request(node, Request::Roots { partitions: Vec::new() }, SHARE_WITHIN)),
+            others
+                .map(|node| self.cluster.request(node, Request::Roots { partitions: Vec::new() }, SHARE_VIEW_TIMEOUT)),
         )
         .await;
     }
@@ -150,7 +162,7 @@ impl Restarts {
     /// Restarts this machine, unless its configuration would keep it from starting again.
     pub async fn here(&self) -> Result<(), String> {
         self.check_configuration().await?;
-        tracing::info!("this machine restarts by order");
+        tracing::info!("this machine restarts on request");
         self.switch.send_replace(true);
         Ok(())
     }
@@ -164,9 +176,10 @@ impl Restarts {
     }
 }
 
-/// Refuses if another machine was asked to restart a moment before the entry `before`.
-fn check_turn(state: &State, node: NodeId, before: u64) -> Result<(), NodeError> {
-    let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before);
+/// Refuses if the audit log has a restart of another machine within the last [`APART`]. Only entries with a sequence
+/// number below `before_seq` count.
+fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
+    let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
     let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
     match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(APART)) {
         Some(_) => Err(refused("another machine is restarting; try again when it is back")),

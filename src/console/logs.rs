@@ -57,7 +57,7 @@ struct View {
     earlier: String,
     /// Whether these are the newest lines.
     is_newest: bool,
-    /// Why nothing is shown; empty where it is.
+    /// The error to display, or empty on success.
     refused: String,
     damaged: u64,
 }

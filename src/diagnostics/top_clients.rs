@@ -12,12 +12,12 @@ use ringfort_observe::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
 /// One request in this many is sampled. A client that overloads the node makes thousands.
-const ASKERS_SAMPLED: u64 = 16;
-/// With fewer requests in the window, their origin is not significant.
-const ASKERS_MIN: u64 = 1_000;
-const ASKERS_SHOWN: usize = 5;
+const SAMPLE_EVERY: u64 = 16;
+/// No clients are reported below this many requests in the window, because their shares would not be significant.
+const REQUESTS_MIN: u64 = 1_000;
+const CLIENTS_SHOWN: usize = 5;
 /// An overload alarm names a client that makes at least this share of the requests.
-const ASKERS_TOLD_PERCENT: u64 = 50;
+const DOMINANT_PERCENT: u64 = 50;
 
 /// One of the busiest clients of the last minute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -26,7 +26,7 @@ pub struct ClientView {
     pub from: String,
     /// The token's or user's name.
     pub name: String,
-    /// An estimate from sampling.
+    /// The number of requests, estimated from a sample.
     pub requests: u64,
     pub percent: u64,
 }
@@ -35,31 +35,33 @@ pub struct ClientView {
 #[derive(Default)]
 pub struct ClientCounter {
     requests: AtomicU64,
-    askers: Mutex<ClientCounts>,
+    counts: Mutex<ClientCounts>,
 }
 
 impl ClientCounter {
-    /// Counts a request for values.
+    /// Counts one data request of this caller.
     pub fn note_caller(&self, caller: &Caller) {
         // Sampling still finds a busy client, and costs the other requests nothing.
-        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(ASKERS_SAMPLED) {
+        if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
             return;
         }
-        let asker = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
-        self.askers.lock().note(asker, time::steady_ms().0);
+
+        let client = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
+        self.counts.lock().note(client, time::steady_ms().0);
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn askers(&self) -> Vec<ClientView> {
-        let mut askers = self.askers.lock();
-        let TopClients { all, most } = askers.lately(ASKERS_SHOWN, time::steady_ms().0);
-        if all.saturating_mul(ASKERS_SAMPLED) < ASKERS_MIN {
+        let mut counts = self.counts.lock();
+        let TopClients { all, most } = counts.lately(CLIENTS_SHOWN, time::steady_ms().0);
+        if all.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
             return Vec::new();
         }
-        let view = |(asker, count): (Client, u64)| ClientView {
-            from: asker.from.map_or_else(|| "local".to_owned(), |from| from.to_string()),
-            name: asker.name.to_string(),
-            requests: count.saturating_mul(ASKERS_SAMPLED),
+
+        let view = |(client, count): (Client, u64)| ClientView {
+            from: client.from.map_or_else(|| "local".to_owned(), |from| from.to_string()),
+            name: client.name.to_string(),
+            requests: count.saturating_mul(SAMPLE_EVERY),
             percent: count.saturating_mul(100) / all.max(1),
         };
         most.into_iter().map(view).collect()
@@ -67,27 +69,30 @@ impl ClientCounter {
 
     /// A sentence on the dominant client, if there is one, to append to an overload alarm.
     pub(crate) fn who_asks_most(&self) -> String {
-        self.askers().first().filter(|most| most.percent >= ASKERS_TOLD_PERCENT).map_or_else(String::new, in_words)
+        self.askers()
+            .first()
+            .filter(|busiest| busiest.percent >= DOMINANT_PERCENT)
+            .map_or_else(String::new, describe_client)
     }
 }
 
-fn in_words(most: &ClientView) -> String {
-    let ClientView { from, name, requests, percent } = most;
+fn describe_client(client: &ClientView) -> String {
+    let ClientView { from, name, requests, percent } = client;
     let per_s = requests / ASKERS_WINDOW.as_secs();
     format!(
-        " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, {per_s} requests a \
-         second."
+        " Of what devices ask of it, {percent} % came from one address in the last minute: {from}, as `{name}`, \
+         {per_s} requests a second."
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{ClientView, in_words};
+    use super::{ClientView, describe_client};
 
     #[test]
     fn who_asks_most_is_said_with_the_rate() {
         let most = ClientView { from: "10.0.0.7".into(), name: "meters".into(), requests: 90_000, percent: 93 };
         let words = " Of what devices ask of it, 93 % came from one address in the last minute: 10.0.0.7, as `meters`, 1500 requests a second.";
-        assert_eq!(in_words(&most), words);
+        assert_eq!(describe_client(&most), words);
     }
 }

@@ -1,17 +1,18 @@
-//! Says what the requests of each route count as among the outcomes.
+//! Maps each route to its activity: the label, such as "reads" or "uploads", under which its outcomes are counted.
 
 use ringfort_observe::outcomes::{APP_CALLS, DELETES, OTHER_REQUESTS, SIGN_OFFS};
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
 pub(super) const ROUTED: &str = "routed requests";
-pub(super) const TURNS: &str = "requests for a run";
+pub(super) const TASK_POLLS: &str = "requests for a run";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const FETCHES: &str = "fetches";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 
-/// A method or any, the beginning of a route's path, its activity, and what the third segment names. The first match counts.
+/// Each row has a method (empty for any), a path prefix, the activity, and the kind of object that the third path
+/// segment names. The first matching row applies.
 const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/{bucket}/", READS, "bucket"),
     ("DELETE", "/v1/kv/", DELETES, "bucket"),
@@ -43,7 +44,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/d/", ROUTED, "document"),
     ("", "/v1/sinks/{name}/next", "pulls", "sink"),
     ("", "/v1/sinks/{name}/done", "confirmations", "sink"),
-    ("", "/v1/tasks/{name}/take", TURNS, "task"),
+    ("", "/v1/tasks/{name}/take", TASK_POLLS, "task"),
     ("", "/v1/tasks/{name}/", "reports on runs", "task"),
     ("", "/v1/programs/", "heartbeats of programs", ""),
     ("", "/v1/buckets/{name}/import", "imports", "bucket"),
@@ -53,13 +54,15 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/", OTHER_REQUESTS, ""),
 ];
 
-/// What the requests of a route count as.
+/// The labels under which a route's requests are counted.
 #[derive(Debug, Clone, Copy)]
 pub struct Activity {
     pub(super) name: &'static str,
+    /// The kind of object that the path names, such as "bucket". Empty if it names none.
     pub(super) kind: &'static str,
-    /// Where the object's name begins in a path.
-    pub(super) object_at: Option<usize>,
+    /// The byte offset of the object's name in a request path.
+    pub(super) object_offset: Option<usize>,
+    /// Whether the path ends with a key or an id.
     pub(super) has_key: bool,
 }
 
@@ -69,9 +72,13 @@ impl Activity {
         let is_for_data =
             matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData);
         let path = if path == "/app" { crate::path::APP } else { path };
-        let fits = |only: &str, start: &str| (only.is_empty() || only == method) && path.starts_with(start);
-        let (.., name, kind) = *ACTIVITIES.iter().find(|(only, start, ..)| is_for_data && fits(only, start))?;
-        let object_at = path.find('{').filter(|_| !kind.is_empty() && name != ROUTED);
-        Some(Self { name, kind, object_at, has_key: path.ends_with("key}") || path.ends_with("id}") })
+        let is_match = |row_method: &str, prefix: &str| {
+            (row_method.is_empty() || row_method == method) && path.starts_with(prefix)
+        };
+        let (.., name, kind) =
+            *ACTIVITIES.iter().find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
+
+        let object_offset = if kind.is_empty() || name == ROUTED { None } else { path.find('{') };
+        Some(Self { name, kind, object_offset, has_key: path.ends_with("key}") || path.ends_with("id}") })
     }
 }

@@ -1,5 +1,5 @@
-//! Counts each request once, when the gate has its response. [`RequestCount::finish`] feeds every view of that count: the
-//! latency histogram, the outcome series, the table of refusals and the busiest clients.
+//! Counts each request once, when the gate has its response. [`RequestCount::finish`] feeds every view of that count:
+//! the latency histogram, the outcome series, the table of refusals and the busiest clients.
 //!
 //! A name from a request enters a series only if the cluster has an object of that name.
 
@@ -14,7 +14,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::Response;
 
-use crate::activity::{Activity, CACHE_LOOKUPS, DOWNLOADS, FETCHES, READS, ROUTED, TURNS};
+use crate::activity::{Activity, CACHE_LOOKUPS, DOWNLOADS, FETCHES, READS, ROUTED, TASK_POLLS};
 use crate::count::download::Download;
 use crate::path;
 use crate::peer::{self, Peer};
@@ -34,59 +34,62 @@ use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
 /// What a handler knows about its response beyond the status. It is an extension of the response.
 #[derive(Debug, Clone, Default)]
 pub struct Remark {
+    /// Overrides the activity of the route.
     pub activity: Option<&'static str>,
+    /// Overrides the result that the status implies.
     pub result: Option<&'static str>,
-    /// Only from definitions, never from the request.
+    /// Labels the series, so the text must come from the cluster's own definitions and never from the request.
     pub detail: String,
 }
 
-/// Follows one request. If it is dropped before [`Self::finish`], the client has disconnected or the handler has panicked.
+/// Tracks one request. If it is dropped before [`Self::finish`], the client has disconnected or the handler has
+/// panicked.
 pub(super) struct RequestCount<'r> {
     node: &'r Node,
     row: &'r Row,
     started: Instant,
-    /// `None` for a person at the console, who sees a refusal anyway.
-    summary: Option<Summary>,
+    /// `None` for console users. Their refusals need no counting, because they see the error page.
+    summary: Option<RequestSummary>,
     /// The app has sent this request. The device's call of the app already counts as traffic.
     is_nested: bool,
     is_finished: bool,
     /// The time that the request has waited for a slot.
-    pub(super) admission: Duration,
-    /// The time that its body took to arrive.
-    pub(super) body: Duration,
-    /// The request is a long poll: its handler has returned the slot, and waits.
-    pub(super) waits: bool,
+    pub(super) admission_time: Duration,
+    /// The time that the request body took to arrive.
+    pub(super) body_time: Duration,
+    /// The request is a long poll: its handler has released the request slot and waits for an event.
+    pub(super) is_long_poll: bool,
 }
 
 /// The parts of a request that the count needs after the handler has consumed it.
-struct Summary {
+struct RequestSummary {
     route: &'static Route,
     uri: Uri,
     is_head: bool,
-    shown: Shown,
+    credential: Shown,
     from: Option<IpAddr>,
 }
 
 impl Activity {
-    fn outcome<'r>(&self, summary: &'r Summary, result: &'static str) -> Outcome<'r> {
-        let object = match self.object_at.and_then(|at| summary.uri.path().get(at..)) {
+    fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
+        let object = match self.object_offset.and_then(|at| summary.uri.path().get(at..)) {
             Some(rest) => rest.bytes().position(|byte| byte == b'/').and_then(|end| rest.get(..end)).unwrap_or(rest),
             None if self.name == ROUTED => routes::NAME,
             None => "",
         };
-        let token = if let Shown::Token(name) = &summary.shown { name } else { "" };
+        let token = if let Shown::Token(name) = &summary.credential { name } else { "" };
         Outcome { activity: self.name, kind: self.kind, object, token, result, detail: "", took: Duration::ZERO }
     }
 }
 
 impl Remark {
-    /// For a list.
+    /// Marks a list response that has no items.
     #[must_use]
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| Extension(Self { result: Some(EMPTY), ..Self::default() }))
     }
 
-    /// For a request that asks for work.
+    /// Marks a poll for work that found none.
     #[must_use]
     pub fn nothing_new_if(is_empty: bool) -> Option<Extension<Self>> {
         is_empty.then(|| Extension(Self { result: Some(NOTHING_NEW), ..Self::default() }))
@@ -101,14 +104,15 @@ pub fn operation(node: &Node, caller: &Caller, outcome: &Outcome<'_>, problem: O
     }
 }
 
-/// Counts an outcome whose object a request has named.
+/// Counts an outcome whose object name comes from a request. The name is validated before it starts a new series.
 fn add(node: &Node, outcome: &Outcome<'_>) {
     if !node.outcomes.add_to_known(outcome) {
-        node.outcomes.add(&checked(node, outcome), 1);
+        node.outcomes.add(&without_unknown_object(node, outcome), 1);
     }
 }
 
-/// Counts a request that fits no route, if it has a valid token. Browsers and scanners ask for unknown paths all day.
+/// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners request unknown
+/// paths all day.
 pub(super) fn unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
     let Some(bearer) = &peer::token(request.headers()) else { return };
     let caller = match fleets::is_device_token(bearer) {
@@ -120,7 +124,8 @@ pub(super) fn unrouted(node: &Node, request: &Request, code: &'static str, detai
     }
 }
 
-fn checked<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
+/// Clears the object name unless the cluster has such an object, so that clients cannot create arbitrary series.
+fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t> {
     let state = node.control.state();
     let name = outcome.object;
     let exists = match outcome.kind {
@@ -141,9 +146,9 @@ impl<'r> RequestCount<'r> {
             summary: None,
             is_nested: false,
             is_finished: false,
-            admission: Duration::ZERO,
-            body: Duration::ZERO,
-            waits: false,
+            admission_time: Duration::ZERO,
+            body_time: Duration::ZERO,
+            is_long_poll: false,
         }
     }
 
@@ -170,12 +175,13 @@ impl<'r> RequestCount<'r> {
         self.summarize(request, Shown::Token(app.name.clone()), None);
     }
 
-    fn summarize(&mut self, request: &Request, shown: Shown, from: Option<IpAddr>) {
+    fn summarize(&mut self, request: &Request, credential: Shown, from: Option<IpAddr>) {
         let is_head = request.method() == Method::HEAD;
-        self.summary = Some(Summary { route: self.row.route, uri: request.uri().clone(), is_head, shown, from });
+        self.summary =
+            Some(RequestSummary { route: self.row.route, uri: request.uri().clone(), is_head, credential, from });
     }
 
-    /// `waited` is the time that the request has waited on purpose, which is no latency.
+    /// Counts the response. `waited` is the time spent in a deliberate wait, which is subtracted from the latency.
     pub(super) fn finish(&mut self, response: &mut Response, waited: Duration) {
         self.is_finished = true;
         let took = self.started.elapsed().saturating_sub(waited);
@@ -196,7 +202,7 @@ impl<'r> RequestCount<'r> {
         }
     }
 
-    fn count_outcome(&self, activity: &Activity, summary: &Summary, response: &mut Response, took: Duration) {
+    fn count_outcome(&self, activity: &Activity, summary: &RequestSummary, response: &mut Response, took: Duration) {
         let node = self.node;
         let status = response.status();
         let mut outcome = activity.outcome(summary, OK);
@@ -205,38 +211,42 @@ impl<'r> RequestCount<'r> {
         }
 
         let refused_token;
-        if status != StatusCode::OK || self.waits || !response.extensions().is_empty() {
-            self.refine(&mut outcome, response, &status);
+        if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
+            self.classify(&mut outcome, response, &status);
             let state;
-            (state, refused_token) = node.refusals.identify(&summary.shown);
-            // Strangers get one series, or they could fill the table. The table of refusals has the details.
+            (state, refused_token) = node.refusals.identify(&summary.credential);
+            // All unauthenticated callers share one series, or they could fill the table. The table of refusals has the
+            // details.
             if status == StatusCode::UNAUTHORIZED && matches!(state, TokenState::None | TokenState::Unknown) {
                 return node.outcomes.add(&Outcome::new("requests", ("", ""), "no_token"), 1);
             }
             outcome.token = refused_token.as_deref().unwrap_or_default();
         }
 
-        // A call of the app returns its slot too, but its wait is the work.
-        let took = if self.waits && activity.name == APP_CALLS { self.started.elapsed() } else { took };
-        // A request for a run waits inside its handler.
-        if node.outcomes.extremes.may_be_slow(took) && activity.name != TURNS {
-            self.note_slow(&checked(node, &outcome), took);
+        // An app call releases its slot like a long poll, but it waits for the app to run, so that time is latency.
+        let took = if self.is_long_poll && activity.name == APP_CALLS { self.started.elapsed() } else { took };
+        // A poll for a task run waits inside its handler on purpose, so it is never reported as slow.
+        if node.outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
+            self.note_slow(&without_unknown_object(node, &outcome), took);
         }
 
         if activity.name == DOWNLOADS && status.is_success() && !summary.is_head {
             let series = outcome.series();
-            return Download::follow(node, series, response);
+            return Download::track(node, series, response);
         }
         add(node, &Outcome { took, ..outcome });
     }
 
-    fn refine<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
+    /// Derives the outcome's result from the response, and applies the handler's [`Remark`].
+    fn classify<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
         outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
-            (_, 304 | 404) if self.waits && outcome.activity != APP_CALLS && outcome.activity != CACHE_LOOKUPS => {
+            (_, 304 | 404)
+                if self.is_long_poll && outcome.activity != APP_CALLS && outcome.activity != CACHE_LOOKUPS =>
+            {
                 NOTHING_NEW
             }
             (Some(problem), _) => problem.code,
-            (None, 204) if outcome.activity == TURNS => NOTHING_NEW,
+            (None, 204) if outcome.activity == TASK_POLLS => NOTHING_NEW,
             (None, 300) if outcome.activity != APP_CALLS => "siblings",
             (None, 304) => "not_modified",
             (None, 300..400) => "redirected",
@@ -246,7 +256,7 @@ impl<'r> RequestCount<'r> {
             }
             (None, _) => OK,
         };
-        self.rename_wait(outcome);
+        self.label_long_poll(outcome);
         if let Some(Remark { activity, result, detail }) = response.extensions().get() {
             outcome.activity = activity.unwrap_or(outcome.activity);
             outcome.result = result.unwrap_or(outcome.result);
@@ -254,28 +264,29 @@ impl<'r> RequestCount<'r> {
         }
     }
 
-    /// Plain reads would hide what happens to the waits.
-    fn rename_wait(&self, outcome: &mut Outcome<'_>) {
-        if self.waits && [READS, DOWNLOADS, FETCHES].contains(&outcome.activity) {
+    /// Gives long polls their own activity, because their outcomes would be lost among those of plain reads.
+    fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
+        if self.is_long_poll && [READS, DOWNLOADS, FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.kind == "document" { "waits for a version" } else { "waits for a change" };
         }
     }
 
     fn note_slow(&self, outcome: &Outcome<'_>, took: Duration) {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        let is_alike = |it: &Series| {
+        let is_same_series = |it: &Series| {
             [&it.activity, &it.object, &it.token, &it.result]
                 == [outcome.activity, outcome.object, outcome.token, outcome.result]
         };
-        let admission_us = us(self.admission.min(took));
-        self.node.outcomes.extremes.note_slow(us(took), is_alike, || SlowRequest {
+
+        let admission_us = us(self.admission_time.min(took));
+        self.node.outcomes.extremes.note_slow(us(took), is_same_series, || SlowRequest {
             at: time::rfc3339(time::wall_ms()),
             machine: self.node.cluster.who.name.clone(),
             series: outcome.series(),
             time_us: us(took),
             admission_us,
-            body_us: us(self.body),
-            work_us: us(took).saturating_sub(admission_us + us(self.body)),
+            body_us: us(self.body_time),
+            work_us: us(took).saturating_sub(admission_us + us(self.body_time)),
         });
     }
 }
@@ -304,13 +315,14 @@ impl Drop for RequestCount<'_> {
             _ => "after more than 65 s",
         };
         let mut outcome = Outcome { detail, ..activity.outcome(summary, BROKE_OFF) };
-        self.rename_wait(&mut outcome);
+        self.label_long_poll(&mut outcome);
         add(self.node, &outcome);
     }
 }
 
-fn note_key(node: &Node, summary: &Summary, outcome: &Outcome<'_>) {
-    if !checked(node, outcome).object.is_empty()
+/// Adds the request's key to the sample from which hot keys are found.
+fn note_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
+    if !without_unknown_object(node, outcome).object.is_empty()
         && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
     {
         node.outcomes.extremes.note_key((bucket, key.as_bytes().to_vec()));

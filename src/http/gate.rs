@@ -33,10 +33,11 @@ use ringfort_runtime::telemetry::Operation;
 
 /// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as much as its requests
 /// would.
-const TOO_FAST_PAUSE: Duration = Duration::from_millis(200);
-/// Updaters that read a file in small ranges give up at a 429, so a range waits this long for the device's rate.
+const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
+/// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this long for the
+/// device's rate limit to admit it.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Nodes listed in [`NODES`]: enough that one of them is up, and few enough for any client's header limit.
+/// The most nodes listed in [`NODES`]: enough that one of them is up, and few enough for any client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
 /// Milliseconds since the node's last contact with the control group. Sent only if that is too long ago.
@@ -52,7 +53,7 @@ pub struct Gate {
 }
 
 pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
-    // The handlers of `GET` answer `HEAD` too, for which no range is defined.
+    // `GET` handlers also serve `HEAD`, but HTTP defines `Range` only for `GET`.
     if request.method() == axum::http::Method::HEAD {
         request.headers_mut().remove(header::RANGE);
     }
@@ -60,6 +61,7 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     if let Err(problem) = host::check(&gate.node, &request) {
         return misdirected(problem);
     }
+
     let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
         return no_such_path(&gate, &request);
     };
@@ -75,11 +77,11 @@ impl Gate {
         &'g self,
         row: &'g Row,
         request: Request,
-        answer: Direct,
+        handler: Direct,
     ) -> BoxFuture<'g, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => Box::pin(self.pass(row, started, request, move |request| answer(self.node.clone(), request))),
+            Ok(()) => Box::pin(self.pass(row, started, request, move |request| handler(self.node.clone(), request))),
             Err(problem) => Box::pin(std::future::ready(misdirected(problem))),
         }
     }
@@ -110,13 +112,13 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
-        let entrance = admit(&gate.node, &mut request, route, &mut waited).await;
-        let admitted = entrance.is_ok();
+        let slot_need = admit(&gate.node, &mut request, route, &mut waited).await;
+        let admitted = slot_need.is_ok();
         count.identify(&request);
 
-        let slot = match entrance {
-            Ok(Entrance::Free) => Ok(None),
-            Ok(Entrance::Counted) => {
+        let slot = match slot_need {
+            Ok(SlotNeed::Exempt) => Ok(None),
+            Ok(SlotNeed::Required) => {
                 admission::take_slot(&gate.node, route, &mut request).await.map(Some).map_err(Problem::from)
             }
             Err(problem) => Err(problem),
@@ -127,12 +129,12 @@ impl Gate {
                 let credential = caller.and_then(Caller::credential);
                 let share = caller.and_then(|caller| caller.share.clone());
                 let mut response = run(request).await;
-                (count.admission, count.body) = slot.map(Held::release).unwrap_or_default();
-                if let Some(later) = long_poll::take(&response) {
+                (count.admission_time, count.body_time) = slot.map(Held::release).unwrap_or_default();
+                if let Some(pending) = long_poll::take(&response) {
                     let began = time::mono();
                     drop(work);
-                    count.waits = true;
-                    response = later.await;
+                    count.is_long_poll = true;
+                    response = pending.await;
                     waited = began.elapsed();
                 }
                 if let Some(share) = share {
@@ -150,9 +152,9 @@ impl Gate {
 }
 
 fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bool), response: &mut Response) {
-    harden(response, cache_of(route));
+    harden(response, cache_control(route));
     if node.cluster.sends_away() {
-        send_away(node, from, admitted && is_for_devices(route.need), response);
+        steer_to_other_nodes(node, from, admitted && is_for_devices(route.need), response);
     }
     if route.need != Need::Nothing {
         add_control_age(node, response);
@@ -166,40 +168,42 @@ fn refuse(node: &Node, row: &Row, problem: Problem, request: Request) -> Respons
 }
 
 /// Whether a request needs one of the node's request slots.
-enum Entrance {
-    Free,
-    Counted,
+enum SlotNeed {
+    /// Needs no slot: the route is public, or the request came through the control socket.
+    Exempt,
+    Required,
 }
 
-fn is_too_fast(problem: &Problem) -> bool {
+fn is_rate_limited(problem: &Problem) -> bool {
     problem.status == StatusCode::TOO_MANY_REQUESTS
 }
 
-/// Counts a request among the waits of its device. Returns `None` if the device has too many.
-fn begin_wait(node: &Node, request: &Request) -> Option<Part> {
+/// Takes one of the device's permits for waiting requests. Returns `None` if the device has no permit left.
+fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
     node.fleets.share_of(&peer::token(request.headers())?)?.take(Pool::Waits, 1).ok()
 }
 
 /// Checks the caller's rights. Probes need no slot, so that a busy node does not look dead.
-async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut Duration) -> Result<Entrance, Problem> {
+async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut Duration) -> Result<SlotNeed, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret)) {
         request.extensions_mut().insert(Caller::anonymous(peer.and_then(Peer::ip)));
-        return Ok(Entrance::Counted);
+        return Ok(SlotNeed::Required);
     }
+
     let on_loopback = peer.is_some_and(Peer::is_loopback);
     let need = if route.need == Need::Metrics && on_loopback { Need::Nothing } else { route.need };
     let caller = loop {
         let problem = match identify(node, request, peer, need) {
-            Err(problem) if is_too_fast(&problem) => problem,
+            Err(problem) if is_rate_limited(&problem) => problem,
             caller => break caller?,
         };
 
         let is_range = route.method == "GET" && request.headers().contains_key(header::RANGE);
-        let wait = if is_range { begin_wait(node, request) } else { None };
-        Box::pin(tokio::time::sleep(TOO_FAST_PAUSE)).await;
-        *waited += TOO_FAST_PAUSE;
-        if *waited >= RANGE_WAIT_MAX || wait.is_none() {
+        let permit = if is_range { take_wait_permit(node, request) } else { None };
+        Box::pin(tokio::time::sleep(RATE_LIMIT_DELAY)).await;
+        *waited += RATE_LIMIT_DELAY;
+        if *waited >= RANGE_WAIT_MAX || permit.is_none() {
             return Err(problem);
         }
     };
@@ -208,7 +212,7 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
     let allowed = allowed.and_then(|()| reach::check(&caller, route.need, route.touches, request.uri()));
     let allowed =
         allowed.and_then(|()| reach::check_rows_in_path(node, &caller, route.need, route.touches, request.uri()));
-    let enough = match allowed {
+    let authorized = match allowed {
         Ok(()) => node.control.check_contact(&caller, need).await.map_err(Problem::from),
         Err(problem) => {
             log_forbidden(node, &caller, route);
@@ -217,21 +221,26 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
     };
 
     request.extensions_mut().insert(caller);
-    enough?;
-    // The owner is admitted even when everyone else has to wait.
-    let free = route.need == Need::Nothing || peer == Some(Peer::Local);
-    Ok(if free { Entrance::Free } else { Entrance::Counted })
+    authorized?;
+    // The machine owner, who uses the control socket, is admitted even when all request slots are taken.
+    let is_exempt = route.need == Need::Nothing || peer == Some(Peer::Local);
+    Ok(if is_exempt { SlotNeed::Exempt } else { SlotNeed::Required })
 }
 
-/// Checks a request of the app. It takes no slot, because the engine limits those, and its writes count for the device that
-/// has called the app.
+/// Authorizes a request that the app sends to its own node. It takes no request slot, because the app engine has its
+/// own limit. Its writes are charged to the device that called the app.
 fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
     let Nested(caller) = request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
-    // Only an app lets a device reach the routes of programs. Batches and files count their own bytes.
+
+    // Routes that need `Need::Data` are not marked `stores`, because a device reaches them only through an app. The
+    // handlers of batches and files charge their own bytes.
     let stores = route.stores || (route.need == Need::Data && route.method != "GET");
-    if let Some(share) = caller.share.as_ref().filter(|_| stores && !route.takes_file) {
+    if stores
+        && !route.takes_file
+        && let Some(share) = &caller.share
+    {
         share.admit_write(
             request.uri().path().len() + usize::try_from(request.body().size_hint().lower()).unwrap_or(0),
         )?;
@@ -240,7 +249,7 @@ fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Tells the caller how old a cut-off node's copy of tokens and users is.
+/// If this node is cut off from the control group, reports how stale its copy of tokens and users is.
 fn add_control_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
         // Rounded up, so that the header never understates the age.
@@ -251,14 +260,17 @@ fn add_control_age(node: &Node, response: &mut Response) {
 
 /// Closes the connection, so that the client reconnects through its load balancer. An admitted device also gets the
 /// addresses of other nodes. Other callers do not, because strangers must not learn them.
-fn send_away(node: &Node, from: Option<IpAddr>, lists_nodes: bool, response: &mut Response) {
+fn steer_to_other_nodes(node: &Node, from: Option<IpAddr>, lists_nodes: bool, response: &mut Response) {
     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     if !lists_nodes {
         return;
     }
+
     let urls = node.membership.nodes_for(from, None).into_iter().map(|node| node.url).filter(|url| !url.contains(','));
     let urls: Vec<String> = urls.take(NODES_LISTED_MAX).collect();
-    if let (false, Ok(value)) = (urls.is_empty(), HeaderValue::try_from(urls.join(", "))) {
+    if !urls.is_empty()
+        && let Ok(value) = HeaderValue::try_from(urls.join(", "))
+    {
         response.headers_mut().insert(NODES, value);
     }
 }
@@ -267,12 +279,13 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());
     }
+
     let headers = request.headers();
     let from = peer.and_then(Peer::address).map(|address| address.ip());
     let secure = || peer::is_secure(peer, headers);
     let is_change = !request.method().is_safe();
     if need == Need::Nothing {
-        // For example a sign-in, which a foreign page must not make through a visitor's browser.
+        // Public routes need CSRF protection too: another site must not submit a sign-in through a visitor's browser.
         if is_change {
             check_origin(request, secure())?;
         }
@@ -288,12 +301,12 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
         return node
             .access
             .caller_of(bearer, from)
-            .map_err(|reason| refused(node, reason, "this token is not valid here"));
+            .map_err(|reason| reject_credential(node, reason, "this token is not valid here"));
     }
 
     let secret = cookie::read(headers, secure(), node.cluster.who.cluster).ok_or_else(no_token)?;
     let caller = node.access.caller_of_session(secret, from);
-    let caller = caller.map_err(|reason| refused(node, reason, "this session has ended; sign in again"))?;
+    let caller = caller.map_err(|reason| reject_credential(node, reason, "this session has ended; sign in again"))?;
     if is_change {
         check_origin(request, secure())?;
     }
@@ -304,7 +317,7 @@ pub(super) fn unauthorized(detail: &str) -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail.to_owned()).quoting_nothing()
 }
 
-fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
+fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
     if let Some(dropped) = node.refusals.unknown.admit(time::mono()) {
         tracing::info!(?reason, dropped, "a token or session was refused");
     }
@@ -315,7 +328,7 @@ fn refused(node: &Node, reason: BadToken, detail: &str) -> Problem {
 #[must_use]
 pub fn shut_out(node: &Node, why: ShutOut) -> Problem {
     match why {
-        ShutOut::Invalid(why) => refused(node, BadToken::Unknown, &why),
+        ShutOut::Invalid(why) => reject_credential(node, BadToken::Unknown, &why),
         ShutOut::Blocked => {
             Problem::new(StatusCode::UNAUTHORIZED, "device_blocked", "an admin has blocked this device")
         }
@@ -339,15 +352,18 @@ fn log_forbidden(node: &Node, caller: &Caller, route: &Route) {
     }
 }
 
-/// A change that a browser can send without a token must come from one of our pages, and be a form or a JSON document.
+/// Prevents CSRF: a modifying request without a token must come from one of our pages, and its body must be a form or a
+/// JSON document.
 pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Problem> {
     let has_body = !request.body().is_end_stream();
-    let cross = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
+    let cross_origin = |detail| Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
     if !origin::is_same(request.headers(), request.uri(), secure) {
-        return cross("this was not sent by a page of this node; nothing was changed; programs use a token instead");
+        return cross_origin(
+            "this was not sent by a page of this node; nothing was changed; programs use a token instead",
+        );
     }
     if !origin::is_form(request.headers(), has_body) {
-        return cross("a browser's change is a form or a JSON document; nothing was changed");
+        return cross_origin("a browser must send a form or a JSON document; nothing was changed");
     }
     Ok(())
 }
@@ -356,11 +372,13 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
 /// and no caching of private responses.
 pub(super) fn harden(response: &mut Response, cache: Option<HeaderValue>) {
     // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the cached one.
-    let is_value = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
-    let cache = if is_value { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
+    let is_cacheable = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
+    let cache = if is_cacheable { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
+
     let headers = response.headers_mut();
     headers.entry(header::X_CONTENT_TYPE_OPTIONS).or_insert(const { HeaderValue::from_static("nosniff") });
-    // A page of the console sets its own, and the policy of a value lets it load nothing.
+    // A response with a content security policy needs no default referrer policy: console pages set their own, and
+    // stored values may not load anything.
     if !headers.contains_key(header::CONTENT_SECURITY_POLICY) {
         headers.entry(header::REFERRER_POLICY).or_insert(const { HeaderValue::from_static("same-origin") });
     }
@@ -369,7 +387,7 @@ pub(super) fn harden(response: &mut Response, cache: Option<HeaderValue>) {
     }
 }
 
-fn cache_of(route: &Route) -> Option<HeaderValue> {
+fn cache_control(route: &Route) -> Option<HeaderValue> {
     if route.need == Need::Nothing {
         None
     } else if route.operation == Operation::Get {
@@ -397,7 +415,8 @@ fn no_such_path(gate: &Gate, request: &Request) -> Response {
     };
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
     count::unrouted(&gate.node, request, problem.code, "");
-    let refuse = gate.table.refuse_under(request.uri().path());
+
+    let refuse = gate.table.refusal_for_unknown_path(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
     harden(&mut response, None);
     response
@@ -417,10 +436,11 @@ fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
     if let Some(response) = cors::preflight(&gate.node, request, &methods) {
         return response;
     }
+
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
     count::unrouted(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
-    let mut response = gate.table.refuse_of(path)(&gate.node, problem, &RefusedRequest::of(request));
+    let mut response = gate.table.refusal_for_route(path)(&gate.node, problem, &RefusedRequest::of(request));
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);
     }

@@ -1,4 +1,5 @@
-//! Answers the requests that the app sends to its own node. They pass the gate and the handlers of the API like any other.
+//! Serves the requests that the app sends to its own node. They pass the gate and the handlers of the API like any
+//! other.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -22,12 +23,13 @@ pub fn api(served: Served) -> Api {
     Arc::new(move |request| {
         let served = Arc::clone(&served);
         Box::pin(async move {
-            let too_slow = || {
-                Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request did not end within the call's time")
-            };
-            // A job must learn that a method has failed by taking too long, or it would get its try back for ever.
+            let too_slow =
+                || Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request exceeded the app call's timeout");
+
+            // A job waits longer, so that it sees a slow object method fail. Otherwise the attempt would not count, and
+            // the job would be retried forever.
             let limit = if request.extensions().get::<Arc<JobRun>>().is_some() { 3 * REPLY_TIME } else { REPLY_TIME };
-            match timeout(limit, answer(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
+            match timeout(limit, handle(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
                 Ok(response) => response,
                 Err(problem) => {
                     let (head, body) = problem.into_response().into_parts();
@@ -38,21 +40,23 @@ pub fn api(served: Served) -> Api {
     })
 }
 
-async fn answer(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
+async fn handle(served: &Served, request: Request<Bytes>) -> Result<Response<Bytes>, Problem> {
     let response =
         conversation::answered(AssertUnwindSafe(served.answer(request.map(Body::from))).catch_unwind().await);
-    // A wait would keep the place of another call's request.
+
+    // A long poll or an event stream would hold a permit that the requests of other app calls need.
     if long_poll::take(&response).is_some()
         || response.headers().get(header::CONTENT_TYPE).is_some_and(|it| it == "text/event-stream")
     {
         return Err(Problem::unprocessable("unsuitable", "an app cannot wait for changes; nothing was changed"));
     }
+
     let (head, body) = response.into_parts();
     let body = to_bytes(body, REPLY_BYTES_MAX).await.map_err(|error| {
         Problem::new(
             StatusCode::BAD_GATEWAY,
             "too_large",
-            format!("the answer has more than 2 MiB, or broke off: {error}"),
+            format!("the response has more than 2 MiB, or broke off: {error}"),
         )
     })?;
     Ok(Response::from_parts(head, body))

@@ -11,21 +11,23 @@ const KV: &str = "/v1/kv/";
 pub const REGISTER: &str = "/v1/register/";
 /// Every path below this belongs to the app.
 pub const APP: &str = "/app/";
-/// The bucket, document or sink of a route for data.
+/// The name of the bucket, document or sink in the path of a data route.
 pub const RESOURCE: Param = Param::at("/v1/{kind}/{name}");
 const WHERE: &str = "/v1/where/";
 
-/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and works without the router.
+/// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and works without the
+/// router.
 #[derive(Debug, Clone, Copy)]
 pub struct Param {
     index: usize,
 }
 
 impl Param {
-    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. Routes below that path have it too.
+    /// The parameter at the end of `pattern`, such as `id` in `/v1/tokens/{id}`. It also works for longer paths that
+    /// begin with the pattern.
     ///
     /// # Panics
-    /// If the pattern ends otherwise. For a constant, that fails the build.
+    /// If the pattern does not end with a parameter. For a constant, that fails the build.
     #[must_use]
     pub const fn at(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
@@ -90,10 +92,12 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     if !text.as_bytes().contains(&b'%') {
         return Ok(text.as_bytes().to_vec());
     }
+
     let mut rest = text;
     while let Some((_, after)) = rest.split_once('%') {
-        let escape = after.as_bytes().first_chunk::<2>().is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
-        if !escape {
+        let is_valid_escape =
+            after.as_bytes().first_chunk::<2>().is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+        if !is_valid_escape {
             return Err(Problem::bad_request(
                 "bad_escape",
                 "a `%` must be followed by two hexadecimal digits; `%` itself is `%25`",

@@ -21,32 +21,34 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-/// One row of the table. `S` is the state of its handlers: a node, or the rescue console of one.
+/// One route of the table. `S` is the state that its handler receives: a node, or the state of the rescue console.
 #[derive(Clone)]
 pub struct Route<S: 'static = Node> {
     /// `GET` also serves `HEAD`.
     pub method: &'static str,
     /// The path with its parameters in braces, as axum matches it.
     pub path: &'static str,
+    /// The rights that the caller must have.
     pub need: Need,
+    /// The data that the route accesses; see [`Self::touching`].
     pub touches: Touches,
     pub operation: Operation,
-    /// Whether it counts against the volume that a device may write.
+    /// Whether a request counts against the device's write quota.
     pub stores: bool,
     /// The body is a file. The handler limits and meters it, and the request takes no slot.
     pub takes_file: bool,
-    /// For people and the OpenAPI document.
+    /// A one-line description, which appears in the OpenAPI document.
     pub summary: &'static str,
     handler: MethodRouter<S>,
     /// The same handler without the router, for the most frequent device requests.
     pub direct: Option<Direct>,
 }
 
-/// Answers a request that the gate has admitted.
+/// A handler that is called without the router, after the gate has admitted the request.
 pub type Direct = fn(Node, Request) -> BoxFuture<'static, Response>;
 
 /// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
-const DIRECT: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
+const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
     pub fn get<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
@@ -83,12 +85,13 @@ impl<S: Clone + Send + Sync> Route<S> {
         Self { method, path, need, touches, operation, stores, takes_file: false, summary, handler, direct: None }
     }
 
-    /// Marks a write that leaves nothing on disk for long.
+    /// Exempts the route from the device's write quota, because it leaves nothing on disk for long.
     #[must_use]
     pub fn storing_nothing(self) -> Self {
         Self { stores: false, ..self }
     }
 
+    /// Marks the route as a file upload; see [`Self::takes_file`].
     #[must_use]
     pub fn taking_a_file(self) -> Self {
         Self { takes_file: true, ..self }
@@ -121,10 +124,10 @@ pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
-    /// Not decoded.
+    /// The request target, still percent-encoded.
     pub path_and_query: String,
     pub accepts_html: bool,
-    /// For example, for the theme that a browser keeps.
+    /// The request's headers, from which an error page takes the browser's theme, for example.
     pub headers: HeaderMap,
     /// `None` if the caller was not identified.
     pub caller: Option<Caller>,
@@ -149,7 +152,7 @@ impl RefusedRequest {
 /// Renders a refusal of the gate for a route set.
 pub type Refuse = fn(&Node, Problem, &RefusedRequest) -> Response;
 
-/// For devices and programs: always the problem document.
+/// Renders every refusal as an RFC 9457 problem document, which is what devices and programs expect.
 pub fn refuse_as_document(_node: &Node, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
@@ -160,10 +163,11 @@ pub struct RouteSet {
     /// Adds the middleware that all its handlers share.
     pub layers: fn(&Node, Router<Node>) -> Router<Node>,
     pub refuse: Refuse,
-    /// The prefix under which it also answers for unknown paths. The longest match wins.
+    /// This set renders the 404 for unknown paths below this prefix. The set with the longest matching prefix wins.
     pub under: &'static str,
 }
 
+/// A route, with the error format of its set and the activity under which its requests are counted.
 #[derive(Clone, Copy)]
 pub struct Row {
     pub route: &'static Route,
@@ -189,6 +193,7 @@ impl Table {
                 activity: Activity::of(route.method, route.path, route.need),
             })
         };
+
         let under = sets.iter().map(|set| (set.under, set.refuse));
         let rows: Arc<[Row]> = sets.iter().flat_map(rows).collect();
         let direct = rows.iter().filter_map(|row| Some((*row, row.route.direct?))).collect();
@@ -206,14 +211,15 @@ impl Table {
     pub(crate) fn direct(&self, request: &Request) -> Option<&(Row, Direct)> {
         let path = request.uri().path();
         let method = request.method().as_str();
-        if let Some(verb) = verb_of_queue(path) {
+        if let Some(verb) = queue_verb(path) {
             return self
                 .direct
                 .iter()
-                .find(|(row, _)| row.route.method == method && verb_of_queue(row.route.path) == Some(verb));
+                .find(|(row, _)| row.route.method == method && queue_verb(row.route.path) == Some(verb));
         }
-        let start = if path.starts_with(path::APP) { path::APP } else { start_of_key(path)? };
-        self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(start))
+
+        let prefix = if path.starts_with(path::APP) { path::APP } else { direct_prefix(path)? };
+        self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
     }
 
     /// The methods that a path accepts.
@@ -225,30 +231,30 @@ impl Table {
 
     /// The refusal format of the route set that has this path.
     #[must_use]
-    pub fn refuse_of(&self, path: &str) -> Refuse {
+    pub fn refusal_for_route(&self, path: &str) -> Refuse {
         self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_document, |row| row.refuse)
     }
 
     /// The refusal format for an unknown path.
     #[must_use]
-    pub fn refuse_under(&self, path: &str) -> Refuse {
-        let fitting = self.under.iter().filter(|(under, _)| path.starts_with(under));
-        fitting.max_by_key(|(under, _)| under.len()).map_or(refuse_as_document, |(_, refuse)| *refuse)
+    pub fn refusal_for_unknown_path(&self, path: &str) -> Refuse {
+        let matching = self.under.iter().filter(|(under, _)| path.starts_with(under));
+        matching.max_by_key(|(under, _)| under.len()).map_or(refuse_as_document, |(_, refuse)| *refuse)
     }
 }
 
-/// What follows the name of a queue.
-fn verb_of_queue(path: &str) -> Option<&str> {
+/// The rest of a queue's path after its name, such as `/take`. `None` if the path names no queue.
+fn queue_verb(path: &str) -> Option<&str> {
     let rest = path.strip_prefix("/v1/queue/")?;
     let (name, verb) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     (!name.is_empty()).then_some(verb)
 }
 
-/// The prefix in [`DIRECT`], if the path names a bucket and a key below it.
-fn start_of_key(path: &str) -> Option<&'static str> {
-    let (start, spans) = DIRECT.into_iter().find(|(start, _)| path.starts_with(start))?;
-    let (bucket, key) = path.strip_prefix(start)?.split_once('/')?;
-    (!bucket.is_empty() && !key.is_empty() && (spans || !key.contains('/'))).then_some(start)
+/// The prefix in [`DIRECT_PREFIXES`], if the path names a bucket and a key below it.
+fn direct_prefix(path: &str) -> Option<&'static str> {
+    let (prefix, allows_slashes) = DIRECT_PREFIXES.into_iter().find(|(prefix, _)| path.starts_with(prefix))?;
+    let (bucket, key) = path.strip_prefix(prefix)?.split_once('/')?;
+    (!bucket.is_empty() && !key.is_empty() && (allows_slashes || !key.contains('/'))).then_some(prefix)
 }
 
 pub(super) fn is_for_devices(need: Need) -> bool {

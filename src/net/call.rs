@@ -1,6 +1,6 @@
-//! Sends a node's HTTP requests to other servers. A user who defines one must not reach what only this machine can
-//! reach, so a request goes only to loopback or to a host that the configuration names. Only sources and
-//! downloads of releases follow redirects.
+//! Sends a node's HTTP requests to other servers. Users configure the URLs, and must not gain access to this machine's
+//! network that way (SSRF). So a request goes only to loopback or to a host that the configuration names. Only sources
+//! and downloads of releases follow redirects.
 
 mod pinned;
 pub mod proxy_error;
@@ -25,7 +25,7 @@ use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::proxy::Proxy;
 use ringfort_base::{release, time};
 
-/// The longest `Retry-After` that is heeded. A wrong header must not stop a sender for days.
+/// The longest `Retry-After` that is honoured. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
 /// Parses `Retry-After` (RFC 9110, 10.2.3). A date is relative to the response's `Date` header, if there is one.
@@ -60,7 +60,7 @@ pub fn location(from: &str, response: &Response) -> Option<String> {
 #[derive(Debug)]
 pub struct Endpoint {
     uri: Uri,
-    /// Without brackets.
+    /// The host name or IP address, without the brackets of an IPv6 literal.
     host: String,
     port: u16,
     pub is_tls: bool,
@@ -70,7 +70,7 @@ pub struct Endpoint {
 #[derive(Debug)]
 pub struct RequestError {
     pub text: String,
-    /// False if a proxy has refused to pass it on.
+    /// Whether the server may have received the request. False if a proxy is known not to have forwarded it.
     pub may_have_arrived: bool,
 }
 
@@ -86,13 +86,13 @@ pub enum ConnectError {
     Io { address: String, source: io::Error },
     #[error(transparent)]
     Resolve(#[from] resolve::ResolveError),
-    #[error("{address}: the name leads to a link-local address")]
+    #[error("{address}: the name resolves to a link-local address")]
     LinkLocal { address: String },
     #[error("{address}: {reason}")]
     Proxy { address: String, reason: String },
 }
 
-/// Clouds serve a machine's credentials at such an address.
+/// Whether the address is link-local. Cloud metadata services expose a machine's credentials at such addresses.
 #[must_use]
 pub fn is_link_local(address: &SocketAddr) -> bool {
     match address.ip().to_canonical() {
@@ -101,7 +101,7 @@ pub fn is_link_local(address: &SocketAddr) -> bool {
     }
 }
 
-fn in_words(error: &io::Error) -> String {
+fn describe_io_error(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::TimedOut { "no answer".to_owned() } else { error.to_string() }
 }
 
@@ -110,32 +110,35 @@ fn is_loopback(host: &str) -> bool {
 }
 
 impl Endpoint {
-    /// `may_call` has entries `HOST:PORT`.
+    /// Parses `url`, which must point to loopback or to a `HOST:PORT` in the allowlist `may_call`.
     pub fn new(url: &str, may_call: &[String]) -> Result<Self, String> {
-        const FORM: &str = "write it as http://127.0.0.1:8000/path, without a user or password";
-        let uri: Uri = url.parse().map_err(|_invalid| FORM)?;
+        const FORMAT_HINT: &str = "write it as http://127.0.0.1:8000/path, without a user or password";
+        let uri: Uri = url.parse().map_err(|_invalid| FORMAT_HINT)?;
         let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-            return Err(FORM.to_owned());
+            return Err(FORMAT_HINT.to_owned());
         };
+
         let is_tls = scheme == "https";
         let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let named = format!("{}:{port}", authority.host());
-        if ![authority.host(), &named].contains(&authority.as_str()) {
-            return Err(FORM.to_owned());
+        let host_port = format!("{}:{port}", authority.host());
+        if ![authority.host(), &host_port].contains(&authority.as_str()) {
+            return Err(FORMAT_HINT.to_owned());
         }
+
         let host = authority.host().trim_matches(['[', ']']).to_ascii_lowercase();
-        if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&named)) {
+        if !is_loopback(&host) && !may_call.iter().any(|allowed| allowed.eq_ignore_ascii_case(&host_port)) {
             return Err(format!(
-                "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{named}\"]` in ringfort.toml, \
-                 or `sudo ringfort config add may_call {named}`"
+                "Ringfort calls only its own machine, unless its owner allows more: `may_call = [\"{host_port}\"]` \
+                 in ringfort.toml, or `sudo ringfort config add may_call {host_port}`"
             ));
         }
         Ok(Self { uri, host, port, is_tls, proxy: None })
     }
 
-    /// An address that an admin may name without `may_call`, like the mail relay. It must not be link-local.
+    /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in `may_call`, but it must not
+    /// be link-local.
     pub fn of_admin(url: &str) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|_invalid| "the address is no URL")?;
+        let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
         let endpoint = Self::new(url, &[format!("{}:{port}", uri.host().unwrap_or_default())])?;
 
@@ -174,8 +177,8 @@ impl Endpoint {
         (self.is_tls, &self.host, self.port) == (other.is_tls, &other.host, other.port)
     }
 
-    /// A name must not resolve to a link-local address.
-    fn may_lead_to(&self, address: &SocketAddr) -> bool {
+    /// Whether a resolved address is allowed. A link-local address is allowed only if the URL has it as a literal.
+    fn may_resolve_to(&self, address: &SocketAddr) -> bool {
         !is_link_local(address) || self.host.parse::<IpAddr>().is_ok()
     }
 
@@ -184,16 +187,16 @@ impl Endpoint {
         self.connect_to(&self.host, authorities).await
     }
 
-    /// Like [`Self::connect`], but the server's certificate must have `name`.
+    /// Like [`Self::connect`], but the server's certificate must be valid for `name`.
     pub async fn connect_to(
         &self,
         name: &str,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.secure(self.reach().await?, name, authorities).await
+        self.wrap_in_tls(self.reach().await?, name, authorities).await
     }
 
-    /// Like [`Self::connect`], through a tunnel on `stream`, which leads to `proxy`. It tunnels plain HTTP too.
+    /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It tunnels plain HTTP too.
     pub async fn connect_through(
         &self,
         mut stream: Box<dyn Stream>,
@@ -201,10 +204,10 @@ impl Endpoint {
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
         tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
-        self.secure(stream, &self.host, authorities).await
+        self.wrap_in_tls(stream, &self.host, authorities).await
     }
 
-    async fn secure(
+    async fn wrap_in_tls(
         &self,
         stream: impl Stream + 'static,
         name: &str,
@@ -221,17 +224,20 @@ impl Endpoint {
         let config =
             config.with_safe_default_protocol_versions().map_err(|error| self.io_error(io::Error::other(error)))?;
         let config = Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
+
         let name = ServerName::try_from(name.to_owned()).map_err(|error| self.io_error(io::Error::other(error)))?;
         client::secure(stream, config, name).await.map_err(|error| self.io_error(error))
     }
 
-    /// A connection to the server, or to the proxy that will pass plain requests on.
+    /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP gets a connection to
+    /// the proxy itself.
     pub async fn reach(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
-            let unreached = |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
+            let unreachable = |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
-            let addresses = addresses.map_err(|error| unreached(error.to_string()))?;
-            let mut stream = client::connect(&addresses).await.map_err(|error| unreached(in_words(&error)))?;
+            let addresses = addresses.map_err(|error| unreachable(error.to_string()))?;
+            let mut stream =
+                client::connect(&addresses).await.map_err(|error| unreachable(describe_io_error(&error)))?;
             if self.is_tls {
                 tunnel::open(&mut stream, proxy, &self.address()).await.map_err(|reason| self.proxy_error(reason))?;
             }
@@ -239,7 +245,7 @@ impl Endpoint {
         }
 
         let mut addresses = resolve::resolve(&self.host, self.port).await?;
-        addresses.retain(|address| self.may_lead_to(address));
+        addresses.retain(|address| self.may_resolve_to(address));
         if addresses.is_empty() {
             return Err(ConnectError::LinkLocal { address: self.address() });
         }
@@ -273,7 +279,7 @@ impl Endpoint {
         self.exchange(stream, method, headers, body).await.map_err(|error| error.text)
     }
 
-    /// Like [`Self::request`], for a caller that tells a refusal from an unknown outcome.
+    /// Like [`Self::request`], but the error reports whether the server may have received the request.
     pub async fn exchange(
         &self,
         stream: Box<dyn Stream>,
@@ -284,8 +290,9 @@ impl Endpoint {
         let query = self.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
         let host = self.uri.authority().map_or("", |authority| authority.as_str());
         // Proxies allow CONNECT only to the ports of TLS, so they get a plain request with its whole URL.
-        let proxy = self.proxy.as_ref().filter(|_| !self.is_tls);
-        let origin = proxy.map(|_| format!("http://{host}")).unwrap_or_default();
+        let proxy = if self.is_tls { None } else { self.proxy.as_ref() };
+        let origin = if proxy.is_some() { format!("http://{host}") } else { String::new() };
+
         let mut request = Request::builder()
             .uri(format!("{origin}{}{query}", self.uri.path()))
             .header(header::HOST, host)
@@ -300,7 +307,7 @@ impl Endpoint {
         if method != Method::GET {
             request = request.header(header::CONTENT_LENGTH, body.len());
         }
-        // Web application firewalls refuse a request without one.
+        // Web application firewalls refuse a request without a `User-Agent`.
         if !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent")) {
             request = request.header(header::USER_AGENT, format!("ringfort/{}", release::own()));
         }
@@ -311,11 +318,11 @@ impl Endpoint {
         let sent = async { Connection::open(stream).await?.send(request).await };
         let response = sent.await.map_err(|error| failed(error.to_string()))?;
 
-        // A proxy that inspects TLS sends its pages through the tunnel too.
+        // A proxy that inspects TLS sends its error pages through the tunnel too.
         let head = &response.head;
         match &self.proxy {
             Some(proxy) if head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Err(RequestError { text: tunnel::wants_login(proxy), may_have_arrived: false })
+                Err(RequestError { text: tunnel::auth_required_message(proxy), may_have_arrived: false })
             }
             _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
                 proxy_error::of(head.status.as_u16(), &head.headers).map_or(Ok(response), Err)
@@ -336,12 +343,13 @@ impl Endpoint {
         stream: Box<dyn Stream>,
         headers: &[(&str, String)],
     ) -> Result<(StatusCode, String, Option<Duration>), String> {
-        let broke = |error: String| format!("the program gave no whole answer: {error}");
-        let mut response = self.request(stream, Method::POST, headers, Bytes::new()).await.map_err(broke)?;
+        let incomplete = |error: String| format!("the program sent no complete response: {error}");
+        let mut response = self.request(stream, Method::POST, headers, Bytes::new()).await.map_err(incomplete)?;
+
         let mut text = Vec::new();
-        // A program may print its progress while it works.
-        while let Some(piece) = response.piece().await.map_err(broke)? {
-            text.extend(piece.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
+        // Read to the end even when `text` is full, because a program may stream its progress until it has finished.
+        while let Some(chunk) = response.piece().await.map_err(incomplete)? {
+            text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
         Ok((
             response.head.status,
@@ -405,7 +413,7 @@ mod tests {
         );
         let named = Endpoint::new("https://erp.example", &may_call).unwrap();
         let leads_to =
-            ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"].map(|it| named.may_lead_to(&it.parse().unwrap()));
+            ["192.0.2.1:443", "169.254.0.7:443", "[fe80::1]:443"].map(|it| named.may_resolve_to(&it.parse().unwrap()));
         assert_eq!(leads_to, [true, false, false]);
     }
 }

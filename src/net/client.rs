@@ -1,5 +1,5 @@
 //! The HTTP/1.1 client of the command line and of a node's outgoing calls. The caller decides which addresses it may
-//! reach, and whom it trusts.
+//! reach, and which certificates it trusts.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::task;
 
-/// For each address, and again for the TLS handshake.
+/// The timeout for each TCP connection attempt, and separately for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -31,25 +31,26 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 pub type RequestBody = BoxBody<Bytes, io::Error>;
 
-/// A body of known bytes.
+/// A request body that is completely in memory.
 pub fn full(bytes: impl Into<Bytes>) -> RequestBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed()
 }
 
-/// Connects to the first address that answers.
+/// Connects to the first address that accepts the connection.
 pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
-    let mut last = io::Error::from(io::ErrorKind::NotFound);
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for address in addresses {
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            // The end of a request must not wait for an acknowledgement.
+            // Disable Nagle's algorithm, or the last segment of a request would wait for an ACK.
             Ok(Ok(stream)) => return stream.set_nodelay(true).map(|()| stream),
-            Ok(Err(error)) => last = error,
-            Err(_elapsed) => last = io::ErrorKind::TimedOut.into(),
+            Ok(Err(error)) => last_error = error,
+            Err(_elapsed) => last_error = io::ErrorKind::TimedOut.into(),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
+/// Performs the TLS handshake on `stream`.
 pub async fn secure(
     stream: impl Stream + 'static,
     config: Arc<ClientConfig>,
@@ -77,16 +78,16 @@ pub struct Connection {
 
 impl Connection {
     pub async fn open(stream: Box<dyn Stream>) -> hyper::Result<Self> {
-        // Some small servers know header names only with capitals.
+        // Some small servers recognise header names only in title case.
         let handshake = http1::Builder::new().title_case_headers(true).handshake(TokioIo::new(stream));
         let (sender, connection) = handshake.await?;
-        // An error of the connection reaches its request too.
+        // The result can be dropped, because a connection error also fails the pending request.
         let driver = task::spawn("client-connection", async move { drop(connection.await) });
         Ok(Self { sender, driver: Arc::new(Driver(driver)) })
     }
 
-    /// Returns when the head of the response has come, and sets no time limit. The previous response must have been
-    /// read to its end. After an error the connection is spent, and the server may have got the request.
+    /// Sends a request and waits, without a timeout, for the response headers. The previous response must have been
+    /// read to its end. After an error the connection is unusable, and the server may have received the request.
     pub async fn send(&mut self, request: Request<RequestBody>) -> hyper::Result<Response> {
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
@@ -102,7 +103,8 @@ pub struct Response {
 }
 
 impl Response {
-    /// Whether the body has a length or a last chunk. Otherwise a broken connection looks like its end.
+    /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken connection looks like
+    /// the end of the body.
     #[must_use]
     pub fn has_end(&self) -> bool {
         match self.head.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
@@ -111,13 +113,14 @@ impl Response {
         }
     }
 
-    /// The next piece of the body; none at its end. A broken connection is always an error.
+    /// The next chunk of the body, or `None` at its end. A broken connection is always an error.
     pub async fn strict_piece(&mut self) -> Result<Option<Bytes>, String> {
         let frame = self.body.frame().await.transpose().map_err(|error| error.to_string())?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// The same, but a body without an end may break off, because many servers close without telling TLS.
+    /// Like [`Self::strict_piece`], but a broken connection just ends an undelimited body, because many servers close
+    /// without a TLS `close_notify`.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
         self.strict_piece().await.or_else(|error| if self.has_end() { Err(error) } else { Ok(None) })
     }

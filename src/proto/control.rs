@@ -75,7 +75,7 @@ mod tests;
 pub struct Bucket {
     pub id: BucketId,
     pub definition: Definition,
-    /// Its `n`, `r` and `w` for the ring. During a change the previous ones apply too.
+    /// The bucket's `n`, `r` and `w` as the ring uses them. During a change the previous values apply too.
     pub numbers: BucketNumbers,
     /// The header of the last CSV import, which orders the columns of a CSV export.
     pub columns: Vec<String>,
@@ -84,14 +84,14 @@ pub struct Bucket {
 /// A stored token. Only the hash of its secret is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Unique.
+    /// The name, which is unique among tokens.
     pub name: String,
     /// SHA-256 of the secret.
     pub hash: [u8; 32],
     pub rights: Rights,
-    /// Wall time.
+    /// The creation time, by the wall clock.
     pub made_ms: u64,
-    /// The wall time after which it is refused.
+    /// The wall time after which the token is refused.
     pub expires_ms: Option<u64>,
 }
 
@@ -101,7 +101,7 @@ pub struct User {
     /// argon2id in PHC text form, or [`NO_PASSWORD`].
     pub password_hash: String,
     pub scopes: Vec<Scope>,
-    /// Wall time.
+    /// The creation time, by the wall clock.
     pub made_ms: u64,
 }
 
@@ -113,9 +113,9 @@ pub const NO_PASSWORD: &str = "!";
 pub struct Session {
     /// Each request gets this user's current scopes.
     pub user: String,
-    /// Wall time.
+    /// The creation time, by the wall clock.
     pub made_ms: u64,
-    /// The wall time after which it is refused.
+    /// The wall time after which the session is refused.
     pub expires_ms: u64,
 }
 
@@ -127,10 +127,10 @@ pub type SessionKey = [u8; 32];
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct State {
-    /// Set by the first command, never changed.
+    /// The cluster's identity, which the first command sets and no command changes.
     pub birth: Option<Birth>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
-    /// Never reused, so old data cannot appear in a new bucket.
+    /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
     pub next_bucket: u32,
     pub tokens: Shared<BTreeMap<u64, Token>>,
     /// Token numbers by hash, for the lookup in every request.
@@ -144,20 +144,20 @@ pub struct State {
     pub access_audit: Log,
     /// Every node that was ever admitted and is not forgotten, including removed ones.
     pub members: Shared<BTreeMap<NodeId, Member>>,
-    /// Never reused.
+    /// The next node id. Ids are never reused.
     pub next_node: u64,
     /// Rises when the control group is rebuilt from a survivor. Nodes of an older generation are refused.
     pub generation: u64,
     pub layout: Shared<Layout>,
-    /// A plan that waits for an operator.
+    /// A layout plan that waits for an operator to commit it.
     pub staged: Shared<Option<Staged>>,
     pub next_plan: u64,
     pub layout_commit: LayoutCommit,
-    /// Removed nodes that are still in a list, and whose data loss was accepted.
+    /// Removed nodes that are still in a preference list, and whose data loss was accepted.
     pub gone: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
     pub next_invite: u64,
-    /// How many nodes were told to leave.
+    /// Counts the ordered departures of nodes, so that two concurrent orders can be detected.
     pub partings: u64,
     /// Pauses handoff on every node.
     pub pause: Option<Pause>,
@@ -170,15 +170,15 @@ pub struct State {
     pub sections: Sections,
 }
 
-/// The founding of a cluster.
+/// The identity that a cluster gets at bootstrap.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Birth {
     pub cluster: ClusterId,
-    /// Its first node.
+    /// The cluster's first node.
     pub node: NodeId,
-    /// Wall time.
+    /// The creation time, by the wall clock.
     pub at_ms: u64,
-    /// Authenticates the contexts that clients carry.
+    /// Authenticates the causal contexts that clients carry.
     pub context_secret: [u8; 32],
 }
 
@@ -189,14 +189,15 @@ impl std::fmt::Debug for Birth {
 }
 
 impl Birth {
-    /// The secret behind `Ringfort-Context`.
+    /// The HMAC key that authenticates the `Ringfort-Context` header.
     #[must_use]
     pub fn context_secret(&self) -> Redacted<HmacKey> {
         Redacted::new(HmacKey::new(&self.context_secret))
     }
 }
 
-/// Stored in the control journal: variants are appended, never reordered.
+/// A change of the control state. Commands are stored in the control journal, so variants are appended, never
+/// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     Begin(Birth),
@@ -287,20 +288,21 @@ pub enum Command {
     Recovered {
         generation: u64,
     },
-    /// Concerns the update to another release.
+    /// Controls the rolling update to another release.
     Update(UpdateCommand),
     Task(TaskCommand),
     /// Lets the cluster use newer formats. Every variant below this one needs a level: see [`Command::level`].
     RaiseLevel(Format),
     Document(DocumentCommand),
     Source(SourceCommand),
-    /// Adds the internal bucket that holds who is present in this one.
+    /// Adds the internal bucket that stores the presence records of `bucket`.
     StartPresence {
         bucket: String,
     },
     Sink(SinkCommand),
     Site(SiteCommand),
-    /// Ends all fences and lives of a register that is restored or has lost rows. The next ones are far above `floor`.
+    /// Invalidates all fencing tokens and program sessions of a register that was restored or has lost rows. New
+    /// fencing tokens start far above `floor`.
     RaiseFences {
         register: String,
         floor: u64,
@@ -308,11 +310,12 @@ pub enum Command {
     Schema(schemas::SchemaCommand),
     Set(settings::Changes),
     Fleet(fleets::FleetCommand),
-    /// A whole backup is restored at this time. See [`floors`].
+    /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version numbers exceed those
+    /// of the lost cluster. See [`floors`].
     RaiseFloors {
         at_ms: u64,
     },
-    /// Adds the internal bucket that remembers dropped results of the cache.
+    /// Adds the internal bucket that records invalidated cache entries.
     StartCacheDrops,
     /// Removes what [`Command::StartPresence`] has added, to make room for another bucket.
     StopPresence {
@@ -320,12 +323,12 @@ pub enum Command {
     },
     App(AppCommand),
     Trust(trust::TrustCommand),
-    /// See [`State::stamp_floor`].
+    /// Makes new versions in a bucket newer than the restored ones. See [`State::stamp_floor`].
     RaiseStamps {
         bucket: String,
         floor_ms: u64,
     },
-    /// A compare-and-set of the record of a restore.
+    /// Updates the progress record of a restore by compare-and-set.
     UpdateRestore {
         old: Box<restore::Unfinished>,
         new: Box<restore::Unfinished>,
@@ -339,7 +342,7 @@ pub enum Command {
     },
 }
 
-/// Sent between nodes: variants are appended, never reordered.
+/// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Applied {
     Made,
@@ -399,8 +402,10 @@ pub enum Refused {
         what: Word,
         max: usize,
     },
-    #[error("this cluster has begun already")]
+    /// The cluster is already bootstrapped.
+    #[error("this cluster is already bootstrapped")]
     Begun,
+    /// The first user already exists.
     #[error("this cluster has a user already; sign in, or have an admin add you")]
     Claimed,
     #[error(
@@ -410,7 +415,7 @@ pub enum Refused {
     LastAdmin(String),
     #[error("this cluster has not begun; nothing was changed; start its first node")]
     NotBegun,
-    /// One error for all cases, so that a stranger learns nothing more.
+    /// Unknown, used and expired invites share this error, so that an unauthenticated caller cannot distinguish them.
     #[error(
         "this invite does not open this cluster: it is not known, or used, or has expired; nothing was changed; make \
          another with `ringfort invite`"
@@ -437,9 +442,9 @@ pub enum Refused {
         staged.map_or_else(|| "nothing is".to_owned(), |staged| format!("plan {staged} is"))
     )]
     NoPlan { given: u64, staged: Option<u64> },
-    /// Another node was told to leave meanwhile, so the operator must check again.
+    /// Another node was ordered to leave meanwhile, so the operator must check again.
     #[error(
-        "another node was told to go at the same moment; nothing was changed; look at `ringfort members` and try again"
+        "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
     Outrun,
     #[error("node {0} is still a member; nothing was changed; remove it first if it is gone for ever")]
@@ -457,7 +462,7 @@ pub enum Refused {
 }
 
 impl State {
-    /// An error leaves the state unchanged.
+    /// Validates and applies a command. An error leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
         self.check_level(command.level())?;
         match command {
@@ -518,12 +523,13 @@ impl State {
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::App(command) => self.apply_to_app(command),
             Command::Trust(command) => self.apply_to_trust(command),
-            Command::Ordered { by, what, command } => self.order(by, what, None, *command),
-            Command::Audited { by, what, record, command } => self.order(by, what, Some(*record), *command),
+            Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),
+            Command::Audited { by, what, record, command } => self.apply_audited(by, what, Some(*record), *command),
         }
     }
 
-    fn order(
+    /// Applies a command on behalf of `by`, and adds an audit entry if it had an effect.
+    fn apply_audited(
         &mut self,
         by: By,
         what: String,
@@ -553,8 +559,9 @@ impl State {
         if self.birth.is_some() {
             return Err(Refused::Begun);
         }
+
         self.birth = Some(birth);
-        // After a lost state these are already above every number that it may have issued.
+        // Keep higher counters: after a loss of the control state they already exceed every id that it may have issued.
         self.next_bucket = self.next_bucket.max(1);
         self.next_token = self.next_token.max(1);
         self.settle_first();

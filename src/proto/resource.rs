@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log::sink::SITE;
 
-/// Stored: variants are appended, never reordered.
+/// The type of a resource. It is stored, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ResourceKind {
@@ -37,6 +37,7 @@ pub struct Resource {
 }
 
 impl ResourceKind {
+    /// The resource of this kind with this name. The internal sink that feeds the second site stands for that site.
     #[must_use]
     pub fn named(self, name: &str) -> Resource {
         if self == Self::App {
@@ -91,7 +92,7 @@ impl Resource {
     pub const SITE: Self = Self { kind: ResourceKind::Site, name: String::new() };
 }
 
-/// A caller as counters name it: `fleet:NAME`, `app:NAME`, or the name of a token.
+/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, or the name of a token.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerName<'n>(pub &'n str);
 

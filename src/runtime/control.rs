@@ -1,5 +1,5 @@
-//! The control state as subsystems use it: they read this node's copy, and change it in a caller's name with an entry in
-//! the audit.
+//! The control state as subsystems use it: they read this node's copy, and change it on behalf of a caller, which adds
+//! an entry to the audit log.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -35,7 +35,7 @@ pub struct Control {
     /// Why this node is no longer a member, once it has left or was removed.
     pub cast_out: OnceLock<String>,
     view: RwLock<Arc<View>>,
-    /// The index of `view`.
+    /// Publishes the log index of `view` whenever it changes.
     moved: watch::Sender<u64>,
     catch_ups: CatchUps,
     peer_status: watch::Receiver<Arc<PeerStatuses>>,
@@ -70,11 +70,12 @@ impl Control {
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         let (index, state) = self.group.view();
-        let known = Arc::clone(&self.view.read());
-        if known.index >= index && Arc::ptr_eq(&known.state, &state) {
-            return known;
+        let cached = Arc::clone(&self.view.read());
+        if cached.index >= index && Arc::ptr_eq(&cached.state, &state) {
+            return cached;
         }
-        let next = Arc::new(known.following(index, state));
+
+        let next = Arc::new(cached.following(index, state));
         let mut view = self.view.write();
         // Two threads may arrive here in the opposite order of their reads.
         if index >= view.index {
@@ -91,6 +92,7 @@ impl Control {
         if view.of_any_kind(bucket).is_ok() {
             return Ok(view);
         }
+
         self.catch_up_if_possible().await;
         let view = self.view();
         view.of_any_kind(bucket)?;
@@ -99,23 +101,24 @@ impl Control {
 
     /// Catches up with the leader, if there is one. Concurrent callers share one request.
     pub async fn catch_up_if_possible(&self) {
-        let ask = async {
+        let catch_up = async {
             if let Err(error) = self.group.catch_up().await {
-                tracing::debug!(%error, "what is not known here is taken for missing");
+                tracing::debug!(%error, "catching up with the leader failed; using the local control state");
             }
         };
         // Boxed, or the future of every request would include its size.
-        Box::pin(self.catch_ups.after_now(ask)).await;
+        Box::pin(self.catch_ups.after_now(catch_up)).await;
     }
 
     /// Builds the view after every change of the control state, which wakes the tasks that wait for it.
     pub async fn follow_views(self: Arc<Self>) {
         let mut views = self.group.watch();
         while views.changed().await.is_ok() {
-            let _taken_up = self.view();
+            let _view = self.view();
         }
     }
 
+    /// Subscribes to the log index of this node's view.
     pub fn moved(&self) -> watch::Receiver<u64> {
         self.moved.subscribe()
     }
@@ -143,44 +146,59 @@ impl Control {
         }
     }
 
-    /// Commits a command in a caller's name, with an audit entry if it changes something.
+    /// Commits a command on behalf of a caller, with an audit entry if it changes something.
     pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
-        let what = command.in_words_at(&self.state());
-        self.order_in_words(caller, what, command).await
+        let audit_text = command.in_words_at(&self.state());
+        self.order_in_words(caller, audit_text, command).await
     }
 
-    /// [`Self::order`] with `what` as the text of the audit entry.
-    pub async fn order_in_words(&self, caller: &Caller, what: String, command: Command) -> Result<Applied, NodeError> {
+    /// [`Self::order`] with `audit_text` as the text of the audit entry.
+    pub async fn order_in_words(
+        &self,
+        caller: &Caller,
+        audit_text: String,
+        command: Command,
+    ) -> Result<Applied, NodeError> {
         let record = command.record(&self.state());
-        self.order_as(caller, record, what, command).await
+        self.order_as(caller, record, audit_text, command).await
     }
 
-    /// [`Self::order`] with another record and text, for a command that is only a step of what the caller does.
+    /// [`Self::order`] with a custom audit record and text, for a command that is only a step of what the caller does.
     pub async fn order_as(
         &self,
         caller: &Caller,
         record: impl Into<AuditRecord>,
-        what: String,
+        audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
         Box::pin(self.require_level(caller, command.level())).await?;
-        self.commit(caller, record.into(), what, command).await
+        self.commit(caller, record.into(), audit_text, command).await
     }
 
     /// Adds an audit entry for an action that changes no control state.
-    pub async fn note(&self, caller: &Caller, record: impl Into<AuditRecord>, what: String) -> Result<(), NodeError> {
-        self.commit(caller, record.into(), what, Command::Note).await.map(drop)
+    pub async fn note(
+        &self,
+        caller: &Caller,
+        record: impl Into<AuditRecord>,
+        audit_text: String,
+    ) -> Result<(), NodeError> {
+        self.commit(caller, record.into(), audit_text, Command::Note).await.map(drop)
     }
 
-    /// The gate for new formats: raises the cluster to this level if it is below. Call it before a feature stores or
-    /// sends anything that the previous release cannot read. [`Self::order`] does so for commands. Fails with a 409
-    /// while a machine is down or runs an older release, or a rollback to one is still possible.
+    /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call it before a feature
+    /// stores or sends anything that the previous release cannot read. [`Self::order`] does so for commands. Fails with
+    /// a 409 while a machine is down or runs an older release, or a rollback to one is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
-        let Some(format) = level.format().filter(|_| self.state().level() < level) else { return Ok(()) };
+        let Some(format) = level.format() else { return Ok(()) };
+        if self.state().level() >= level {
+            return Ok(());
+        }
+
         // Checked here too, because an older release cannot even decode the command.
         self.group.catch_up().await?;
         self.state().check_raise(&format).map_err(NodeError::Control)?;
         self.check_all_are_up()?;
+
         let command = Command::RaiseLevel(format);
         self.commit(caller, command.record(&self.state()), command.in_words(), command).await.map(drop)
     }
@@ -193,12 +211,14 @@ impl Control {
         state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
     }
 
-    /// A machine that is down may have missed `finish`, and could still fall back to a release below the level.
+    /// A machine that is down may not know that the last update was finished, and could still roll back to a release
+    /// that cannot read the new format.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
-        let mut away = peer_status.iter().filter(|(_, peer)| peer.status != Status::Up);
-        let Some(member) = away.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
+        let mut down = peer_status.iter().filter(|(_, peer)| peer.status != Status::Up);
+        let Some(member) = down.find_map(|(node, _)| state.member(*node)) else { return Ok(()) };
+
         let why =
             format!("this needs a new format, and {} must be up for its first use; start or remove it", member.name);
         Err(NodeError::Control(Refused::Level(why)))
@@ -208,10 +228,10 @@ impl Control {
         &self,
         caller: &Caller,
         record: AuditRecord,
-        what: String,
+        audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let order = command.audited(caller.by(), what, record, self.state().level());
+        let order = command.audited(caller.by(), audit_text, record, self.state().level());
         Ok(self.group.propose(order).await?)
     }
 
@@ -245,13 +265,15 @@ impl Control {
     }
 
     /// Finds a node by its id, or by its name. A current member comes before a removed one of the same name.
-    pub fn node_named(&self, which: &str) -> Result<NodeId, NodeError> {
+    pub fn node_named(&self, id_or_name: &str) -> Result<NodeId, NodeError> {
         let state = self.state();
-        let by_number = which.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
-        let by_name = || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == which));
-        let removed = || state.members.iter().rfind(|(_, member)| member.name == which).map(|(id, _)| id);
+        let by_number = id_or_name.parse().ok().map(NodeId).filter(|node| state.members.contains_key(node));
+        let by_name =
+            || state.members.keys().find(|id| state.member(**id).is_some_and(|member| member.name == id_or_name));
+        let removed = || state.members.iter().rfind(|(_, member)| member.name == id_or_name).map(|(id, _)| id);
+
         let found = by_number.or_else(|| by_name().or_else(removed).copied());
-        found.ok_or_else(|| NodeError::NotFound { what: "node", name: which.to_owned() })
+        found.ok_or_else(|| NodeError::NotFound { what: "node", name: id_or_name.to_owned() })
     }
 
     /// The names of all nodes, including removed ones.

@@ -25,7 +25,10 @@ pub enum NodeError {
     #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
     Busy,
     /// `has` describes what the caller already holds.
-    #[error("this {} has {has} at this machine, which is its share; nothing was changed", if *is_device { "device" } else { "token" })]
+    #[error(
+        "this {} has {has} at this machine, which is its share; nothing was changed",
+        if *is_device { "device" } else { "token" }
+    )]
     ShareUsedUp { is_device: bool, has: String },
     #[error(
         "this {} has written the {volume} that it may write in an hour; nothing was changed; {} sets that",
@@ -41,14 +44,20 @@ pub enum NodeError {
     NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },
-    #[error("the restore stopped ({}); once that is fixed, run the same command again to finish it", message::cause(.0))]
+    #[error(
+        "the restore stopped ({}); once that is fixed, run the same command again to finish it",
+        message::cause(.0)
+    )]
     RestoreStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
     DeploymentStopped(Box<NodeError>),
     #[error(transparent)]
     Object(#[from] ObjectError),
-    /// `named` lists the first of those keys, each with its reason.
-    #[error("the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}", named.join(". "))]
+    /// `named` lists the first few keys that were left out, each with its reason.
+    #[error(
+        "the restore left out {count} of the backup's keys; all else is restored and open. Left out: {}",
+        named.join(". ")
+    )]
     RestoreIncomplete { count: u64, named: Vec<String> },
     /// The text names the required rights and the caller's own.
     #[error("{0}")]
@@ -71,7 +80,7 @@ pub enum NodeError {
     Field { named: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
     IndexBuilding(String),
-    /// The damaged object is neither served nor replaced.
+    /// The damaged stored object is neither served nor replaced.
     #[error("what is stored for this key is damaged: {detail}")]
     Corrupt { detail: String },
     #[error("the key's values together have {len} bytes, more than one record may have; nothing was stored")]
@@ -81,9 +90,10 @@ pub enum NodeError {
     /// This node left the cluster or was removed, so its copy of tokens and users is no longer updated.
     #[error("this machine is no longer in the cluster and accepts no token or sign-in; use another machine")]
     NotAMember,
-    /// The index cannot be read.
-    #[error("{detail}; nothing was changed; the node starts anew and rebuilds it")]
+    /// The storage index cannot be read.
+    #[error("{detail}; nothing was changed; the node restarts and rebuilds it")]
     IndexFailed { detail: String },
+    /// The outcome is unknown, because the node stopped first.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
     #[error("{}", with_outcome(.0))]
@@ -96,22 +106,22 @@ pub enum NodeError {
     #[error("the value is on too few machines to be safe, and could not be copied to more in time; try again")]
     NotSettled,
     #[error(
-        "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be stored; repeat \
-         it with the same Idempotency-Key",
-        those(acked_by)
+        "too few owners (machines that store this key) confirmed the write in time ({}); it may or may not be \
+         stored; repeat it with the same Idempotency-Key",
+        describe_acks(acked_by)
     )]
     OutcomeUnknown { acked_by: Vec<NodeId> },
     #[error(
-        "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and values are \
-         read and written as before; try again when more machines are up (`ringfort members` shows them)"
+        "the control group, which keeps the settings, cannot change them now: {reason}; nothing was changed, and \
+         values are read and written as before; try again when more machines are up (`ringfort members` shows them)"
     )]
     NoControl { reason: String },
     /// This node cannot know whether the caller's rights have been revoked.
     #[error(
-        "this machine has had no contact with the machines that decide on settings for {}, so it cannot check whether you \
-         may still do this; nothing was changed, and values are read and written as before; use another machine, or run \
-         `ringfort` on this machine itself (`ringfort members` shows which are up)",
-        age.map_or_else(|| "as long as it runs".to_owned(), |age| format!("{:.1} s", age.as_secs_f64()))
+        "this machine has had no contact with the machines that decide on settings for {}, so it cannot check \
+         whether you may still do this; nothing was changed, and values are read and written as before; use another \
+         machine, or run `ringfort` on this machine itself (`ringfort members` shows which are up)",
+        age.map_or_else(|| "as long as it has been running".to_owned(), |age| format!("{:.1} s", age.as_secs_f64()))
     )]
     NoContact {
         /// The time since the last contact. `None` if there was none since the start.
@@ -123,10 +133,10 @@ pub enum NodeError {
     /// A node that is up must leave instead of being removed.
     #[error("node {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others")]
     StillUp(NodeId),
-    /// The node may return soon, and would then be refused for ever.
-    #[error("{}; nothing was changed; {}", may_return(*node, *why), instead(*node, *why))]
+    /// The node is not removed, because it may return soon and a removed node can never rejoin.
+    #[error("{}; nothing was changed; {}", describe_may_return(*node, *why), removal_advice(*node, *why))]
     MayReturn { node: NodeId, why: MayReturn },
-    #[error("{wanted} copies were asked for, but only {owners} machine(s) store this key; nothing was changed")]
+    #[error("{wanted} copies were requested, but only {owners} machine(s) store this key; nothing was changed")]
     NoQuorum { wanted: u8, owners: u8 },
     #[error("less than {reserve_mib} MiB are free on this node's disk; nothing was stored; reads and deletes go on")]
     DiskFull { reserve_mib: u64 },
@@ -149,23 +159,25 @@ pub enum NodeError {
     )]
     StaleReceipt,
     #[error(
-        "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads and deletes \
-         go on; remove files that are not needed, and it goes on by itself"
+        "there is no room for more files (inodes) on this node's disk, {left} are left; nothing was stored; reads \
+         and deletes go on; remove files that are not needed, and it goes on by itself"
     )]
+    /// The disk is running out of inodes.
     NoFiles { left: u64 },
     #[error(
-        "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another machine; the \
-         alarm `files_gone` says what to do"
+        "the files of this machine were removed or renamed while Ringfort runs; nothing was stored; use another \
+         machine; the alarm `files_gone` says what to do"
     )]
     FilesGone,
     /// The journal could not grow.
     #[error("the disk is full; nothing was stored")]
     NoSpace,
-    /// The index did not catch up within the budget.
+    /// The storage index did not catch up within the time budget.
     #[error("the list or search could not be completed within {} s; nothing was changed; try again", budget.as_secs())]
     TooSlow { budget: Duration },
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },
+    /// A request to another node got no usable response.
     #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
     NotTold { node: NodeId, why: &'static str },
     /// The second site refused the request, or was unreachable.
@@ -183,10 +195,10 @@ pub enum NodeError {
     /// The chunks of a version were deleted while it was read.
     #[error("the file was replaced or deleted during its download; try again")]
     FileChanged,
-    /// An import or export cannot be done as asked.
+    /// An import or export cannot be done as requested.
     #[error("{0}")]
     Unsuitable(String),
-    #[error("line {line}: {source}; the rows before it are stored; repeat the import to go on")]
+    #[error("line {line}: {source}; the rows before it are stored; repeat the import to continue")]
     Interrupted { line: u64, source: Box<NodeError> },
     #[error("the new configuration is not used: {0}; the old one stays in use")]
     BadConfig(String),
@@ -195,7 +207,8 @@ pub enum NodeError {
 }
 
 impl NodeError {
-    /// As much of its text as cannot quote a request.
+    /// The error text for support bundles, without anything that could quote a request. `None` if no part is known to
+    /// be safe.
     #[must_use]
     #[expect(clippy::wildcard_enum_match_arm, reason = "a new error must not reach bundles unnoticed")]
     pub fn reason_for_support(&self) -> Option<String> {
@@ -224,7 +237,7 @@ impl NodeError {
     }
 }
 
-/// Adds the outcome to the refusals whose own message lacks it.
+/// Appends "nothing was changed" to the refusals whose own message lacks it.
 fn with_outcome(refused: &Refused) -> String {
     match refused {
         Refused::NotFound { .. }
@@ -253,7 +266,7 @@ fn with_outcome(refused: &Refused) -> String {
     }
 }
 
-fn may_return(node: NodeId, why: MayReturn) -> String {
+fn describe_may_return(node: NodeId, why: MayReturn) -> String {
     match why {
         MayReturn::IsUp => format!("node {node} is up"),
         MayReturn::Restarts => format!("node {node} is restarting"),
@@ -265,22 +278,24 @@ fn may_return(node: NodeId, why: MayReturn) -> String {
 }
 
 /// The advice for a node that should not be removed yet.
-fn instead(node: NodeId, why: MayReturn) -> String {
+fn removal_advice(node: NodeId, why: MayReturn) -> String {
     match why {
         MayReturn::IsUp | MayReturn::Restarts => {
             format!(
-                "wait until it is back; then `ringfort leave {node}` lets it go with nothing lost; if it never comes back, say so: \
-                 tick \"It never comes back\", or give `--gone-for-good`, in the API `\"gone_for_good\": true`"
+                "wait until it is back; then `ringfort leave {node}` lets it go with nothing lost; if it never \
+                 comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
+                 `\"gone_for_good\": true`"
             )
         }
         MayReturn::WasThere { .. } | MayReturn::TooEarly { .. } => format!(
-            "start it again, or let a new machine take its place (`ringfort replace {node}`); if you know that it never \
-             comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API `\"gone_for_good\": true`"
+            "start it again, or let a new machine take its place (`ringfort replace {node}`); if you know that it \
+             never comes back, say so: tick \"It never comes back\", or give `--gone-for-good`, in the API \
+             `\"gone_for_good\": true`"
         ),
     }
 }
 
-fn those(nodes: &[NodeId]) -> String {
+fn describe_acks(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
 }
@@ -297,7 +312,7 @@ impl From<StoreError> for NodeError {
             StoreError::Corrupt { detail } => Self::Corrupt { detail },
             StoreError::Busy => Self::Busy,
             StoreError::TooLarge { len } => Self::TooLarge { len },
-            // A retry uses the new floor.
+            // The data was read before this partition's last purge of tombstones. A retry reads it again.
             StoreError::BelowFloor => Self::Busy,
             StoreError::NoSpace => Self::NoSpace,
             StoreError::Adrift => Self::FilesGone,

@@ -1,5 +1,5 @@
-//! Counts what clients get, until the diagnostics collect it every ten seconds. A count takes one lock and allocates
-//! nothing, except for the first of its series in those seconds.
+//! Counts the outcomes of client requests. The diagnostics collect and reset the counts every ten seconds. Counting
+//! takes one lock, and allocates only for the first outcome of a series in each interval.
 
 pub mod extremes;
 
@@ -14,7 +14,7 @@ use ringfort_base::rng;
 use ringfort_observe::outcomes::history::SERIES_MAX;
 use ringfort_observe::outcomes::{Measure, Series};
 
-/// A [`Series`] that is counted.
+/// One event to count: the labels of its [`Series`] in borrowed form, and its duration.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome<'t> {
     pub activity: &'static str,
@@ -60,7 +60,8 @@ impl<'t> Outcome<'t> {
         Series { token: self.token.to_owned(), detail: self.detail.to_owned(), ..series }
     }
 
-    /// A constant counts by its address. If it has two, the history adds up both rows.
+    /// Hashes the static labels by address, for speed. If equal strings have different addresses, their series gets two
+    /// rows, which the history adds up.
     fn hash(&self, seed: u64) -> u64 {
         let seed = seed ^ self.activity.as_ptr().addr() as u64 ^ (self.result.as_ptr().addr() as u64).rotate_left(32);
         let hash = xxh3_64_with_seed(self.token.as_bytes(), xxh3_64_with_seed(self.object.as_bytes(), seed));
@@ -75,7 +76,7 @@ impl Default for Outcomes {
 }
 
 impl Outcomes {
-    /// Counts an outcome whose texts the cluster has defined.
+    /// Counts an outcome. Its labels must be names that the cluster has defined, never unchecked text from a request.
     pub fn add(&self, outcome: &Outcome<'_>, count: u64) {
         if count == 0 {
             return;
@@ -91,7 +92,8 @@ impl Outcomes {
             .add(count, outcome.took);
     }
 
-    /// Counts an outcome if its series has begun, and returns whether it has. This saves the caller from checking its names.
+    /// Counts an outcome only if its series already exists, and returns whether it does. The caller then has to
+    /// validate names only for a new series.
     pub fn add_to_known(&self, outcome: &Outcome<'_>) -> bool {
         let hash = outcome.hash(self.seed);
         self.counts.lock().get_mut(&hash).map(|(_, sum)| sum.add(1, outcome.took)).is_some()

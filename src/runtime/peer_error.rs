@@ -37,12 +37,12 @@ impl PeerError {
         };
 
         tracing::warn!(error = %self, "a peer's request failed");
-        // Older releases know no other refusal. They try another replica after it too.
+        // Releases below level 3 cannot decode `Invalid` or `Failed`. `NotYet` also makes them try another replica.
         if view.state.level() >= Level::THREE { why } else { Why::NotYet }
     }
 }
 
-/// The response for the result of a handler.
+/// Converts a handler's result into the response for the peer.
 pub fn respond(view: &View, result: Result<Response, impl Into<PeerError>>) -> Response {
     result.unwrap_or_else(|error| Response::Refused(error.into().refusal(view)))
 }

@@ -12,7 +12,7 @@ use ringfort_base::cgroup::{Group, read};
 use ringfort_base::limits::CRASH_ROWS;
 use ringfort_observe::crash::Memory;
 
-/// Enough to scan a full kernel log.
+/// The most records to read from `/dev/kmsg`, enough for a full kernel log.
 const KERNEL_RECORDS_MAX: usize = 100_000;
 
 /// The id of the machine's current boot. Empty if the kernel does not provide it.
@@ -27,7 +27,7 @@ pub fn oom_kills() -> Option<u64> {
     procfs::vmstat().ok()?.remove("oom_kill")?.try_into().ok()
 }
 
-/// Whether [`oom_kills`] is known, and still what it was `before`.
+/// Whether [`oom_kills`] is available and still equals the earlier reading `before`.
 #[must_use]
 pub fn no_oom_kill_since(before: Option<u64>) -> bool {
     before.is_some() && before == oom_kills()
@@ -37,8 +37,8 @@ pub fn no_oom_kill_since(before: Option<u64>) -> bool {
 pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
     let status = process(pid).and_then(|it| it.status().ok());
     Memory {
-        resident: in_bytes(status.as_ref(), |it| it.vmrss),
-        peak: in_bytes(status.as_ref(), |it| it.vmhwm),
+        resident: status_bytes(status.as_ref(), |it| it.vmrss),
+        peak: status_bytes(status.as_ref(), |it| it.vmhwm),
         limit: group.and_then(Group::limit),
         machine_free: Meminfo::current().ok().and_then(|it| it.mem_available),
     }
@@ -57,7 +57,7 @@ fn process(pid: u32) -> Option<Process> {
     Process::new(pid.try_into().ok()?).ok()
 }
 
-fn in_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Option<u64> {
+fn status_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Option<u64> {
     Some(kib(status?)?.saturating_mul(1024))
 }
 
@@ -74,7 +74,7 @@ pub struct Paging {
 pub fn paging() -> Option<Paging> {
     let process = Process::myself().ok()?;
     let faults = process.stat().ok()?.majflt;
-    let swapped = in_bytes(process.status().ok().as_ref(), |it| it.vmswap).unwrap_or(0);
+    let swapped = status_bytes(process.status().ok().as_ref(), |it| it.vmswap).unwrap_or(0);
     Some(Paging { faults, swapped })
 }
 
@@ -83,17 +83,17 @@ pub fn open_files(pid: u32) -> Option<u64> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
 }
 
-/// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not tell.
+/// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
 #[must_use]
 pub fn prometheus(started_s: u64) -> String {
     let status = Process::myself().and_then(|it| it.status()).ok();
-    // Since Linux 6.2 the size is the count, which saves listing a million sockets.
-    let counted = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
+    // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing a million sockets.
+    let fd_count = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
     let gauges = [
-        ("resident_memory_bytes", "Resident memory.", in_bytes(status.as_ref(), |it| it.vmrss)),
-        ("virtual_memory_bytes", "Virtual memory.", in_bytes(status.as_ref(), |it| it.vmsize)),
+        ("resident_memory_bytes", "Resident memory.", status_bytes(status.as_ref(), |it| it.vmrss)),
+        ("virtual_memory_bytes", "Virtual memory.", status_bytes(status.as_ref(), |it| it.vmsize)),
         ("threads", "Threads of the operating system.", status.as_ref().map(|it| it.threads)),
-        ("open_fds", "Open file descriptors.", counted.or_else(|| open_files(std::process::id()))),
+        ("open_fds", "Open file descriptors.", fd_count.or_else(|| open_files(std::process::id()))),
         ("max_fds", "The limit of file descriptors.", Some(ringfort_base::open_files::limit() as u64)),
         ("start_time_seconds", "The start, in seconds since 1970.", Some(started_s)),
     ];
@@ -101,11 +101,11 @@ pub fn prometheus(started_s: u64) -> String {
     let metric = |name: &str, help: &str, kind: &str, value: String| {
         format!("# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}\n")
     };
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let used = format!("{}.{:09}", used.tv_sec, used.tv_nsec);
+    let cpu_time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    let cpu_time = format!("{}.{:09}", cpu_time.tv_sec, cpu_time.tv_nsec);
     let gauges =
         gauges.into_iter().filter_map(|(name, help, value)| Some(metric(name, help, "gauge", value?.to_string())));
-    gauges.chain([metric("cpu_seconds_total", "User and system processor time.", "counter", used)]).collect()
+    gauges.chain([metric("cpu_seconds_total", "User and system processor time.", "counter", cpu_time)]).collect()
 }
 
 /// Whether a process is stopped (SIGSTOP, or by a debugger).
@@ -139,10 +139,11 @@ pub fn kernel_on_memory(pid: u32) -> Vec<String> {
     let Ok(mut log) = fs::OpenOptions::new().read(true).custom_flags(flags).open("/dev/kmsg") else {
         return Vec::new();
     };
+
     // Each read returns one record, which fits into this buffer.
     let mut record = vec![0; 8192];
     let mut lines = Vec::new();
-    let ours = format!("Killed process {pid} (");
+    let kill_message = format!("Killed process {pid} (");
     for _ in 0..KERNEL_RECORDS_MAX {
         let read = match log.read(&mut record) {
             Ok(read @ 1..) => read,
@@ -150,8 +151,9 @@ pub fn kernel_on_memory(pid: u32) -> Vec<String> {
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::PIPE.raw_os_error()) => continue,
             Ok(_) | Err(_) => break,
         };
+
         let text = String::from_utf8_lossy(record.get(..read).unwrap_or_default());
-        if text.contains(&ours) {
+        if text.contains(&kill_message) {
             let text = text.split_once(';').map_or(&*text, |(_, text)| text);
             lines.extend(text.lines().next().map(ToOwned::to_owned));
         }

@@ -14,12 +14,13 @@ pub enum Signature {
     Missing,
 }
 
-/// `context` is a text that the signature covers in addition to the archive.
+/// Checks the archive's signature against `keys`. `context` is a text that the signature covers in addition to the
+/// archive.
 pub fn verify(mut archive: impl Read + Seek, keys: &[[u8; 32]], context: &[u8]) -> io::Result<Signature> {
     let keys: Vec<_> = keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
     let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else { return Ok(Signature::Trusted) };
 
-    // The library hides its variants. Only the one for a signature that matches no key has no source.
+    // zipsign's error variants are private, so distinguish them by their source. Only "no matching key" has none.
     match error.source() {
         None => Ok(Signature::Untrusted),
         Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),

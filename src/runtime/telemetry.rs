@@ -31,18 +31,18 @@ const CLASSES: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
 const LATENCY_POWERS: usize = 23;
-/// Steps between two powers: a quantile read from the histogram is off by an eighth at most.
+/// The number of buckets per power of two. A quantile read from the histogram is off by an eighth at most.
 const LATENCY_STEPS: usize = 4;
-/// Counters of one histogram; the last one is for everything longer.
+/// The number of buckets in a histogram. The last bucket counts all latencies beyond the range.
 pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * LATENCY_STEPS + 1;
 
-struct PerOperation {
+struct OperationCounters {
     classes: [AtomicU64; CLASSES],
     latency: [AtomicU64; LATENCY_BUCKETS],
     latency_us: AtomicU64,
 }
 
-impl Default for PerOperation {
+impl Default for OperationCounters {
     fn default() -> Self {
         let zero = |_| AtomicU64::new(0);
         Self { classes: std::array::from_fn(zero), latency: std::array::from_fn(zero), latency_us: AtomicU64::new(0) }
@@ -76,7 +76,7 @@ pub struct Counts {
 
 #[derive(Default)]
 pub struct Telemetry {
-    operations: [PerOperation; OPERATION_COUNT],
+    operations: [OperationCounters; OPERATION_COUNT],
 }
 
 /// A number with its name, for `/metrics`.
@@ -88,13 +88,16 @@ pub struct Gauge {
 }
 
 impl Telemetry {
+    /// Records the status and latency of one response.
     pub fn answered(&self, operation: Operation, status: u16, took: Duration) {
-        let at = OPERATIONS.iter().position(|(known, _)| *known == operation);
-        let Some(counters) = at.and_then(|at| self.operations.get(at)) else { return };
+        let index = OPERATIONS.iter().position(|(known, _)| *known == operation);
+        let Some(counters) = index.and_then(|index| self.operations.get(index)) else { return };
+
         let class = usize::from(status / 100).saturating_sub(1).min(CLASSES - 1);
         if let Some(counter) = counters.classes.get(class) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
+
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(counter) = counters.latency.get(bucket_of(us)) {
             counter.fetch_add(1, Ordering::Relaxed);
@@ -102,14 +105,14 @@ impl Telemetry {
         counters.latency_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    /// Requests answered so far.
+    /// The number of requests served so far.
     #[must_use]
     pub fn total(&self) -> u64 {
         let classes = self.operations.iter().flat_map(|counters| &counters.classes);
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
-    /// Requests answered so far, without [`Operation::Other`].
+    /// The number of data requests served so far, which excludes [`Operation::Other`].
     #[must_use]
     pub fn of_values(&self) -> u64 {
         let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
@@ -143,7 +146,8 @@ impl Telemetry {
                 writeln!(text, "ringfort_requests_total{{operation=\"{name}\",class=\"{class}xx\"}} {count}")?;
             }
         }
-        writeln!(text, "# HELP ringfort_request_seconds Time from a request's head to its answer's head.")?;
+
+        writeln!(text, "# HELP ringfort_request_seconds Time from the request headers to the response headers.")?;
         writeln!(text, "# TYPE ringfort_request_seconds histogram")?;
         for ((_, name), counters) in OPERATIONS.iter().zip(&self.operations) {
             let mut sum = 0;
@@ -151,17 +155,18 @@ impl Telemetry {
             for (bucket, counter) in counters.latency.iter().enumerate() {
                 // Export only the powers of two. Four times as many series would not help an alert.
                 while bucket_floor_us(bucket) >= 1 << power {
-                    let le = micros(1 << power);
+                    let le = format_seconds(1 << power);
                     writeln!(text, "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"{le}\"}} {sum}")?;
                     power += 1;
                 }
                 sum += counter.load(Ordering::Relaxed);
             }
             writeln!(text, "ringfort_request_seconds_bucket{{operation=\"{name}\",le=\"+Inf\"}} {sum}")?;
-            let total = micros(counters.latency_us.load(Ordering::Relaxed));
+            let total = format_seconds(counters.latency_us.load(Ordering::Relaxed));
             writeln!(text, "ringfort_request_seconds_sum{{operation=\"{name}\"}} {total}")?;
             writeln!(text, "ringfort_request_seconds_count{{operation=\"{name}\"}} {sum}")?;
         }
+
         for Gauge { name, help, value } in gauges {
             let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
             writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")?;
@@ -171,7 +176,7 @@ impl Telemetry {
 }
 
 /// Formats microseconds as seconds with six decimals.
-fn micros(us: u64) -> String {
+fn format_seconds(us: u64) -> String {
     format!("{}.{:06}", us / 1_000_000, us % 1_000_000)
 }
 

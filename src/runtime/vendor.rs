@@ -26,10 +26,10 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
-/// Thousands of releases fit.
+/// The size limit of the release list, enough for thousands of releases.
 const LIST_BYTES_MAX: usize = 4 << 20;
 
-/// Which releases of the vendor's list count.
+/// Which releases in the vendor's list are candidates for an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
     Stable,
@@ -43,31 +43,33 @@ pub struct Vendor {
     /// The address of the release list, or of the upload.
     pub url: String,
     pub proxy: Option<String>,
-    /// The authorities that verify the server. `None` for those of the system.
+    /// The file of CA certificates that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// A setting of the cluster that does not apply, because it could reveal the owner's secret.
+    /// The key of a cluster-wide proxy or CA setting that is ignored here, because it could expose a secret in the URL
+    /// that the machine owner has configured.
     pub ignored: Option<&'static str>,
 }
 
 impl Vendor {
     /// Redacts secrets in a failure's text, and adds a likely cause.
-    fn explained(&self, failure: &str) -> String {
+    fn explain_failure(&self, failure: &str) -> String {
         let failure = redact::addresses(failure);
         let Some(key) = self.ignored else { return failure };
         format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
     }
 
-    /// Writes the newest release that is newer than `than` to `to`, and returns its version. `None` if there is none.
-    /// Blocks.
-    pub fn fetch(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
-        // The libraries' messages quote addresses too.
-        let failed = |error: String| self.explained(&format!("{} failed: {error}; nothing was changed", self.url));
-        self.download(than, channel, to).map_err(failed)
+    /// Writes the newest release that is newer than `current` to `writer`, and returns its version. `None` if there is
+    /// none. Blocks.
+    pub fn fetch(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
+        // Redact the whole message, because errors from libraries quote URLs too.
+        let failed =
+            |error: String| self.explain_failure(&format!("{} failed: {error}; nothing was changed", self.url));
+        self.download(current, channel, writer).map_err(failed)
     }
 
     /// Tests the connection by reading the list. Blocks.
     pub fn try_list(&self) -> Result<String, String> {
-        let releases = self.releases().map_err(|why| self.explained(&why))?;
+        let releases = self.releases().map_err(|why| self.explain_failure(&why))?;
         let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
         Ok(newest.map_or_else(
             || "the vendor's list has no release".to_owned(),
@@ -75,18 +77,18 @@ impl Vendor {
         ))
     }
 
-    /// Tests the connection without an upload, because a signed address may take only one file. Any response counts as
+    /// Tests the connection without an upload, because a presigned URL may accept only one file. Any response counts as
     /// success. Blocks.
     pub fn try_upload(&self) -> Result<String, String> {
         let url = redact::addresses(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
-            .map_err(|error| self.explained(&format!("{url}: {error}")))
+            .map_err(|error| self.explain_failure(&format!("{url}: {error}")))
     }
 
     fn releases(&self) -> Result<Vec<Release>, String> {
         let mut list = Vec::new();
-        let found_at = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
+        let final_url = self.get(&self.url, LIST_BYTES_MAX as u64, &mut list)?;
         // Object stores send a compressed file as it is, whatever the request accepts.
         if list.starts_with(compressed::GZIP_MAGIC) {
             list = compressed::gunzip(&list, LIST_BYTES_MAX)
@@ -96,28 +98,29 @@ impl Vendor {
 
         // File names are relative to the list's URL after redirects. The query is cut off because it may contain
         // slashes.
-        let releases = parse_manifest(&list, found_at.split('?').next().unwrap_or_default());
-        // The parser's message quotes the answer, and an admin can name any server of the site.
-        releases.map_err(|_quotes| format!("its answer of {} bytes is no list of releases", list.len()))
+        let releases = parse_manifest(&list, final_url.split('?').next().unwrap_or_default());
+        // Drop the parser's error. It quotes the response, which would let an admin read from any server on the site's
+        // network.
+        releases.map_err(|_parse_error| format!("its answer of {} bytes is no list of releases", list.len()))
     }
 
-    fn download(&self, than: &str, channel: Channel, to: &mut dyn io::Write) -> Result<Option<String>, String> {
+    fn download(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
         let releases = self.releases()?;
-        let counts = |name: &str| {
-            release::is_newer(name, than) && (channel == Channel::PreReleases || !release::is_pre_release(name))
+        let is_candidate = |name: &str| {
+            release::is_newer(name, current) && (channel == Channel::PreReleases || !release::is_pre_release(name))
         };
-        let releases = releases.iter().filter(|listed| counts(listed.version()));
+        let releases = releases.iter().filter(|listed| is_candidate(listed.version()));
         let Some(newest) = releases.max_by(|one, other| release::compare(one.version(), other.version())) else {
             return Ok(None);
         };
 
         let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
         let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
-        self.get(asset.download_url(), RELEASE_FILE_BYTES_MAX, to)?;
+        self.get(asset.download_url(), RELEASE_FILE_BYTES_MAX, writer)?;
         Ok(Some(newest.version().to_owned()))
     }
 
-    /// Uploads a file to a signed address exactly as given, or else as `name` below the address. Blocks.
+    /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
     pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
         let (path, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
@@ -131,13 +134,13 @@ impl Vendor {
         if status.is_success() { Ok(()) } else { Err(format!("{url} answers {status}: it was not taken")) }
     }
 
-    /// Follows redirects, writes the body to `to`, and returns the last URL.
-    fn get(&self, url: &str, bytes_max: u64, to: &mut dyn io::Write) -> Result<String, String> {
+    /// Follows redirects, writes the body to `writer`, and returns the last URL.
+    fn get(&self, url: &str, bytes_max: u64, writer: &mut dyn io::Write) -> Result<String, String> {
         let mut url = url.to_owned();
         for _ in 0..=REDIRECTS_MAX {
             let response = self.request(Method::GET, &url, Bytes::new())?;
             if response.head.status.is_success() {
-                return copy_body(response, bytes_max, to).map(|()| url);
+                return copy_body(response, bytes_max, writer).map(|()| url);
             }
 
             match call::location(&url, &response) {
@@ -163,19 +166,23 @@ impl Vendor {
     }
 
     fn connect(&self, endpoint: &Endpoint) -> Result<Box<dyn Stream>, String> {
-        let via = self.proxy.as_deref().map(split_login).transpose().map_err(|error| format!("the proxy: {error}"))?;
+        let proxy_endpoint =
+            self.proxy.as_deref().map(split_login).transpose().map_err(|error| format!("the proxy: {error}"))?;
         let mut authorities = Vec::new();
-        if endpoint.is_tls || via.as_ref().is_some_and(|(via, _)| via.is_tls) {
+        if endpoint.is_tls || proxy_endpoint.as_ref().is_some_and(|(proxy, _)| proxy.is_tls) {
             authorities = roots::load(self.authorities.as_deref())
                 .map_err(|error| format!("{error}; name a file of them in `update_ca`"))?;
         }
         let authorities = roots::store(authorities);
 
-        let Some((via, login)) = via else { return block_on(RESPONSE_TIMEOUT, endpoint.connect(authorities)) };
-        let address = via.address();
+        let Some((proxy_endpoint, login)) = proxy_endpoint else {
+            return block_on(RESPONSE_TIMEOUT, endpoint.connect(authorities));
+        };
+        let address = proxy_endpoint.address();
         let (host, port) = proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
         let proxy = Proxy { host: host.to_owned(), port, authorization: login.map(redact::Redacted::new) };
-        let stream = block_on(RESPONSE_TIMEOUT, via.connect(authorities.clone()))
+
+        let stream = block_on(RESPONSE_TIMEOUT, proxy_endpoint.connect(authorities.clone()))
             .map_err(|error| format!("the proxy {error}"))?;
         block_on(RESPONSE_TIMEOUT, endpoint.connect_through(stream, &proxy, authorities))
     }
@@ -194,7 +201,7 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
     Ok((Endpoint::of_admin(&format!("{scheme}://{host}{path}"))?, basic))
 }
 
-fn copy_body(mut response: Response, bytes_max: u64, to: &mut dyn io::Write) -> Result<(), String> {
+fn copy_body(mut response: Response, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
     let began = time::mono();
     let mut bytes = 0;
     while let Some(chunk) = block_on(TRANSFER_TIMEOUT.saturating_sub(began.elapsed()), response.piece())? {
@@ -202,7 +209,7 @@ fn copy_body(mut response: Response, bytes_max: u64, to: &mut dyn io::Write) -> 
         if bytes > bytes_max {
             return Err(format!("the response is larger than {} MiB", bytes_max >> 20));
         }
-        to.write_all(&chunk).map_err(|error| error.to_string())?;
+        writer.write_all(&chunk).map_err(|error| error.to_string())?;
     }
     Ok(())
 }

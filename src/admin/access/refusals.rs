@@ -1,5 +1,6 @@
-//! Logs refused callers, a few a minute plus a count of the rest, so that they cannot fill the disk. It also counts
-//! refused requests: their share of the last minute, and each group of them in a [`table`]. Both can raise an alarm.
+//! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so that they cannot
+//! fill the disk. Two counts can raise an alarm: the share of requests refused in the last minute, and the [`table`] of
+//! refusals by code, token and bucket.
 
 pub mod table;
 
@@ -22,15 +23,17 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 
-/// Log lines about refused callers per [`LOG_REFUSALS_EVERY`]. The next line counts the rest.
+/// The most refusals of one kind that are logged per [`LOG_REFUSALS_EVERY`]. The next logged line reports how many were
+/// suppressed.
 const LOG_REFUSALS_MAX: u32 = 10;
 const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
 
 /// Rate-limits the log lines for one kind of refusal.
 #[derive(Default)]
-pub struct Lines(Mutex<RecentRefusals>);
+pub struct LogLimiter(Mutex<RecentRefusals>);
 
-/// Each kind has its own log limit, so that a flood of one does not hide the others.
+/// This node's record of refused requests. Each kind of refusal has its own log limit, so that a flood of one kind does
+/// not hide the others.
 pub struct Refusals {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
@@ -38,11 +41,11 @@ pub struct Refusals {
     table: Mutex<Table>,
     fleets: Arc<Fleets>,
     /// Unknown tokens and sessions.
-    pub unknown: Lines,
+    pub unknown: LogLimiter,
     /// Known callers without the required rights.
-    pub not_enough: Lines,
+    pub not_enough: LogLimiter,
     /// Requests that name another host.
-    pub misdirected: Lines,
+    pub misdirected: LogLimiter,
     tokens: Mutex<RefusedTokens>,
     rejections: Mutex<Rejections>,
 }
@@ -70,8 +73,8 @@ impl Refusals {
     }
 
     /// The rejections of the last minute, if they are a large share of the requests.
-    pub fn many_rejected(&self, asked: u64) -> Option<ManyRejected> {
-        self.rejections.lock().many(asked, time::steady_ms().0)
+    pub fn many_rejected(&self, requests_total: u64) -> Option<ManyRejected> {
+        self.rejections.lock().many(requests_total, time::steady_ms().0)
     }
 
     /// The refused tokens of the last minute, if there are many.
@@ -79,6 +82,8 @@ impl Refusals {
         self.tokens.lock().many(time::steady_ms().0)
     }
 
+    /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed TLS handshake, is
+    /// also added to the table here.
     pub fn note_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
             let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
@@ -104,31 +109,32 @@ struct RecentRefusals {
     dropped: u64,
 }
 
-impl Lines {
+impl LogLimiter {
     /// `Some` if this refusal should be logged, with the number suppressed before it.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut lately = self.0.lock();
-        if lately.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_REFUSALS_EVERY) {
-            lately.since = Some(now);
-            lately.lines = 0;
+        let mut recent = self.0.lock();
+        if recent.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_REFUSALS_EVERY) {
+            recent.since = Some(now);
+            recent.lines = 0;
         }
-        if lately.lines >= LOG_REFUSALS_MAX {
-            lately.dropped += 1;
+
+        if recent.lines >= LOG_REFUSALS_MAX {
+            recent.dropped += 1;
             return None;
         }
-        lately.lines += 1;
-        Some(std::mem::take(&mut lately.dropped))
+        recent.lines += 1;
+        Some(std::mem::take(&mut recent.dropped))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX, Lines};
+    use super::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX, LogLimiter};
     use ringfort_base::time;
 
     #[test]
     fn a_few_lines_a_minute_count_what_is_left_out() {
-        let refusals = Lines::default();
+        let refusals = LogLimiter::default();
         let start = time::mono();
         let logged = (0..1000).filter(|_| refusals.admit(start).is_some()).count();
         assert_eq!(logged, LOG_REFUSALS_MAX as usize);

@@ -19,7 +19,7 @@ use ringfort_runtime::signature::{self, Signature};
 
 /// The size of the name field, which begins a tar header.
 const NAME_BYTES: usize = 100;
-/// About ten times the size of the program.
+/// The size limit of the unpacked archive, about ten times the size of the program.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
 const NOT_A_RELEASE: &str = "this file is no release of Ringfort";
 
@@ -41,11 +41,12 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
 }
 
 /// Verifies `upload`, renames it to its proper name, and extracts the program beside it in `directory`. Returns the
-/// release.
+/// release's version.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
     }
+
     let name = name_in(upload)?;
     let release = release_of(&name)?;
     let failed = |error: io::Error| format!("the release could not be unpacked: {error}");
@@ -56,10 +57,12 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
 
     let extracted = Extract::from_source(&path).extract_file(directory, Path::new(&name).join("ringfort"));
     extracted.map_err(|error| format!("the release could not be unpacked: {error}"))?;
+
     let program = directory.join("ringfort");
     fs::rename(directory.join(&name).join("ringfort"), &program).map_err(failed)?;
     fs::remove_dir(directory.join(&name)).map_err(failed)?;
     fs::set_permissions(&program, Permissions::from_mode(0o700)).map_err(failed)?;
+
     for path in [&path, &program, &directory.to_owned()] {
         File::open(path).and_then(|file| file.sync_all()).map_err(failed)?;
     }
@@ -84,28 +87,30 @@ fn name_in(path: &Path) -> Result<String, String> {
     let head = compressed::head(&file).map_err(unreadable)?;
     if !head.starts_with(GZIP_MAGIC) {
         return Err(if compressed::is_tar(&head) {
-            "this file was unpacked on its way, which took its signature: some browsers do that; download it again with \"Save \
-             link as\", or with another browser"
+            "this file was unpacked on its way, which took its signature: some browsers do that; download it again \
+             with \"Save link as\", or with another browser"
                 .to_owned()
         } else {
             compressed::advice(&head)
                 .map_or_else(|| NOT_A_RELEASE.to_owned(), |advice| format!("{NOT_A_RELEASE}: {advice}"))
         });
     }
+
     file.rewind().map_err(unreadable)?;
     let mut unpacked = GzDecoder::new(file);
     let damaged = |error: io::Error| {
-        let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
-        let what = if is_cut { "this file is not whole: its end is missing" } else { "this file is damaged" };
+        let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
+        let what = if is_truncated { "this file is not whole: its end is missing" } else { "this file is damaged" };
         format!("{what}; download or copy it again")
     };
     let mut head = [0; NAME_BYTES];
     unpacked.read_exact(&mut head).map_err(damaged)?;
     let rest = io::copy(&mut (&mut unpacked).take(UNPACKED_BYTES_MAX), &mut io::sink()).map_err(damaged)?;
+
     let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
-    let is_ours = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_ours && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
+    let is_release_name = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_release_name && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
 }
 
 fn release_of(name: &str) -> Result<String, String> {

@@ -1,7 +1,8 @@
 //! Serves pages of a partition to its new owner.
 //!
 //! A preference list is longer than most buckets' `n`, so the new owner may be within the first `n` for only some
-//! buckets. It gets only those (`Assignment::gives`). Owning another bucket takes a transition, in which it asks again.
+//! buckets. It gets only those (`Assignment::gives`). It can become a replica of another bucket only through a new
+//! layout transition, in which it requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
@@ -19,26 +20,28 @@ use ringfort_runtime::peer_error::{PeerError, respond};
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
-/// Object bytes per page. With its overhead, a page fits in one frame.
+/// The most bytes of stored objects in one page. With its overhead, a page fits in one frame.
 pub(super) const HANDOFF_PAGE_BYTES: usize = 512 * 1024;
-/// Object bytes that a page of digests reads.
+/// The most bytes of stored objects that are read for one page of digests.
 const DIGESTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The range to scan: these buckets of a partition, after this key.
-struct Walk {
+struct ScanRange {
     partition: PartitionId,
     buckets: BTreeSet<BucketId>,
     after: Option<IndexKey>,
 }
 
 impl Handoff {
-    /// Whether this node may be a source of a partition: it is synced itself, and its adoption is durable.
+    /// Whether this node may be a source of a partition: it is synced itself, and has durably adopted the partition's
+    /// epoch.
     pub(crate) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
         view.assignment(partition).may_give(self.cluster.who.node, adopted)
     }
 
-    /// A lost node sends what it has left to a partial refill. A request that takes it for synced has a stale epoch.
+    /// Whether this node may serve pages. A node that is marked as having lost data still serves what it has left, for
+    /// a partial refill. That is safe, because a request that assumes the node is synced carries a stale epoch.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
             self.may_give(view, partition)
@@ -47,14 +50,14 @@ impl Handoff {
         }
     }
 
-    /// A page of the objects that `to` should have, or of their digests if `whole` is false.
+    /// A page of the objects that `receiver` should have, or of their digests if `with_objects` is false.
     pub async fn page(
         self: &Arc<Self>,
         view: &View,
-        to: NodeId,
+        receiver: NodeId,
         partition: PartitionId,
         after: Option<WireKey>,
-        whole: bool,
+        with_objects: bool,
     ) -> Response {
         if !self.may_send_pages(view, partition) {
             return Response::Refused(Why::NotYet);
@@ -64,22 +67,24 @@ impl Handoff {
             Some(Some(after)) => Some(after),
             None => None,
         };
+
         let me = self.cluster.who.node;
         let assignment = view.assignment(partition);
-        let given = view.state.buckets.values().filter(|bucket| assignment.gives(me, to, bucket.numbers));
-        let walk = Walk { partition, buckets: given.map(|bucket| bucket.id).collect(), after };
+        let to_send = view.state.buckets.values().filter(|bucket| assignment.gives(me, receiver, bucket.numbers));
+        let range = ScanRange { partition, buckets: to_send.map(|bucket| bucket.id).collect(), after };
+
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
             this.keys.wait_for_whole_index()?;
-            if whole { this.objects(&walk) } else { this.digests(&walk) }
+            if with_objects { this.objects(&range) } else { this.digests(&range) }
         });
         respond(view, page.await)
     }
 
-    fn objects(&self, walk: &Walk) -> Result<Response, NodeError> {
+    fn objects(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut objects = Vec::new();
         let mut bytes = 0;
-        let more = walk.visit(&self.store, &mut |key, object| {
+        let more = range.visit(&self.store, &mut |key, object| {
             let sealed = Sealed::of(key, &object);
             let full = objects.len() >= HANDOFF_PAGE_OBJECTS || bytes + sealed.len() > HANDOFF_PAGE_BYTES;
             if full && !objects.is_empty() {
@@ -92,10 +97,10 @@ impl Handoff {
         Ok(Response::Objects { objects, more })
     }
 
-    fn digests(&self, walk: &Walk) -> Result<Response, NodeError> {
+    fn digests(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
         let mut bytes = 0;
-        let more = walk.visit(&self.store, &mut |key, object| {
+        let more = range.visit(&self.store, &mut |key, object| {
             if digests.len() >= HANDOFF_PAGE_OBJECTS || bytes >= DIGESTED_BYTES_MAX {
                 return ControlFlow::Break(());
             }
@@ -130,6 +135,7 @@ impl Handoff {
                 Ok(None) => continue,
                 Err(why) => return Response::Refused(why),
             };
+
             if !objects.is_empty() && bytes + sealed.len() > HANDOFF_PAGE_BYTES {
                 more = true;
                 break;
@@ -141,27 +147,27 @@ impl Handoff {
     }
 }
 
-impl Walk {
-    /// Visits the objects in order. Returns true if `visit` broke, which means that more remain.
+impl ScanRange {
+    /// Visits the objects in order. Returns true if `visit` stopped the scan, which means that more remain.
     fn visit(
         &self,
         store: &DiskStore,
         visit: &mut dyn FnMut(&IndexKey, Object) -> ControlFlow<()>,
     ) -> Result<bool, NodeError> {
-        let mut broke = false;
+        let mut stopped_early = false;
         let first = self.after.as_ref().map_or(BucketId(0), IndexKey::bucket);
         for bucket in self.buckets.range(first..) {
-            let behind = self.after.as_ref().filter(|after| after.bucket() == *bucket);
-            let from = behind.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
+            let resume_after = self.after.as_ref().filter(|after| after.bucket() == *bucket);
+            let from = resume_after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.user_key()));
             store.scan(self.partition, *bucket, from, &mut |key, object| {
                 let flow = visit(key, object);
-                broke = flow.is_break();
+                stopped_early = flow.is_break();
                 flow
             })?;
-            if broke {
+            if stopped_early {
                 break;
             }
         }
-        Ok(broke)
+        Ok(stopped_early)
     }
 }

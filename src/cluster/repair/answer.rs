@@ -1,4 +1,4 @@
-//! Answers a peer's comparison with digests of the data that both nodes own.
+//! Serves a peer's anti-entropy requests with Merkle trees and key digests of the data that both nodes replicate.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,20 +19,21 @@ use ringfort_runtime::peer_error::{PeerError, respond};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
-/// A page ends after it has visited so many bytes, about 20,000 small keys, or after this time on a slow disk.
+/// A page ends after scanning this many bytes, about 20,000 small keys.
 const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// On a slow disk, a page ends after this time instead.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// A range of a partition's keys, within a scope.
+/// A range of a partition's keys to scan, limited to the buckets and Merkle leaves in `scope`.
 pub(super) struct Search {
     pub partition: PartitionId,
     pub scope: Scope,
     pub after: Option<IndexKey>,
-    /// Included. `None` is the end of the partition.
+    /// The inclusive upper bound. `None` means the end of the partition.
     pub until: Option<IndexKey>,
 }
 
-/// The start of a [`Search`].
+/// The first page of results of a [`Search`].
 #[derive(Clone, Default)]
 pub(super) struct Page {
     pub digests: Vec<(IndexKey, u64)>,
@@ -45,16 +46,17 @@ impl Page {
         self.digests.iter().fold(0, |sum, (key, digest)| sum.wrapping_add(merkle::entry(key.as_bytes(), *digest)))
     }
 
-    /// The cursor travels as the last digest, which is where all releases go on.
+    /// Sends the cursor as the last digest, because peers of every release resume after the last key of a response.
     fn into_response(self) -> Response {
-        let outside = self.cursor.as_ref().filter(|cursor| self.digests.last() != Some(*cursor));
-        let digests = self.digests.iter().chain(outside).map(|(key, digest)| (WireKey::from(key), *digest)).collect();
+        let unlisted_cursor = self.cursor.as_ref().filter(|cursor| self.digests.last() != Some(*cursor));
+        let digests =
+            self.digests.iter().chain(unlisted_cursor).map(|(key, digest)| (WireKey::from(key), *digest)).collect();
         Response::Digests { digests, more: self.cursor.is_some() }
     }
 }
 
 impl Repair {
-    pub async fn handle_roots(&self, view: &View, to: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
+    pub async fn handle_roots(&self, view: &View, peer: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS {
             return respond(view, Err(PeerError::TooLarge));
         }
@@ -63,51 +65,54 @@ impl Repair {
         }
 
         let root = |(partition, epoch): &(PartitionId, u64)| -> Option<Root> {
-            if view.assignment(*partition).epoch == *epoch { self.root(view, to, *partition) } else { None }
+            if view.assignment(*partition).epoch == *epoch { self.root(view, peer, *partition) } else { None }
         };
         Response::Roots(partitions.iter().map(root).collect())
     }
 
-    pub async fn handle_trees(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
-        self.trees(view, to, partition).await.map_or(Response::Refused(Why::NotYet), Response::Trees)
+    pub async fn handle_trees(&self, view: &View, peer: NodeId, partition: PartitionId) -> Response {
+        self.trees(view, peer, partition).await.map_or(Response::Refused(Why::NotYet), Response::Trees)
     }
 
+    /// Compares the peer's checksum of a key range. Responds with `Received` if the whole range matches, and otherwise
+    /// with a page of digests.
     pub async fn handle_range(
         self: &Arc<Self>,
         view: &View,
-        to: NodeId,
+        peer: NodeId,
         partition: PartitionId,
         range: RangeSum,
     ) -> Response {
-        match self.page_for_peer(view, to, partition, range.scope, [range.after, range.until]).await {
+        match self.page_for_peer(view, peer, partition, range.scope, [range.after, range.until]).await {
             Ok(page) if page.cursor.is_none() && page.sum() == range.sum => Response::Received,
             Ok(page) => page.into_response(),
             Err(error) => respond(view, Err(error)),
         }
     }
 
-    /// For releases before 0.5.0, as is the next method.
-    pub async fn handle_leaves(&self, view: &View, to: NodeId, partition: PartitionId) -> Response {
-        match self.trees(view, to, partition).await {
+    /// Returns one combined tree for all buckets, as releases before 0.5.0 expect.
+    pub async fn handle_leaves(&self, view: &View, peer: NodeId, partition: PartitionId) -> Response {
+        match self.trees(view, peer, partition).await {
             Some(trees) => Response::Leaves(Tree::sum_of(&trees).into()),
             None => Response::Refused(Why::NotYet),
         }
     }
 
+    /// Returns a page of the digests in these leaves of the combined tree, for releases before 0.5.0.
     pub async fn handle_page_of_leaves(
         self: &Arc<Self>,
         view: &View,
-        to: NodeId,
+        peer: NodeId,
         partition: PartitionId,
         leaves: Leaves,
         after: Option<WireKey>,
     ) -> Response {
-        let page = self.page_for_peer(view, to, partition, in_all_buckets(view, leaves), [after, None]).await;
+        let page = self.page_for_peer(view, peer, partition, in_all_buckets(view, leaves), [after, None]).await;
         respond(view, page.map(Page::into_response))
     }
 
-    /// The fingerprints of the newest versions of these keys. A version that is not durable yet can only make the
-    /// comparison wait.
+    /// The fingerprints of the newest versions of these keys. Reporting a version that is not durable yet is safe: at
+    /// worst it delays the comparison.
     pub async fn handle_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
         respond(view, self.read_digests(view, partition, keys).await)
     }
@@ -128,7 +133,9 @@ impl Repair {
 
         let mut digests = Vec::new();
         for (key, fingerprint) in keys.into_iter().zip(self.fingerprints(parsed).await?) {
-            digests.extend(fingerprint?.map(|fingerprint| (key, fingerprint)));
+            if let Some(fingerprint) = fingerprint? {
+                digests.push((key, fingerprint));
+            }
         }
         Ok(Response::Digests { digests, more: false })
     }
@@ -144,9 +151,9 @@ impl Repair {
     }
 
     /// The current trees of the buckets that both nodes own.
-    pub(super) async fn trees(&self, view: &View, other: NodeId, partition: PartitionId) -> Option<Vec<BucketTree>> {
+    pub(super) async fn trees(&self, view: &View, peer: NodeId, partition: PartitionId) -> Option<Vec<BucketTree>> {
         self.catch_up().await?;
-        let is_shared = self.shares(view, other, partition)?;
+        let is_shared = self.shares(view, peer, partition)?;
         self.store.summaries().read(partition, |summary| summary.trees(is_shared))
     }
 
@@ -154,11 +161,11 @@ impl Repair {
     pub(super) fn shared_scope(
         &self,
         view: &View,
-        other: NodeId,
+        peer: NodeId,
         partition: PartitionId,
         mut scope: Scope,
     ) -> Option<Scope> {
-        let is_shared = self.shares(view, other, partition)?;
+        let is_shared = self.shares(view, peer, partition)?;
         scope.buckets.retain(|bucket| is_shared(*bucket));
         self.store.summaries().read(partition, |_| scope)
     }
@@ -166,13 +173,13 @@ impl Repair {
     async fn page_for_peer(
         self: &Arc<Self>,
         view: &View,
-        to: NodeId,
+        peer: NodeId,
         partition: PartitionId,
         scope: Scope,
         bounds: [Option<WireKey>; 2],
     ) -> Result<Page, PeerError> {
         let [after, until] = bounds.map(|bound| bound.map(|key| key.get().ok_or(PeerError::MalformedKey)).transpose());
-        let scope = self.shared_scope(view, to, partition, scope).ok_or(PeerError::NotReady)?;
+        let scope = self.shared_scope(view, peer, partition, scope).ok_or(PeerError::NotReady)?;
         let search = Search { partition, scope, after: after?, until: until? };
 
         self.catch_up().await.ok_or(PeerError::NotReady)?;
@@ -183,7 +190,7 @@ impl Repair {
             .await?)
     }
 
-    /// Blocks.
+    /// Scans one page of digests from the store. Blocks on disk reads.
     pub(super) fn read_page(&self, search: &Search) -> Result<Page, NodeError> {
         let began = time::mono();
         let until = search.until.as_ref().map(IndexKey::as_bytes);
@@ -222,7 +229,7 @@ impl Repair {
     }
 }
 
-/// Releases before 0.5.0 have one tree for all buckets.
+/// The scope of these leaves in every bucket, because releases before 0.5.0 have one tree for all buckets.
 pub(super) fn in_all_buckets(view: &View, leaves: Leaves) -> Scope {
     Scope { buckets: view.state.buckets.values().map(|bucket| bucket.id).collect(), leaves }
 }

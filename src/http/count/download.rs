@@ -1,4 +1,4 @@
-//! Counts a download when its body ends, which may be hours after its head.
+//! Counts a download when its body ends, which may be hours after its headers were sent.
 
 use axum::body::Body;
 use axum::http::header;
@@ -18,7 +18,8 @@ pub(super) struct Download {
 }
 
 impl Download {
-    pub(super) fn follow(node: &Node, series: Series, response: &mut Response) {
+    /// Wraps the response body, so that the download is counted as complete or unfinished when the body is dropped.
+    pub(super) fn track(node: &Node, series: Series, response: &mut Response) {
         let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         let mut download = Self { node: node.clone(), series, bytes_left: length.unwrap_or(0) };
         if download.bytes_left > 0 {

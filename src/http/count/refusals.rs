@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use super::Summary;
+use super::RequestSummary;
 use crate::path;
 use crate::problem::{Problem, ProblemNote};
 use crate::route::is_for_devices;
@@ -14,18 +14,25 @@ use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_observe::refusals::Last;
 use ringfort_runtime::caller::Caller;
 
-pub(super) fn count(node: &Node, Summary { route, uri, shown, from, .. }: &Summary, response: &Response) {
+pub(super) fn count(
+    node: &Node,
+    RequestSummary { route, uri, credential, from, .. }: &RequestSummary,
+    response: &Response,
+) {
     let status = response.status();
     let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
     let names_bucket =
         matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}")) || route.path.starts_with("/v1/buckets/");
     let bucket = if names_bucket { path::RESOURCE.of(uri).ok() } else { None };
 
-    if let Some(why) = token_refusal(code, shown) {
+    if let Some(why) = token_refusal(code, credential) {
         node.refusals.note_token(why, *from);
     }
-    if !is_of_token(status) {
-        let (Some(fault), true) = (fault_of(status, code), is_for_devices(route.need)) else { return };
+    if !is_auth_failure(status) {
+        if !is_for_devices(route.need) {
+            return;
+        }
+        let Some(fault) = fault_of(status, code) else { return };
         node.refusals.note_rejection(Rejection {
             code,
             fault,
@@ -37,7 +44,7 @@ pub(super) fn count(node: &Node, Summary { route, uri, shown, from, .. }: &Summa
     }
 
     let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
-    node.refusals.count(code, shown, bucket.as_deref(), last);
+    node.refusals.count(code, credential, bucket.as_deref(), last);
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
@@ -48,9 +55,10 @@ pub(super) fn count_operation(node: &Node, caller: &Caller, bucket: &str, proble
     }
 }
 
-/// A blocked device has another code, because it should raise no alarm.
-fn token_refusal(code: &str, shown: &Shown) -> Option<TokenRefusal> {
-    match (code, shown) {
+/// Classifies a refusal for the alarm about refused tokens. `device_blocked` is left out, because blocking is
+/// deliberate.
+fn token_refusal(code: &str, credential: &Shown) -> Option<TokenRefusal> {
+    match (code, credential) {
         ("unauthorized", Shown::Nothing { .. }) => Some(TokenRefusal::Missing),
         ("unauthorized", Shown::Invalid(..)) => Some(TokenRefusal::Unknown),
         ("forbidden", Shown::Token(_)) => Some(TokenRefusal::NotEnough),
@@ -58,14 +66,14 @@ fn token_refusal(code: &str, shown: &Shown) -> Option<TokenRefusal> {
     }
 }
 
-fn is_of_token(status: StatusCode) -> bool {
+fn is_auth_failure(status: StatusCode) -> bool {
     matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
 /// Whose fault a refusal is. `None` if it is ordinary, or has its own alarm.
 fn fault_of(status: StatusCode, code: &str) -> Option<Fault> {
     let fault = if status.is_server_error() { Fault::Ours } else { Fault::Theirs };
-    (!is_of_token(status) && !is_ordinary(status, code)).then_some(fault)
+    (!is_auth_failure(status) && !is_ordinary(status, code)).then_some(fault)
 }
 
 /// Whether healthy programs get this response all the time.
@@ -75,11 +83,11 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
             code,
             // Checking whether a value exists is a normal request.
             "no_such_key" | "no_version" | "not_present" | "cache_miss" | "no_state"
-            // Steps of a computation for the cache.
+            // These are normal while a cache entry is being computed.
             | "still_computing" | "sources_changed"
-            // A bound on a strong field is a condition.
+            // Hitting a field's bound in a strong bucket is like a failed precondition.
             | "too_low" | "too_high"
-            // A take is also how a gateway learns where a device belongs.
+            // A gateway also tries to take an id just to learn who holds it.
             | "held"
             // The app has an alarm of its own.
             | "app_failed"

@@ -1,5 +1,6 @@
-//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509` marks each certificate as an
-//! authority, and webpki refuses those as a server's. Whoever has that key could issue any certificate anyway.
+//! Accepts a server whose own certificate is among the trusted authorities. `openssl req -x509` marks every self-signed
+//! certificate as a CA, and webpki rejects a CA certificate as an end entity. Accepting it is safe, because whoever has
+//! its key could issue any certificate anyway.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    fn is_authority(&self, certificate: &CertificateDer<'_>) -> bool {
+    fn is_trusted_root(&self, certificate: &CertificateDer<'_>) -> bool {
         let as_authority = crate::roots::store(vec![certificate.clone().into_owned()]);
         as_authority.roots.iter().any(|it| it.name_constraints.is_none() && self.authorities.roots.contains(it))
     }
@@ -26,16 +27,17 @@ impl Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
+        let parsed = ParsedCertificate::try_from(end_entity)?;
         match verify_server_cert_signed_by_trust_anchor(&parsed, &self.authorities, chain, now, self.algorithms.all) {
-            // webpki checks the dates first, and those have errors of their own.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.is_authority(own) => {}
+            // An expired certificate does not get here: webpki checks the validity period first, and reports a
+            // different error for it.
+            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.is_trusted_root(end_entity) => {}
             Err(Error::InvalidCertificate(CertificateError::Other(_))) if chain.is_empty() => {
                 return Err(CertificateError::UnknownIssuer.into());
             }
@@ -47,19 +49,19 @@ impl ServerCertVerifier for Verifier {
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls12_signature(message, own, signature, &self.algorithms)
+        verify_tls12_signature(message, end_entity, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, own, signature, &self.algorithms)
+        verify_tls13_signature(message, end_entity, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

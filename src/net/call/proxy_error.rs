@@ -1,10 +1,10 @@
-//! Tells a proxy's error page from a server's response. Such a page may quote the request with its secrets.
+//! Distinguishes a proxy's error page from a server's response. Such a page may quote the request with its secrets.
 
 use hyper::HeaderMap;
 
 use super::RequestError;
 
-/// Errors of Squid and of RFC 9209 after which the server has surely got no request.
+/// The error codes of Squid and RFC 9209 which guarantee that the request never reached the server.
 const NOT_SENT: [&str; 15] = [
     "ERR_ACCESS_DENIED",
     "ERR_CACHE_ACCESS_DENIED",
@@ -23,15 +23,16 @@ const NOT_SENT: [&str; 15] = [
     "http_request_denied",
 ];
 
+/// The error that a proxy reports in these response headers, if any.
 #[must_use]
 pub fn of(status: u16, headers: &HeaderMap) -> Option<RequestError> {
     let lines = |name| headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default());
     let mut parameters = lines("proxy-status").flat_map(|line| line.split(';').skip(1));
     let error = lines("x-squid-error").next().or_else(|| parameters.find_map(|it| it.trim().strip_prefix("error=")))?;
 
-    let word = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or_default();
-    let text = format!("the proxy responds with {status} {word:.40} in place of the server");
-    Some(RequestError { text, may_have_arrived: !NOT_SENT.contains(&word) })
+    let code = error.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').next().unwrap_or_default();
+    let text = format!("the proxy responds with {status} {code:.40} in place of the server");
+    Some(RequestError { text, may_have_arrived: !NOT_SENT.contains(&code) })
 }
 
 #[cfg(test)]

@@ -28,35 +28,37 @@ impl Session {
         Ok(Self { endpoint, connection: Connection::open(stream).await.map_err(|error| error.to_string())? })
     }
 
-    /// Sends a POST and reads the whole response. The server may be silent for up to `patience`. After an error the
-    /// session is unusable, and the server may have received the request.
+    /// Sends a POST and reads the whole response. Fails if the server sends nothing for `idle_timeout`. After an error
+    /// the session is unusable, and the server may have received the request.
     pub async fn post(
         &mut self,
         bearer: &str,
         body: Bytes,
         bytes_max: usize,
-        patience: Duration,
+        idle_timeout: Duration,
     ) -> Result<Answer, String> {
         let Self { endpoint, connection } = self;
         let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
+
         let request = Request::post(endpoint.uri.path())
             .header(header::HOST, endpoint.uri.authority().map_or("", |authority| authority.as_str()))
             .header(header::AUTHORIZATION, format!("Bearer {bearer}"))
             .header(header::CONTENT_TYPE, "application/octet-stream");
         let request = request.body(client::full(body)).map_err(|error| failed(&error))?;
-        let response = timeout(patience + Duration::from_secs(upload_s), connection.send(request)).await;
-        let mut response = response.map_err(|_late| failed(&"no answer"))?.map_err(|error| failed(&error))?;
-        let mut all = Vec::new();
-        let stalled = |_late| failed(&"the answer stopped");
-        while let Some(piece) =
-            timeout(patience, response.piece()).await.map_err(stalled)?.map_err(|error| failed(&error))?
+        let response = timeout(idle_timeout + Duration::from_secs(upload_s), connection.send(request)).await;
+        let mut response = response.map_err(|_elapsed| failed(&"no answer"))?.map_err(|error| failed(&error))?;
+
+        let mut received = Vec::new();
+        let stalled = |_elapsed| failed(&"the response stalled");
+        while let Some(chunk) =
+            timeout(idle_timeout, response.piece()).await.map_err(stalled)?.map_err(|error| failed(&error))?
         {
-            all.extend_from_slice(&piece);
-            if all.len() > bytes_max {
-                return Err(failed(&"the answer is too large"));
+            received.extend_from_slice(&chunk);
+            if received.len() > bytes_max {
+                return Err(failed(&"the response is too large"));
             }
         }
-        Ok(Answer { status: response.head.status, body: all, retry_after: retry_after(&response.head.headers) })
+        Ok(Answer { status: response.head.status, body: received, retry_after: retry_after(&response.head.headers) })
     }
 }

@@ -8,39 +8,43 @@ use tokio::time::timeout;
 use crate::client::Stream;
 use ringfort_base::proxy::Proxy;
 
-/// The proxy resolves the name and connects within this time.
+/// How long the proxy may take to resolve the server's name and connect to it.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-pub(super) fn wants_login(proxy: &Proxy) -> String {
+pub(super) fn auth_required_message(proxy: &Proxy) -> String {
     format!(
         "the proxy {proxy} answers 407; check the login in `call_proxy` or `update_proxy`, and that the proxy \
          offers Basic authentication"
     )
 }
 
-/// `stream` leads to the proxy, and afterwards to `to`.
-pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, to: &str) -> Result<(), String> {
+/// Sends `CONNECT` to the proxy on `stream`. On success, `stream` is a tunnel to `target`.
+pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, target: &str) -> Result<(), String> {
     let login = proxy.authorization.as_ref().map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
-    let request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n{}\r\n", login.unwrap_or_default());
+    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", login.unwrap_or_default());
+
     let status = timeout(TIMEOUT, exchange(stream, &request)).await.unwrap_or(Err("does not answer"));
     match status.map_err(|why| format!("the proxy {proxy} {why}"))? {
         200..=299 => Ok(()),
-        407 => Err(wants_login(proxy)),
+        407 => Err(auth_required_message(proxy)),
         403 => Err(format!("the proxy {proxy} answers 403; its rules must allow CONNECT to this host and port")),
         status => Err(format!("the proxy {proxy} answers {status}, so it does not reach the server")),
     }
 }
 
-/// A TLS server waits for its client, so nothing follows the head.
+/// Sends `request` and returns the response status. This cannot consume tunnelled bytes, because the server sends
+/// nothing before its client does.
 async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'static str> {
     const CLOSED: &str = "closed the connection";
     stream.write_all(request.as_bytes()).await.map_err(|_broken| CLOSED)?;
+
     let mut head = Vec::with_capacity(1024);
     while head.len() < HEAD_BYTES_MAX {
         if !matches!(stream.read_buf(&mut head).await, Ok(1..)) {
             return Err(CLOSED);
         }
+
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut response = httparse::Response::new(&mut headers);
         match (response.parse(&head), response.code) {
@@ -49,5 +53,5 @@ async fn exchange(stream: &mut impl Stream, request: &str) -> Result<u16, &'stat
             _ => break,
         }
     }
-    Err("does not answer in HTTP")
+    Err("sends no valid HTTP response")
 }

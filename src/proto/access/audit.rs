@@ -1,16 +1,17 @@
-//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so anyone who kept a
-//! later hash can detect a changed or missing entry. The log is part of the control state. The caller supplies text and time.
+//! The audit log records who changed what, in order. Each entry includes the hash of the one before, so anyone who kept
+//! a later hash can detect a changed or missing entry. The log is part of the control state. The caller supplies text
+//! and time.
 //!
 //! Two chains share this form: one has all changes, the other only changes of access. Each has its own numbers, hashes
-//! and bound, so a flood of ordinary changes cannot push out the privileged ones. A chain drops exactly the entries up
-//! to its anchor and is complete after it.
+//! and bound, so a flood of ordinary changes cannot push out the privileged ones. A chain drops its oldest entries, and
+//! keeps the number and hash of the last dropped one as its anchor. No entry after the anchor is missing.
 //!
 //! ```text
 //! hash = SHA-256(hash before (32) ‖ seq (8) ‖ at_ms (8) ‖ via (1) ‖ outcome (1) ‖ by ‖ from ‖ what)
 //! ```
 //!
-//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text. The hash does not
-//! cover the [`AuditRecord`], so that older releases and exported chains still verify.
+//! Numbers are little-endian. Each text follows its length in 8 bytes. A missing address is an empty text. The hash
+//! does not cover the [`AuditRecord`], so that older releases and exported chains still verify.
 
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -68,15 +69,16 @@ pub enum Outcome {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// From 1, without gaps.
+    /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
     pub by: By,
-    /// Never contains a secret.
+    /// The description of the action. It never contains a secret.
     pub what: String,
     pub outcome: Outcome,
-    /// Covers this entry and all before it.
+    /// The chain hash, which covers this entry and all before it.
     pub hash: [u8; 32],
-    /// The stored form of an entry has no room for this; see [`Log::records`].
+    /// The typed form of `what`. It is stored separately, because the stored form of an entry cannot gain a field; see
+    /// [`Log::records`].
     #[serde(skip)]
     pub record: AuditRecord,
     /// The entry was written without a record, so [`legacy`] has derived one from its text.
@@ -92,14 +94,14 @@ impl Entry {
         Self { seq, by, what, outcome, hash: [0; 32], record, is_legacy }
     }
 
-    /// The hash that this entry must have after one with the hash `before`.
+    /// The hash that this entry must have after one with the hash `previous`.
     #[must_use]
-    pub fn expected_hash(&self, before: &[u8; 32]) -> [u8; 32] {
+    pub fn expected_hash(&self, previous: &[u8; 32]) -> [u8; 32] {
         let from = self.by.from.map(|from| from.to_string()).unwrap_or_default();
         let len = |text: &str| (text.len() as u64).to_le_bytes();
         let kinds = [self.by.via as u8, self.outcome as u8];
         checksum::sha256(&[
-            before,
+            previous,
             &self.seq.to_le_bytes(),
             &self.by.at_ms.to_le_bytes(),
             &kinds,
@@ -138,13 +140,13 @@ impl Chain {
 /// The last dropped entry, or the start of the chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Anchor {
-    /// 0 before the first entry.
+    /// The entry's sequence number, or 0 at the start of the chain.
     pub seq: u64,
     pub hash: [u8; 32],
 }
 
 /// Entries per chunk. Appending to a shared log copies one chunk.
-const CHUNK: u64 = 64;
+const CHUNK_ENTRIES: u64 = 64;
 
 /// The latest entries. A clone is cheap, because it shares the chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -195,9 +197,9 @@ impl Log {
 
     /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
     pub fn push(&mut self, by: By, what: String, record: Option<AuditRecord>, outcome: Outcome) {
-        let before = self.head();
-        let mut entry = Entry::new(before.seq.saturating_add(1), by, what, record, outcome);
-        entry.hash = entry.expected_hash(&before.hash);
+        let previous = self.head();
+        let mut entry = Entry::new(previous.seq.saturating_add(1), by, what, record, outcome);
+        entry.hash = entry.expected_hash(&previous.hash);
         self.append(entry);
 
         let kept: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
@@ -208,7 +210,7 @@ impl Log {
         }
     }
 
-    /// The records by the numbers of their entries. The control state stores them in a section of its own.
+    /// The entries' records by sequence number. The control state stores them in a section of its own.
     pub(crate) fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries().filter(|entry| !entry.is_legacy).map(|entry| (entry.seq, &entry.record)).collect()
     }
@@ -225,26 +227,27 @@ impl Log {
 
     fn append(&mut self, entry: Entry) {
         match self.chunks.last_mut() {
-            // Chunks begin at the same numbers everywhere, so that equal logs are equal.
-            Some(chunk) if !entry.seq.is_multiple_of(CHUNK) => Arc::make_mut(chunk).push(entry),
+            // Chunks begin at the same sequence numbers on every node, so that logs with the same entries compare
+            // equal.
+            Some(chunk) if !entry.seq.is_multiple_of(CHUNK_ENTRIES) => Arc::make_mut(chunk).push(entry),
             Some(_) | None => self.chunks.push(Arc::new(vec![entry])),
         }
     }
 
     /// The entries after this number, oldest first, each with the previous hash.
     pub fn after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
-        let before = std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
-        before.zip(self.entries()).skip_while(move |(_, entry)| entry.seq <= seq)
+        let previous = std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
+        previous.zip(self.entries()).skip_while(move |(_, entry)| entry.seq <= seq)
     }
 
     /// Checks the chain. The error is the number of the first bad entry.
     pub fn verify(&self) -> Result<(), u64> {
-        let mut before = self.anchor;
+        let mut previous = self.anchor;
         for entry in self.entries() {
-            if entry.seq != before.seq.saturating_add(1) || entry.hash != entry.expected_hash(&before.hash) {
+            if entry.seq != previous.seq.saturating_add(1) || entry.hash != entry.expected_hash(&previous.hash) {
                 return Err(entry.seq);
             }
-            before = Anchor { seq: entry.seq, hash: entry.hash };
+            previous = Anchor { seq: entry.seq, hash: entry.hash };
         }
         Ok(())
     }
@@ -253,9 +256,9 @@ impl Log {
 /// An entry in the API, with all inputs of its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EntryDocument {
-    /// From 1, without gaps.
+    /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
-    /// RFC 3339.
+    /// The time of the entry, in RFC 3339.
     #[schemars(transform = schema::time)]
     pub at: String,
     /// The same time in milliseconds since 1970.
@@ -266,15 +269,15 @@ pub struct EntryDocument {
     pub from: Option<IpAddr>,
     pub what: String,
     pub outcome: Outcome,
-    /// Hexadecimal: the hash of the entry before.
+    /// The hash of the previous entry, in hexadecimal.
     pub prev: String,
-    /// Hexadecimal.
+    /// The hash of this entry, in hexadecimal.
     pub hash: String,
 }
 
 impl EntryDocument {
     #[must_use]
-    pub fn new(before: &[u8; 32], entry: &Entry) -> Self {
+    pub fn new(previous: &[u8; 32], entry: &Entry) -> Self {
         let Entry { seq, by, what, outcome, hash, .. } = entry.clone();
         Self {
             seq,
@@ -285,18 +288,19 @@ impl EntryDocument {
             from: by.from,
             what,
             outcome,
-            prev: codec::hex(before),
+            prev: codec::hex(previous),
             hash: codec::hex(&hash),
         }
     }
 
-    /// Whether its hash is right and it directly follows the entry with this number and hash.
+    /// Whether this entry's hash is correct and it directly follows the entry with this number and hash.
     #[must_use]
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
-        let Some(before) = codec::from_hex::<32>(&self.prev) else { return false };
+        let Some(previous) = codec::from_hex::<32>(&self.prev) else { return false };
         let by = By { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };
         let entry = Entry::new(self.seq, by, self.what.clone(), None, self.outcome);
-        let whole = self.at == time::rfc3339(self.at_ms) && self.hash == codec::hex(&entry.expected_hash(&before));
-        whole && self.prev == hash && self.seq == seq.saturating_add(1)
+        let is_intact =
+            self.at == time::rfc3339(self.at_ms) && self.hash == codec::hex(&entry.expected_hash(&previous));
+        is_intact && self.prev == hash && self.seq == seq.saturating_add(1)
     }
 }

@@ -1,7 +1,8 @@
-//! Invites and sign-in links work only while their maker is an admin with the same token or password.
+//! An invite or sign-in link is valid only while its maker, the admin who created it, is still an admin and still has
+//! the same token or password.
 //!
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
-//! maker, and its record has the stamp.
+//! maker, and its record has the stamp: a fingerprint of the maker's credential.
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::access::audit::{Entry, Via};
@@ -24,7 +25,7 @@ impl Maker {
     /// The admin who has this name now, if there is one.
     #[must_use]
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
-        let (stamp, _) = admin(state, via, name, now_ms)?;
+        let (stamp, _) = admin_stamp(state, via, name, now_ms)?;
         Some(Self { name: name.to_owned(), via, stamp: Some(stamp) })
     }
 
@@ -51,23 +52,24 @@ impl Maker {
         AuditRecord::from(AuditAction::InviteNode).with(Detail::Invite { reference: reference(invite), stamp })
     }
 
-    /// Whether what this admin made at `made_ms` is still valid.
+    /// Whether an invite or link that this admin created at `made_ms` is still valid.
     #[must_use]
     pub fn still_backs(&self, state: &State, made_ms: u64, now_ms: u64) -> bool {
-        admin(state, self.via, &self.name, now_ms)
+        admin_stamp(state, self.via, &self.name, now_ms)
             .is_some_and(|(stamp, since_ms)| self.stamp.as_ref().map_or(since_ms <= made_ms, |known| *known == stamp))
     }
 }
 
-/// Whether an unused invite has lost its maker. An invite whose maker is unknown counts as revoked.
+/// Whether an unused invite is revoked because its maker has lost access. An invite whose maker is unknown counts as
+/// revoked.
 #[must_use]
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
         && !Maker::of_invite(state, invite).is_some_and(|maker| maker.still_backs(state, invite.made_ms, now_ms))
 }
 
-/// The stamp and the creation time of an admin.
-fn admin(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(String, u64)> {
+/// The credential stamp and the creation time of this token or user. `None` unless it is a valid admin.
+fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(String, u64)> {
     match via {
         Via::Local => Some(("0".to_owned(), 0)),
         Via::Anonymous => None,

@@ -1,4 +1,5 @@
-//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be missing from the timeline.
+//! Gives each command its [`AuditRecord`]. The matches are exhaustive, so a new command cannot be missing from the
+//! timeline.
 
 use super::fleets::FleetCommand;
 use super::format::Level;
@@ -32,7 +33,7 @@ impl Command {
         }
     }
 
-    /// What this command would do to `state`.
+    /// The audit record that describes what this command would do to `state`.
     #[must_use]
     pub fn record(&self, state: &State) -> AuditRecord {
         match self {
@@ -98,14 +99,14 @@ impl State {
     }
 }
 
-fn put(exists: bool) -> Action {
+fn create_or_change(exists: bool) -> Action {
     if exists { Action::Change } else { Action::Create }
 }
 
 fn put_bucket(state: &State, name: &str, new: &Definition) -> AuditRecord {
     let action = match state.buckets.get(name) {
         Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => Action::ChangeTtl,
-        old => put(old.is_some()),
+        old => create_or_change(old.is_some()),
     };
     action.on(Bucket, name)
 }
@@ -146,7 +147,7 @@ fn update(command: &UpdateCommand) -> Action {
 
 fn task(state: &State, command: &TaskCommand) -> AuditRecord {
     match command {
-        TaskCommand::Put { name, .. } => put(state.tasks.all.contains_key(name)).on(Task, name),
+        TaskCommand::Put { name, .. } => create_or_change(state.tasks.all.contains_key(name)).on(Task, name),
         TaskCommand::Remove { name } => Action::Remove.on(Task, name),
         TaskCommand::Change { name, change } => {
             let action = match **change {
@@ -186,7 +187,7 @@ fn document(command: &DocumentCommand) -> AuditRecord {
 
 fn source(state: &State, command: &SourceCommand) -> AuditRecord {
     match command {
-        SourceCommand::Put { name, put: new } => put(state.sections.sources.contains_key(name))
+        SourceCommand::Put { name, put: new } => create_or_change(state.sections.sources.contains_key(name))
             .on(Source, name)
             .using([Bucket.named(&new.definition.bucket)]),
         SourceCommand::Remove { name } => Action::Remove.on(Source, name),
@@ -199,7 +200,7 @@ fn source(state: &State, command: &SourceCommand) -> AuditRecord {
 fn sink(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
         SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. } => {
-            put(state.sections.sinks.by_name.contains_key(name)).on(Sink, name)
+            create_or_change(state.sections.sinks.by_name.contains_key(name)).on(Sink, name)
         }
         SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
         SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),

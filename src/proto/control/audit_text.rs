@@ -27,11 +27,11 @@ impl Command {
             Self::SetColumns { bucket, columns } => {
                 format!("sets the {} columns of bucket `{bucket}` for CSV", columns.len())
             }
-            Self::AddToken(token) => new_token(token),
+            Self::AddToken(token) => describe_new_token(token),
             Self::RemoveToken { id } => format!("removes token {id}"),
             Self::PutUser { name, user } => {
-                let password = way_in(user);
-                format!("sets user `{name}` {password} for {}", scope::in_words(&user.scopes))
+                let method = sign_in_method(user);
+                format!("sets user `{name}` {method} for {}", scope::in_words(&user.scopes))
             }
             Self::RemoveUser { name } => format!("removes user `{name}`"),
             Self::AddFirstUser { name, user } => {
@@ -78,13 +78,13 @@ impl Command {
         }
     }
 
-    /// Whether it enters the audit log. The nodes' layout reports do not.
+    /// Whether the command enters the audit log. The nodes' layout reports do not.
     pub(super) fn is_audited(&self) -> bool {
         !matches!(self, Self::Cluster(Change::Report { .. }))
     }
 
-    /// Whether it changes who has access, or their rights. Users' actions on their own account are excluded, or
-    /// sign-ins would push out the important entries.
+    /// Whether the command changes who has access, or their rights. Users' actions on their own account are excluded,
+    /// or sign-ins would push out the important entries.
     #[must_use]
     pub fn concerns_access(&self) -> bool {
         match self {
@@ -135,8 +135,8 @@ impl Change {
     fn in_words(&self) -> String {
         match self {
             Self::Invite { expires_ms, replaces, .. } => {
-                let place = replaces.map(|old| format!(" in the place of node {old}")).unwrap_or_default();
-                format!("makes an invite for one node{place}, good until {}", time::rfc3339(*expires_ms))
+                let replacement = replaces.map(|old| format!(" in the place of node {old}")).unwrap_or_default();
+                format!("makes an invite for one node{replacement}, good until {}", time::rfc3339(*expires_ms))
             }
             Self::RemoveInvite { id } => format!("takes back invite {id}"),
             Self::Admit(admission) => format!(
@@ -144,18 +144,18 @@ impl Change {
                 admission.name,
                 admission.zone,
                 admission.weight,
-                words(&admission.addresses),
+                comma_list(&admission.addresses),
             ),
             Self::Announce { node, announcement } => {
                 let name = announcement.name.as_ref().map(|name| format!(" `{name}`")).unwrap_or_default();
-                let at = words(&announcement.addresses);
+                let at = comma_list(&announcement.addresses);
                 format!("says where node {node}{name} is: at {at}, release {}", announcement.release)
             }
             Self::Alter { node, zone, weight } => {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
                 let weight = weight.map(|weight| format!("weight {weight}"));
                 let what: Vec<_> = zone.into_iter().chain(weight).collect();
-                format!("gives node {node} {}", words(&what))
+                format!("gives node {node} {}", comma_list(&what))
             }
             Self::Parting { part: Part::Leave { node }, .. } => format!("lets node {node} leave"),
             Self::Parting { part: Part::Remove { node, accept_loss }, .. } => {
@@ -177,7 +177,7 @@ impl Change {
             Self::CommitPlan { version, accept_loss } if accept_loss.is_empty() => format!("commits plan {version}"),
             Self::CommitPlan { version, accept_loss } => {
                 let gone: Vec<_> = accept_loss.iter().map(ToString::to_string).collect();
-                format!("commits plan {version}, and gives up what only nodes {} had", words(&gone))
+                format!("commits plan {version}, and gives up what only nodes {} had", comma_list(&gone))
             }
             Self::SetLayoutCommit(LayoutCommit::Auto) => "lets plans be committed by themselves".to_owned(),
             Self::SetLayoutCommit(LayoutCommit::Manual) => "lets plans wait for an operator".to_owned(),
@@ -187,7 +187,7 @@ impl Change {
         }
     }
 
-    /// Membership concerns access; ownership of data does not.
+    /// Whether the change belongs in the access audit log. Changes of membership do; changes of data placement do not.
     fn concerns_access(&self) -> bool {
         match self {
             Self::Invite { .. }
@@ -209,13 +209,13 @@ impl Change {
     }
 }
 
-fn new_token(Token { name, rights, .. }: &Token) -> String {
+fn describe_new_token(Token { name, rights, .. }: &Token) -> String {
     let areas: Vec<_> = rights.only.iter().map(|area| private(&area.to_string())).collect();
     let only = if areas.is_empty() { String::new() } else { format!(", only in {}", areas.join(", ")) };
     format!("makes token `{name}` for {}{only}", scope::in_words(&rights.scopes))
 }
 
-fn way_in(user: &super::User) -> &'static str {
+fn sign_in_method(user: &super::User) -> &'static str {
     match user {
         _ if user.is_of_provider() => "of single sign-on",
         _ if user.has_password() => "with a password",
@@ -223,6 +223,6 @@ fn way_in(user: &super::User) -> &'static str {
     }
 }
 
-fn words(items: &[String]) -> String {
+fn comma_list(items: &[String]) -> String {
     if items.is_empty() { "nothing".to_owned() } else { items.join(", ") }
 }

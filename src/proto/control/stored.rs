@@ -4,8 +4,8 @@
 //! [the fields of 0.1.0] [update] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
-//! Unused parts at the end are left out, so an older release reads the state until one of them is used. Every new part
-//! is a section. Bytes that do not decode, and an unknown tag, are errors.
+//! Unused parts at the end are left out, so an older release can read the state as long as no newer part is in use.
+//! Every new part is a section. Bytes that do not decode, and an unknown tag, are errors.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,14 +34,14 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::shared::Shared;
 
-/// Tags are stored: never change or reuse one.
+/// The section tags are stored on disk: never change or reuse one.
 const FORMAT: u32 = 1;
 const DOCUMENTS: u32 = 2;
 const SOURCES: u32 = 3;
 const SINKS: u32 = 4;
 const SITE: u32 = 5;
 const FENCES: u32 = 6;
-/// It holds [`Tasks::lives`], for which the stored form of the tasks has no room.
+/// The section for [`Tasks::lives`], because the stored form of the tasks cannot gain a field.
 const LIVES: u32 = 7;
 const SCHEMAS: u32 = 8;
 const SETTINGS: u32 = 9;
@@ -49,7 +49,7 @@ const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
 const RESTORED: u32 = 12;
 const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
-/// It holds [`Site::without_ttl`], for which the stored form of the site has no room.
+/// The section for [`Site::without_ttl`], because the stored form of the site cannot gain a field.
 const WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
 const APP: u32 = 16;
@@ -57,7 +57,7 @@ const SINK_AUTHORIZATIONS: u32 = 17;
 const TRUST: u32 = 18;
 const APP_SITE: u32 = 19;
 const STAMP_FLOORS: u32 = 20;
-/// It holds the records of both audit chains, for which the stored form of an entry has no room.
+/// The section for the records of both audit chains, because the stored form of an entry cannot gain a field.
 const AUDIT_RECORDS: u32 = 21;
 
 /// The parts of the state that need format level 1 or higher.
@@ -71,17 +71,19 @@ pub struct Sections {
     pub fences: Shared<Fences>,
     pub schemas: Shared<Schemas>,
     pub settings: Shared<Settings>,
-    /// Hashes and names, the latest first. They grant nothing, and only identify devices that still use them.
+    /// The hashes and names of removed tokens, the latest first. They grant nothing, and only identify devices that
+    /// still use them.
     pub removed_tokens: Shared<Vec<([u8; 32], String)>>,
     pub fleets: Shared<Fleets>,
-    /// When a whole backup was last restored here, or 0. New fences and version numbers begin above it.
+    /// When a whole backup was last restored here, or 0. New fencing tokens and version numbers begin above it.
     pub restored_ms: u64,
-    /// The buckets from this one on were created at level 2.
+    /// Buckets with this id or a higher one were created at format level 2 or later.
     pub first_bucket_of_level_two: Option<BucketId>,
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
-    /// By the name of the sink, whose stored form has no room for it.
+    /// The credentials of sinks, by sink name. They are kept here because the stored form of a sink cannot gain a
+    /// field.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
     pub trust: Shared<Trust>,
     pub app_site: Shared<AppSite>,
@@ -90,7 +92,7 @@ pub struct Sections {
 }
 
 impl Sections {
-    /// The sections in use, by rising tag.
+    /// Encodes the sections that are in use, in ascending order of tags.
     fn encode(state: &State) -> postcard::Result<Vec<(u32, Blob)>> {
         let Self {
             format,
@@ -145,79 +147,82 @@ impl Sections {
         let mut sections = Self::default();
         for (tag, Blob(bytes)) in stored {
             match *tag {
-                FORMAT => sections.format = Some(whole(bytes)?),
-                DOCUMENTS => sections.documents = whole(bytes)?,
-                SOURCES => sections.sources = whole(bytes)?,
-                SINKS => sections.sinks = whole(bytes)?,
-                SITE => sections.site = whole(bytes)?,
-                FENCES => sections.fences = whole(bytes)?,
-                LIVES => state.tasks.lives = whole(bytes)?,
-                SCHEMAS => sections.schemas = whole(bytes)?,
-                SETTINGS => sections.settings = whole(bytes)?,
-                REMOVED_TOKENS => sections.removed_tokens = whole(bytes)?,
-                FLEETS => sections.fleets = whole(bytes)?,
-                RESTORED => sections.restored_ms = whole(bytes)?,
-                FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(whole(bytes)?),
-                WITHOUT_TTL => sections.site.without_ttl = whole(bytes)?,
-                FLEET_VOLUMES => sections.fleet_volumes = whole(bytes)?,
-                APP => sections.app = whole(bytes)?,
-                SINK_AUTHORIZATIONS => sections.sink_authorizations = whole(bytes)?,
-                TRUST => sections.trust = whole(bytes)?,
-                APP_SITE => sections.app_site = whole(bytes)?,
-                STAMP_FLOORS => sections.stamp_floors = whole(bytes)?,
+                FORMAT => sections.format = Some(decode_exact(bytes)?),
+                DOCUMENTS => sections.documents = decode_exact(bytes)?,
+                SOURCES => sections.sources = decode_exact(bytes)?,
+                SINKS => sections.sinks = decode_exact(bytes)?,
+                SITE => sections.site = decode_exact(bytes)?,
+                FENCES => sections.fences = decode_exact(bytes)?,
+                LIVES => state.tasks.lives = decode_exact(bytes)?,
+                SCHEMAS => sections.schemas = decode_exact(bytes)?,
+                SETTINGS => sections.settings = decode_exact(bytes)?,
+                REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
+                FLEETS => sections.fleets = decode_exact(bytes)?,
+                RESTORED => sections.restored_ms = decode_exact(bytes)?,
+                FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(decode_exact(bytes)?),
+                WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
+                FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
+                APP => sections.app = decode_exact(bytes)?,
+                SINK_AUTHORIZATIONS => sections.sink_authorizations = decode_exact(bytes)?,
+                TRUST => sections.trust = decode_exact(bytes)?,
+                APP_SITE => sections.app_site = decode_exact(bytes)?,
+                STAMP_FLOORS => sections.stamp_floors = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
-                    let (all, access) = whole(bytes)?;
+                    let (all, access) = decode_exact(bytes)?;
                     state.audit.attach(all);
                     state.access_audit.attach(access);
                 }
                 _ => return None,
             }
         }
-        stored.is_sorted_by(|one, next| one.0 < next.0).then_some(sections)
+
+        stored.is_sorted_by(|left, right| left.0 < right.0).then_some(sections)
     }
 }
 
-fn whole<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+/// Decodes a value, and rejects trailing bytes.
+fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(value)
 }
 
-/// The fields of 0.1.0, as derived.
+/// Encodes and decodes only the fields that release 0.1.0 had, with the code that serde derives for [`State`].
 struct Head<S>(S);
 
 impl Serialize for Head<&State> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        State::serialize(self.0, to)
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        State::serialize(self.0, serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Head<State> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        State::deserialize(from).map(Self)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        State::deserialize(deserializer).map(Self)
     }
 }
 
 impl Serialize for State {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let sections = Sections::encode(self).map_err(serde::ser::Error::custom)?;
         let unused = Tasks::default();
         let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
+
         if !sections.is_empty() {
-            (Head(self), &self.update, tasks, sections).serialize(to)
+            (Head(self), &self.update, tasks, sections).serialize(serializer)
         } else if tasks.is_used() {
-            (Head(self), &self.update, tasks).serialize(to)
+            (Head(self), &self.update, tasks).serialize(serializer)
         } else if self.update != Update::default() {
-            (Head(self), &self.update).serialize(to)
+            (Head(self), &self.update).serialize(serializer)
         } else {
-            Head(self).serialize(to)
+            Head(self).serialize(serializer)
         }
     }
 }
 
-/// It reads to the end of the input, so a state must be the last field of whatever holds it.
+/// Decoding reads to the end of the input, so a state must be the last field of whatever holds it.
 impl<'de> Deserialize<'de> for State {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from.deserialize_tuple(usize::MAX, StateVisitor)
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_tuple(usize::MAX, StateVisitor)
     }
 }
 
@@ -232,21 +237,22 @@ impl<'de> Visitor<'de> for StateVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<State, A::Error> {
         let Head(state) = parts.next_element()?.ok_or_else(|| A::Error::custom("no state"))?;
-        // Only the end of the input makes postcard fail on a byte. That tells a missing part from a broken one.
+        // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts from those bytes
+        // then distinguishes a missing part from a corrupt one.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();
-        with_tail(state, &tail).ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
+        decode_tail(state, &tail).ok_or_else(|| A::Error::custom("the end of the control state does not decode"))
     }
 }
 
-fn with_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
-    state.update = next(&mut tail)?;
-    state.tasks = next::<Tasks>(&mut tail)?.into();
-    state.sections = Sections::decode(&next::<Vec<_>>(&mut tail)?, &mut state)?;
+fn decode_tail(mut state: State, mut tail: &[u8]) -> Option<State> {
+    state.update = decode_next(&mut tail)?;
+    state.tasks = decode_next::<Tasks>(&mut tail)?.into();
+    state.sections = Sections::decode(&decode_next::<Vec<_>>(&mut tail)?, &mut state)?;
     tail.is_empty().then_some(state)
 }
 
 /// The next part, or its default at the end of the input.
-fn next<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Option<T> {
+fn decode_next<T: DeserializeOwned + Default>(bytes: &mut &[u8]) -> Option<T> {
     if bytes.is_empty() {
         return Some(T::default());
     }

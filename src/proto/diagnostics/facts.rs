@@ -1,5 +1,5 @@
-//! The typed parts of alarms and timeline entries. Decisions read these; the texts beside them are only displayed.
-//! Both travel as JSON, so fields are only added.
+//! The typed parts of alarms and timeline entries. Code branches only on these facts, never on the display texts. Nodes
+//! exchange the facts as JSON, so fields may be added but not removed or renamed.
 
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -24,7 +24,8 @@ pub struct AlarmFacts {
     /// The name of the machine that has raised this alarm about itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// Equal on machines whose causes differ only in their figures. Null if gossip has brought only the alarm's code.
+    /// A hash of the cause's text without its numbers, so that the same cause matches across machines. Null if gossip
+    /// has delivered only the alarm's code.
     pub digest: Option<u32>,
 }
 
@@ -63,7 +64,8 @@ impl From<AuditRecord> for EventFacts {
     }
 }
 
-/// As much of a crash's cause as links it to other entries. `unrecorded` means that the node left no report.
+/// The category of a crash's cause, which links the crash to related timeline entries. `unrecorded` means that the node
+/// left no report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CrashCause {

@@ -1,5 +1,5 @@
-//! Records manual edits of values in the audit, so that a key's page can show who made them. Device writes are too many
-//! for that.
+//! Records manual edits of values in the audit log, so that a key's page can show who made them. Writes by devices are
+//! too frequent to audit.
 
 use crate::caller::Caller;
 use crate::control::Control;
@@ -19,8 +19,9 @@ pub enum ManualChange {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edit {
+    /// The name of the user or token that made the edit.
     pub by: String,
-    /// Wall-clock time.
+    /// When the edit was made, in wall-clock time.
     pub at_ms: u64,
 }
 
@@ -28,7 +29,7 @@ impl Control {
     /// Records an edit that has been made. Without a control majority it is only logged, so that data stays editable.
     pub async fn note_by_hand(&self, caller: &Caller, change: ManualChange, bucket: &str, key: &Key) {
         let Some(hash) = self.key_hash(bucket, key) else { return };
-        let (action, does) = match change {
+        let (action, description) = match change {
             ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
             ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
             ManualChange::UploadFile => (AuditAction::WriteData, "uploads a file"),
@@ -37,9 +38,9 @@ impl Control {
         };
 
         let record = action.on(ResourceKind::Bucket, bucket).with(Detail::Key(hash));
-        let what = format!("{does} in bucket `{bucket}` by hand (key {hash:016x})");
-        if let Err(error) = self.note(caller, record, what).await {
-            tracing::warn!(%error, by = %caller.name, bucket, "a value was changed by hand, and the audit does not know it");
+        let audit_text = format!("{description} in bucket `{bucket}` by hand (key {hash:016x})");
+        if let Err(error) = self.note(caller, record, audit_text).await {
+            tracing::warn!(%error, by = %caller.name, bucket, "a manual edit could not be audited");
         }
     }
 

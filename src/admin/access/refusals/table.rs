@@ -25,10 +25,10 @@ use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 #[derive(Debug, Clone)]
 pub enum Shown {
     /// No token: the caller is anonymous, has a session, or uses the control socket.
-    Nothing { is_let_in: bool },
+    Nothing { is_authenticated: bool },
     /// The name of a valid token.
     Token(Arc<str>),
-    /// The hash of an invalid token, and the fleet that it claims to be of.
+    /// The hash of an invalid token, and the fleet that it claims as its issuer.
     Invalid([u8; 32], Option<Box<str>>),
 }
 
@@ -37,8 +37,8 @@ impl Shown {
     pub fn of(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
-            Some(caller) => Self::Nothing { is_let_in: caller.via != Via::Anonymous },
-            None => bearer().map_or(Self::Nothing { is_let_in: false }, |it| {
+            Some(caller) => Self::Nothing { is_authenticated: caller.via != Via::Anonymous },
+            None => bearer().map_or(Self::Nothing { is_authenticated: false }, |it| {
                 Self::Invalid(checksum::sha256(&[it.as_bytes()]), jwt::issuer(&it).map(Box::from))
             }),
         }
@@ -63,11 +63,11 @@ pub struct RefusalView {
     /// The route of the last request.
     #[serde(default)]
     pub route: Option<String>,
-    /// Why the last request was refused, as far as that quotes nothing of it.
+    /// Why the last request was refused. It never quotes the request.
     #[serde(default)]
     pub reason: Option<String>,
     pub keeps_failing: bool,
-    /// The machines that refused them.
+    /// The machines that refused these requests.
     pub machines: Vec<String>,
 }
 
@@ -90,13 +90,13 @@ impl RefusalView {
         }
     }
 
-    /// Whether the token is the reason.
+    /// Whether the requests were refused because of their token.
     #[must_use]
     pub fn is_of_token(&self) -> bool {
         ["unauthorized", "forbidden"].contains(&self.code.as_str())
     }
 
-    fn add(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         if other.last > self.last {
             (self.last, self.from, self.route, self.reason) = (other.last, other.from, other.route, other.reason);
         }
@@ -107,8 +107,9 @@ impl RefusalView {
     }
 }
 
-/// Whether a code says that the cluster failed. Other alarms name the cause then. A limit, such as `busy`, is no failure.
-fn is_failure_of_cluster(code: &str) -> bool {
+/// Whether a problem code means that the cluster failed, in which case other alarms report the cause. Hitting a limit,
+/// such as `busy`, is not a failure.
+fn is_cluster_failure(code: &str) -> bool {
     const CODES: [&str; 13] = [
         "no_quorum",
         "outcome_unknown",
@@ -129,8 +130,8 @@ fn is_failure_of_cluster(code: &str) -> bool {
 
 impl Refusals {
     /// The state of a request's token, and its name if the cluster knows one.
-    pub fn identify(&self, shown: &Shown) -> (TokenState, Option<Arc<str>>) {
-        match shown {
+    pub fn identify(&self, credential: &Shown) -> (TokenState, Option<Arc<str>>) {
+        match credential {
             Shown::Nothing { .. } => (TokenState::None, None),
             Shown::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
             Shown::Invalid(hash, fleet) => self.identify_invalid(hash, fleet.as_deref()),
@@ -154,18 +155,20 @@ impl Refusals {
         }
     }
 
-    /// Counts a refused request. `bucket` is what it named, unchecked.
-    pub fn count(&self, code: &'static str, shown: &Shown, bucket: Option<&str>, mut last: Last) {
+    /// Counts a refused request. `bucket` is the unvalidated name from the request.
+    pub fn count(&self, code: &'static str, credential: &Shown, bucket: Option<&str>, mut last: Last) {
         let state = self.control.state();
-        let (token_state, token) = self.identify(shown);
-        // The device is not told this, because it would reveal which fleets exist.
-        if matches!(shown, Shown::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet)) {
+        let (token_state, token) = self.identify(credential);
+        // Only the table gets this reason. In the response it would reveal which fleets exist.
+        if matches!(credential, Shown::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet)) {
             last.reason = Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
+
         // An unauthenticated caller must not get arbitrary text into a report.
-        let is_let_in = matches!(shown, Shown::Token(_) | Shown::Nothing { is_let_in: true });
-        let bucket = bucket
-            .filter(|name| key::check_bucket_name(name).is_ok() && (is_let_in || state.buckets.contains_key(*name)));
+        let is_authenticated = matches!(credential, Shown::Token(_) | Shown::Nothing { is_authenticated: true });
+        let bucket = bucket.filter(|name| {
+            key::check_bucket_name(name).is_ok() && (is_authenticated || state.buckets.contains_key(*name))
+        });
         self.count_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, last);
     }
 
@@ -173,13 +176,14 @@ impl Refusals {
         self.table.lock().count(group, last, Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() });
     }
 
+    /// This node's groups of refusals. `wanted` selects groups by whether they keep failing.
     fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
         let steady_ms = time::steady_ms().0;
         let view = |(group, row): (&Group, &Row)| {
-            // An admin who blocks a device wants it refused.
-            let needs_nobody = is_failure_of_cluster(group.code) || group.code == "device_blocked";
-            let keeps_failing = row.keeps_failing(group, steady_ms) && !needs_nobody;
+            // Cluster failures have their own alarms, and refusing a blocked device is what the admin intended.
+            let is_exempt_from_alarm = is_cluster_failure(group.code) || group.code == "device_blocked";
+            let keeps_failing = row.keeps_failing(group, steady_ms) && !is_exempt_from_alarm;
             wanted(keeps_failing).then(|| RefusalView {
                 code: group.code.to_owned(),
                 token: group.token.as_deref().map(str::to_owned),
@@ -213,21 +217,23 @@ impl Refusals {
     pub async fn view(&self) -> RefusalsView {
         let (tables, unanswered) =
             self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.rows_here() }).await;
+
         let mut groups = BTreeMap::<_, RefusalView>::new();
         for row in tables.into_iter().flatten() {
             let key = (row.code.clone(), row.token_state, row.token.clone(), row.bucket.clone());
             match groups.get_mut(&key) {
-                Some(known) => known.add(row),
+                Some(known) => known.merge(row),
                 None => drop(groups.insert(key, row)),
             }
         }
+
         let mut refused = Vec::from_iter(groups.into_values());
         sort::by(&mut refused, |one, other| (other.keeps_failing, &other.last).cmp(&(one.keeps_failing, &one.last)));
         refused.truncate(GROUPS_MAX);
         RefusalsView { refused, unanswered }
     }
 
-    /// For `/metrics`. The names of tokens and buckets have no character that a label must escape.
+    /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a label must escape.
     pub fn prometheus(&self) -> String {
         const NAME: &str = "ringfort_refused_total";
         let mut text = format!("# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n");
@@ -235,6 +241,7 @@ impl Refusals {
             let labels = format!("code=\"{code}\",token=\"{token}\",token_state=\"{state}\",bucket=\"{bucket}\"");
             let _infallible = writeln!(text, "{NAME}{{{labels}}} {count}");
         };
+
         for RefusalView { code, token, token_state, bucket, count, .. } in self.rows_here() {
             line(&code, &token.unwrap_or_default(), token_state.name(), &bucket.unwrap_or_default(), count);
         }

@@ -1,4 +1,4 @@
-//! The typed part of an audit entry. Decisions read this record; the entry's text is only displayed.
+//! The typed part of an audit entry. Code branches only on this record; the entry's text is only displayed.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub enum AuditAction {
     Grant,
     // A backup, a download or a test of settings.
     Inspect,
-    // Makes, downloads or sends a whole bundle.
+    // Makes, downloads or sends a whole support bundle.
     ShareBundle,
     ReadBundleFile,
 
@@ -44,7 +44,7 @@ pub enum AuditAction {
     // Changes one value by hand.
     EditValue,
     DeleteData,
-    // An import has other columns than the one before.
+    // An import has different columns than the previous import.
     ChangeColumns,
     // Deploys, rolls back, holds or starts the app.
     Deploy,
@@ -76,11 +76,11 @@ pub enum AuditAction {
     Recover,
 }
 
-/// A value that the cluster keeps nowhere but in its audit. Stored: variants are appended, never reordered.
+/// A value that the cluster keeps nowhere but in its audit log. Stored: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Detail {
     Release(Box<Preview>),
-    /// Binds an invite to the credential of its maker; see [`crate::access::maker`].
+    /// Binds an invite to the credential of the admin who created it; see [`crate::access::maker`].
     Invite {
         reference: String,
         stamp: String,
@@ -99,6 +99,7 @@ pub struct AuditRecord {
 }
 
 impl AuditAction {
+    /// A record of this action on one resource.
     #[must_use]
     pub fn on(self, kind: ResourceKind, name: &str) -> AuditRecord {
         AuditRecord::from(self).using([kind.named(name)])
@@ -117,6 +118,7 @@ impl From<AuditAction> for AuditRecord {
 }
 
 impl AuditRecord {
+    /// Appends resources to the record.
     #[must_use]
     pub fn using(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
         self.resources.extend(resources);

@@ -1,6 +1,6 @@
-//! A preview is a release that an admin has checked but not started. An offer would replace the last rollout and so
-//! prevent its rollback, and no new command may be used while a rollback is possible. So the audit log holds the
-//! preview, in the record of an entry.
+//! A preview is a release that an admin has verified but not yet rolled out. It is stored in the record of an audit
+//! entry, because no command fits: `UpdateCommand::Offer` would replace the last rollout and so prevent its rollback,
+//! and a new command cannot be used while a rollback to an older release is possible.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,7 @@ use crate::control::format::Level;
 use crate::control::update::ReleaseFile;
 use ringfort_base::codec;
 
-/// A release that waits for `resume`.
+/// A verified release whose rollout begins when an admin resumes the update.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Preview {
     pub release: String,
@@ -24,7 +24,7 @@ impl Preview {
         format!("checks release {}: {} bytes, SHA-256 {}", self.release, self.file.bytes, codec::hex(&self.file.sha256))
     }
 
-    /// The audit text that cancels it.
+    /// The audit text that cancels the preview.
     #[must_use]
     pub fn cancelled_in_words(&self) -> String {
         format!("cancels the update to release {}", self.release)
@@ -47,7 +47,7 @@ impl State {
             return None;
         };
 
-        let before = self.check_offer(&preview.release, preview.file, Level::NEWEST).ok()??;
-        Some((Preview::clone(preview), before, entry.by.at_ms))
+        let replaced = self.check_offer(&preview.release, preview.file, Level::NEWEST).ok()??;
+        Some((Preview::clone(preview), replaced, entry.by.at_ms))
     }
 }

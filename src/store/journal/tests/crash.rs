@@ -11,9 +11,9 @@ const SIZES: Sizes = Sizes { first_segment: 4096, segment: 8192 };
 /// Steps of the script.
 const STEPS: usize = 200;
 
-/// Every so manieth image is also opened with a second power cut anywhere in that opening.
+/// Every nth disk image is also recovered with a second power cut at some point during the recovery.
 const SECOND_CUT_EVERY: usize = 2;
-/// Every so manieth image is also written to after its recovery.
+/// Every nth disk image is also written to after its recovery.
 const AFTERCARE_EVERY: usize = 3;
 
 /// What a recovery may and must find.
