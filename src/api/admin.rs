@@ -33,17 +33,17 @@ const TOKEN_PARAM: Param = Param::at("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::at("/v1/users/{name}");
 
 /// A bucket, a bucket with a prefix of keys, `document:NAME` or `sink:NAME`.
-const AREA: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
+const AREA_PATTERN: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
-/// The longest that may be asked for.
+/// The longest lifetime that a caller may request for a sign-in link.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/tokens", Need::Admin, "All tokens, without their secrets", list_tokens)
+            Route::get("/v1/tokens", Need::Admin, "List tokens, without their secrets", list_tokens)
                 .described(|| describe::ok::<Tokens>("All tokens, oldest first")),
-            Route::post("/v1/tokens", Need::Admin, "Make a token; its secret is shown once", add_token).described(
+            Route::post("/v1/tokens", Need::Admin, "Create a token; its secret is shown once", add_token).described(
                 || {
                     let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
                     describe::made::<TokenDocument, TokenMade>(request).without(&[200])
@@ -51,31 +51,29 @@ pub(crate) fn routes() -> Routes {
             ),
             Route::delete("/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", remove_token)
                 .described(describe::removed),
-            Route::get("/v1/users", Need::Admin, "All users", list_users)
-                .described(|| describe::ok::<Users>("All users by name")),
-            Route::put("/v1/users/{name}", Need::Admin, "Add a user or change its password", put_user).described(
-                || {
-                    describe::made::<UserDocument, UserMade>(
-                        json!({ "password": "correct horse battery", "scopes": ["admin"] }),
-                    )
-                },
-            ),
+            Route::get("/v1/users", Need::Admin, "List users", list_users)
+                .described(|| describe::ok::<Users>("All users, sorted by name")),
+            Route::put("/v1/users/{name}", Need::Admin, "Create or update a user", put_user).described(|| {
+                describe::made::<UserDocument, UserMade>(
+                    json!({ "password": "correct horse battery", "scopes": ["admin"] }),
+                )
+            }),
             Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user).described(describe::removed),
             Route::post(
                 "/v1/users/me/password",
                 Need::SignedIn,
-                "Change one's own password; ends one's other sessions",
+                "Change your password and end your other sessions",
                 change_own_password,
             )
             .described(describe_own_password),
-            Route::post("/v1/sign-in-links", Need::Admin, "A one-time link that signs a user in", make_link).described(
+            Route::post("/v1/sign-in-links", Need::Admin, "Create a one-time sign-in link", make_link).described(
                 || describe::made::<LinkDocument, LinkMade>(json!({ "user": "ann", "ttl": "10m" })).without(&[200]),
             ),
-            Route::get("/v1/claim-code", Need::Owner, "The code that makes the first user, or null", claim_code)
-                .described(|| describe::ok::<Claim>("The code; null once there is a user")),
+            Route::get("/v1/claim-code", Need::Owner, "Get the claim code for creating the first user", claim_code)
+                .described(|| describe::ok::<Claim>("The claim code, or null once a user exists")),
         ],
         in_path: vec![
-            parameter::path("id", "The number or the name", Form::Text, "7"),
+            parameter::path("id", "The number or name of the token", Form::Text, "7"),
             parameter::path("name", "The user", Form::NAME, "alice"),
         ],
     }
@@ -134,7 +132,7 @@ pub struct TokenDocument {
     #[schemars(length(min = 1))]
     pub scopes: Vec<Scope>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(AREA)))]
+    #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(AREA_PATTERN)))]
     pub only: Vec<String>,
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
@@ -142,8 +140,8 @@ pub struct TokenDocument {
 
 impl TokenDocument {
     fn rights(&self) -> Result<Rights, Problem> {
-        let wrong = |reason| Problem::unprocessable("out_of_range", format!("only: {reason}; nothing was changed"));
-        Rights::new(check_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(wrong)
+        let invalid = |reason| Problem::unprocessable("out_of_range", format!("only: {reason}; nothing was changed"));
+        Rights::new(check_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(invalid)
     }
 }
 
@@ -153,14 +151,14 @@ impl TokenDocument {
 pub struct UserDocument {
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub password: Option<String>,
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
 }
 
-/// A member that may be missing, but is no `null`.
-fn given<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D::Error> {
+/// Deserializes a field that may be missing but must not be `null`.
+fn non_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D::Error> {
     Vec::deserialize(from).map(Some)
 }
 
@@ -194,7 +192,7 @@ fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     Ok(scopes)
 }
 
-/// Reads documents of tokens and users, without a node.
+/// Parses and validates token and user requests without a node, for the fuzzer.
 pub fn read_documents(bytes: &[u8]) -> Result<(), Problem> {
     let user =
         body::from_json::<UserDocument>(bytes).and_then(|document| document.scopes.map(check_scopes).transpose());
@@ -219,10 +217,11 @@ pub async fn add_token(
     let rights = document.rights()?;
     let scopes = rights.scopes.clone();
     let only = rights.only.iter().map(ToString::to_string).collect::<Vec<_>>();
+
     let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
     let warnings = node.control.state().warnings_of_token(&rights);
-    let answer = TokenMade { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
-    Ok((StatusCode::CREATED, Json(answer)))
+    let response = TokenMade { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
+    Ok((StatusCode::CREATED, Json(response)))
 }
 
 pub async fn remove_token(
@@ -238,8 +237,8 @@ pub async fn list_users(State(node): State<Node>) -> Json<Users> {
     Json(Users { users: node.access.users() })
 }
 
-/// `PUT /v1/users/{name}`. Without a password the one there is stays; a new user then signs in with links only. Without
-/// scopes those there are stay; there must be such a user then.
+/// `PUT /v1/users/{name}`. If `password` is omitted, the current one is kept, and a new user can sign in only with
+/// links. If `scopes` is omitted, the current ones are kept, so the user must exist.
 pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -249,7 +248,8 @@ pub async fn put_user(
     let name = USER_PARAM.of(&parts.uri)?;
     let document: UserDocument = body::document(&node, &parts.headers, body).await?;
     let scopes = document.scopes.map(check_scopes).transpose()?;
-    let made = match (document.password.map(Redacted::new), scopes) {
+
+    let is_new = match (document.password.map(Redacted::new), scopes) {
         (Some(password), Some(scopes)) => node.access.put_user(&caller, &name, password, scopes).await?,
         (None, Some(scopes)) => node.access.set_scopes(&caller, &name, scopes).await?,
         (Some(password), None) => {
@@ -261,8 +261,9 @@ pub async fn put_user(
             return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
         }
     };
+
     let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
-    let status = if made { StatusCode::CREATED } else { StatusCode::OK };
+    let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(UserMade { name, scopes })))
 }
 
@@ -275,7 +276,7 @@ pub async fn remove_user(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /v1/users/me/password`: for whoever is signed in with a session, which the answer replaces.
+/// `POST /v1/users/me/password`. The caller must have a session; the response sets the cookie of a new one.
 pub async fn change_own_password(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -286,6 +287,7 @@ pub async fn change_own_password(
     let document: PasswordDocument = body::document(&node, &parts.headers, body).await?;
     let current = Redacted::new(document.current);
     let new = Redacted::new(document.new);
+
     let session = node.access.change_own_password(&caller, current, new).await?;
     let cookie =
         cookie::set(&session, ringfort_http::peer::is_secure(Some(peer), &parts.headers), node.cluster.who.cluster);
@@ -306,12 +308,14 @@ pub async fn make_link(
         let detail = format!("ttl: a sign-in link is good for {hours}h at most; nothing was changed");
         return Err(Problem::unprocessable("out_of_range", detail));
     }
+
     let link = node.access.make_link(&caller, &document.user, ttl).await?;
     let path = format!("/sign-in/link/{}", link.code.reveal());
-    let asked = host::origin(&node, &parts);
-    // Whoever asks on this machine sends the link to somebody on another one.
-    let better = node.addresses.first_to_open().filter(|url| listen::is_loopback(&asked) && !listen::is_loopback(url));
-    let url = better.unwrap_or(asked) + &path;
+    let origin = host::origin(&node, &parts);
+    // A link requested over loopback is meant for somebody on another machine, so prefer a non-loopback address.
+    let external =
+        node.addresses.first_to_open().filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
+    let url = external.unwrap_or(origin) + &path;
     let made = LinkMade { url, path, expires: time::rfc3339(link.expires_ms) };
     Ok((StatusCode::CREATED, Json(made)))
 }
@@ -325,8 +329,8 @@ pub async fn claim_code(State(node): State<Node>) -> Result<Json<Claim>, Problem
 fn describe_own_password() -> Described {
     let example = json!({ "current": "correct horse battery", "new": "tall ships at dawn" });
     describe::named_change().document::<PasswordDocument>(example).without(&[404, 409]).with(&[
-        (204, "Changed; all sessions have ended but a new one, whose cookie comes with this answer", Content::Nothing),
-        (403, "The current password is not right, or this was not sent by a page of this node", Content::Problem),
-        (429, "Too many wrong passwords; nothing was checked", Content::Problem),
+        (204, "The password was changed and all sessions ended; the response sets a new cookie", Content::Nothing),
+        (403, "The current password is wrong, or the request is cross-origin", Content::Problem),
+        (429, "Too many failed attempts; the password was not checked", Content::Problem),
     ])
 }

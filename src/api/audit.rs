@@ -15,14 +15,13 @@ use ringfort_node::Node;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::access::scope::Need;
 
-/// Entries of one page of the audit.
+/// The most audit entries on one page.
 const AUDIT_PAGE_MAX: usize = 1000;
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/audit", Need::Admin, "Who changed what, oldest first, page by page", list)
-                .described(describe_audit),
+            Route::get("/v1/audit", Need::Admin, "List audit entries, oldest first", list).described(describe_audit),
         ],
         in_path: Vec::new(),
     }
@@ -40,14 +39,14 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
 const LIST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "chain",
-        "All changes, or those of users, tokens and scopes, which have numbers and a budget of their own",
+        "`access` selects changes to users, tokens and scopes, which have their own numbering and size limit",
         Form::OneOf(&["all", "access"]),
         "all",
     ),
-    parameter::query("after", "Only entries behind this number", Form::AtLeast(0), "0"),
-    parameter::query("limit", "Entries of a page", Form::UpTo(AUDIT_PAGE_MAX), "100"),
+    parameter::query("after", "Only entries after this number", Form::AtLeast(0), "0"),
+    parameter::query("limit", "Maximum entries per page", Form::UpTo(AUDIT_PAGE_MAX), "100"),
 ];
 
 fn describe_audit() -> Described {
-    describe::ok::<AuditPage>("A page, oldest first, with the hashes to check it by").taking(LIST_PARAMETERS)
+    describe::ok::<AuditPage>("A page, oldest first, with hashes for verification").taking(LIST_PARAMETERS)
 }

@@ -34,31 +34,32 @@ const BACKUP_PARAM: Param = Param::at("/v1/backups/{name}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/backup", Need::Admin, "Everything in the cluster as one file", make).described(|| {
+            Route::get("/v1/backup", Need::Admin, "Download a new backup of the cluster", make).described(|| {
                 describe::plain(&[
                     (
                         200,
-                        "Gzip over JSON lines, encrypted with age if `backup_key` is set; without its last line \
-                         it is none",
+                        "Gzipped JSON lines, encrypted with age if `backup_key` is set. The backup is valid only with \
+                         its last line",
                         Content::File,
                     ),
                     (503, "The node is busy, or the cluster is being restored", Content::Problem),
                 ])
             }),
-            Route::get("/v1/backups", Need::Observe, "The automatic backups of this machine and of all machines", list)
-                .described(|| {
-                    describe::ok::<Backups>("The newest first; `backups` is null if this machine makes none")
-                }),
-            Route::get("/v1/backups/{name}", Need::Admin, "One of this machine's backups", fetch).described(|| {
-                describe::plain(&[
-                    (200, "The file", Content::File),
-                    (422, "There is none of this name", Content::Problem),
-                ])
-            }),
+            Route::get("/v1/backups", Need::Observe, "List automatic backups, local and cluster-wide", list).described(
+                || describe::ok::<Backups>("Backups, newest first; `backups` is null if this machine makes none"),
+            ),
+            Route::get("/v1/backups/{name}", Need::Admin, "Download a backup from this machine", fetch).described(
+                || {
+                    describe::plain(&[
+                        (200, "The backup file", Content::File),
+                        (422, "There is no such backup", Content::Problem),
+                    ])
+                },
+            ),
             Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
                 .described(describe_restore),
         ],
-        in_path: vec![parameter::path("name", "The file, as the list of backups names it", Form::Text, "backup.gz")],
+        in_path: vec![parameter::path("name", "The file name from the list of backups", Form::Text, "backup.gz")],
     }
 }
 
@@ -71,8 +72,8 @@ pub struct Backups {
     pub unanswered: Vec<Unanswered>,
 }
 
-fn download(name: &str, pieces: Pieces) -> Response {
-    let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| Some((pieces.recv().await?, pieces))));
+fn download(name: &str, chunks: Pieces) -> Response {
+    let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| Some((chunks.recv().await?, chunks))));
     let media_type = if name.ends_with(backup::ENCRYPTED) { "application/octet-stream" } else { "application/gzip" };
     let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
     let headers = [
@@ -118,6 +119,7 @@ pub async fn restore(
         hold_app: query.flag("hold_app")?,
         key: None,
     };
+
     let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
@@ -126,20 +128,20 @@ pub async fn restore(
 }
 
 const RESTORE_PARAMETERS: &[Parameter] = &[
-    parameter::query("bucket", "Only this bucket of the backup", Form::TextUpTo(BUCKET_NAME_BYTES_MAX), "airports"),
+    parameter::query("bucket", "Restore only this bucket", Form::TextUpTo(BUCKET_NAME_BYTES_MAX), "airports"),
     parameter::query(
         "as",
-        "What the bucket is called here",
+        "Restore the bucket under this name",
         Form::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
     ),
-    parameter::query("without", "These buckets come back empty; names with commas", Form::Text, "readings,bills"),
-    parameter::query("hold_app", "The app waits for `POST /v1/app/start`", Form::Flag, "false"),
-    parameter::query("without_app", "Leave the app out, as when its signature is refused", Form::Flag, "false"),
+    parameter::query("without", "Comma-separated buckets to restore without data", Form::Text, "readings,bills"),
+    parameter::query("hold_app", "Keep the app stopped until `POST /v1/app/start`", Form::Flag, "false"),
+    parameter::query("without_app", "Skip the app, for example if its signature is rejected", Form::Flag, "false"),
 ];
 
 fn describe_restore() -> Described {
-    let report = (200, "What was restored", Content::json::<RestoreReport>());
+    let report = (200, "The restore report", Content::json::<RestoreReport>());
     describe::named_change().with(&[report]).taking(RESTORE_PARAMETERS).body(
         "application/gzip",
         describe::BYTES,

@@ -1,5 +1,5 @@
-//! `/v1/batch`: many reads and writes in one request, each with its own answer. They are independent: one that fails
-//! leaves the others as they are.
+//! `/v1/batch` runs many reads and writes in one request, each with its own result. The operations are independent: a
+//! failure of one does not affect the others.
 
 use std::fmt;
 
@@ -40,17 +40,18 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::telemetry::Operation;
 
-/// Bytes of a batch request: sixteen largest values with their base64 and JSON around them would not fit, 5 do.
+/// The size limit of a batch request. Five values of the maximum size fit, including their base64 and JSON overhead.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Bytes of values in the answer of one batch: a thousand largest values would be gigabytes.
-const BATCH_ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Operations of one batch.
+/// The most bytes of values in one batch response. Without a limit, a thousand maximum-size values would take
+/// gigabytes.
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// The most operations in one batch.
 pub(crate) const BATCH_OPS_MAX: usize = 1000;
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/batch", Need::AnyValues, "Many reads and writes, each with its own answer", batch)
+            Route::post("/v1/batch", Need::AnyValues, "Run a batch of independent reads and writes", batch)
                 .counted_as(Operation::Batch)
                 .touching(Touches::Each)
                 .described(describe_batch),
@@ -67,8 +68,8 @@ struct Batch<'a> {
     ops: Ops<'a>,
 }
 
-/// The operations, as many as are possible. Further ones are counted and not kept: in memory each would take ten times
-/// its bytes.
+/// The first [`BATCH_OPS_MAX`] operations of a batch. Further operations are only counted, because each takes ten times
+/// its JSON size in memory.
 struct Ops<'a> {
     kept: Vec<Op<'a>>,
     count: usize,
@@ -124,7 +125,7 @@ struct Op<'a> {
     key: Option<String>,
     #[schemars(transform = schema::base64)]
     key_b64: Option<String>,
-    /// Stored byte for byte as `application/json`.
+    /// A JSON value, stored byte for byte as `application/json`.
     #[serde(borrow)]
     value: Option<&'a RawValue>,
     #[schemars(transform = schema::base64)]
@@ -146,7 +147,7 @@ enum Kind {
     Patch,
 }
 
-/// The answers in the order of the operations.
+/// One result per operation, in request order.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "BatchAnswers")]
 pub struct Answers {
@@ -183,7 +184,7 @@ enum Answer {
     },
 }
 
-/// A value; JSON byte for byte as it is stored.
+/// A value that was read. JSON is returned byte for byte as it is stored.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ListedValue")]
 pub struct Reading {
@@ -197,7 +198,7 @@ pub struct Reading {
     pub content_encoding: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// Only for the single value of a batch's read.
+    /// The causal context. Present only if a read in a batch found exactly one value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,7 +208,7 @@ pub struct Reading {
 impl Reading {
     fn of(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
         let (content_type, body) = sibling.live(now_ms)?;
-        let json = Some(&*body.0).filter(|_| is_json(content_type) && sibling.coding().is_empty());
+        let json = if is_json(content_type) && sibling.coding().is_empty() { Some(&*body.0) } else { None };
         let value = json.and_then(|json| embed::Json::of(json).portable()).map(RawValue::to_owned);
         Some(Self {
             value_b64: value.is_none().then(|| codec::base64(&body.0)),
@@ -220,7 +221,8 @@ impl Reading {
         })
     }
 
-    /// As the watch gives it: `value` if it is JSON, else `text` if it is UTF-8, else `value_b64`.
+    /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if it is UTF-8, else
+    /// `value_b64`.
     pub(crate) fn listed(sibling: &Sibling, now_ms: u64) -> Option<Self> {
         let reading = Self::of(sibling, now_ms, coding::may_be_json)?;
         if reading.value.is_some() || reading.content_encoding.is_some() {
@@ -228,7 +230,8 @@ impl Reading {
         }
 
         let text = std::str::from_utf8(&sibling.live(now_ms)?.1.0).ok();
-        Some(Self { value_b64: reading.value_b64.filter(|_| text.is_none()), text: text.map(str::to_owned), ..reading })
+        let value_b64 = if text.is_some() { None } else { reading.value_b64 };
+        Some(Self { value_b64, text: text.map(str::to_owned), ..reading })
     }
 }
 
@@ -242,15 +245,17 @@ pub async fn batch(
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why))?;
-    let of_share = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
-    let left = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { BATCH_ANSWER_BYTES_MAX };
-    let room = Mutex::new(Room { left, of_share });
-    let reads = Semaphore::new(if caller.share.is_some() { READS_OF_A_DEVICE_MAX } else { ops.len() });
-    let answers = join_all(ops.iter().map(|op| answer(&node, &caller, op, &reads, &room))).await;
-    Ok(Json(Answers { results: answers }))
+
+    let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
+    let left = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+    let budget = Mutex::new(ResponseBudget { left, share_usage });
+    let reads = Semaphore::new(if caller.share.is_some() { DEVICE_READS_MAX } else { ops.len() });
+
+    let results = join_all(ops.iter().map(|op| run_operation(&node, &caller, op, &reads, &budget))).await;
+    Ok(Json(Answers { results }))
 }
 
-/// Reads a document and its operations, without a node.
+/// Parses and validates a batch request without a node, for the fuzzer.
 pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     let batch: Batch = body::from_json(bytes)?;
     for op in batch.ops.within_limit()? {
@@ -259,14 +264,21 @@ pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
     Ok(())
 }
 
-async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, room: &Mutex<Room>) -> Answer {
+async fn run_operation(
+    node: &Node,
+    caller: &Caller,
+    op: &Op<'_>,
+    reads: &Semaphore,
+    budget: &Mutex<ResponseBudget>,
+) -> Answer {
     let done = match op.op {
         Kind::Get => {
-            let _turn = reads.acquire().await;
-            read(node, caller, op, room).await
+            let _permit = reads.acquire().await;
+            read(node, caller, op, budget).await
         }
         Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await,
     };
+
     let activity = match op.op {
         Kind::Get => activity::READS,
         Kind::Put | Kind::Patch => activity::WRITES,
@@ -287,8 +299,8 @@ async fn answer(node: &Node, caller: &Caller, op: &Op<'_>, reads: &Semaphore, ro
     })
 }
 
-/// The key of an operation that the caller may do.
-fn allowed(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
+/// Returns the operation's key, after checking that the caller may access it.
+fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
     caller.check(need)?;
     let key = key(op)?;
     if !caller.may_at(need, &op.bucket, &key) {
@@ -312,14 +324,16 @@ fn decode(text: &str) -> Result<Vec<u8>, Problem> {
     codec::from_base64(text).ok_or_else(|| Problem::unprocessable("bad_document", "a _b64 field is not base64"))
 }
 
-/// Values as long as there is room for them in the answer.
-async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> Result<Answer, Problem> {
-    let key = allowed(node, caller, Need::ReadValues, op)?;
+/// Reads one key. Fails if its values exceed the remaining budget of the response.
+async fn read(node: &Node, caller: &Caller, op: &Op<'_>, budget: &Mutex<ResponseBudget>) -> Result<Answer, Problem> {
+    let key = authorized_key(node, caller, Need::ReadValues, op)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
     let found = node.keys.get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
+
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
-    room.lock().take(bytes)?;
+    budget.lock().take(bytes)?;
+
     let value = |sibling| Reading::of(sibling, found.now_ms, |content_type| content_type == "application/json");
     let values: Vec<Reading> = found.object.live(found.now_ms).filter_map(value).collect();
     match <[Reading; 1]>::try_from(values) {
@@ -332,36 +346,40 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, room: &Mutex<Room>) -> 
     }
 }
 
-/// Of one batch at a time. Each holds its value from several machines before the answer's room is asked.
-const READS_OF_A_DEVICE_MAX: usize = 8;
+/// The most concurrent reads in one batch from a device. Each read buffers its value from several replicas before it is
+/// charged to the response's budget.
+const DEVICE_READS_MAX: usize = 8;
 
-/// For the values of one answer.
-struct Room {
+/// Limits the bytes of values in one response, and charges them to the caller's share if it has one.
+struct ResponseBudget {
     left: usize,
-    of_share: Option<Part>,
+    share_usage: Option<Part>,
 }
 
-impl Room {
+impl ResponseBudget {
     fn take(&mut self, bytes: usize) -> Result<(), Problem> {
         let left = self.left.checked_sub(bytes).ok_or_else(|| {
             let detail =
-                format!("the values of one answer have {BATCH_ANSWER_BYTES_MAX} bytes at most; ask for this one apart");
+                format!("the values of one answer have {RESPONSE_BYTES_MAX} bytes at most; ask for this one apart");
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
         })?;
-        self.of_share.as_mut().map_or(Ok(()), |part| part.grow(bytes))?;
+        if let Some(usage) = &mut self.share_usage {
+            usage.grow(bytes)?;
+        }
         self.left = left;
         Ok(())
     }
 }
 
 async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Answer, Problem> {
-    let key = allowed(node, caller, Need::WriteValues, op)?;
+    let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
     if let Some(share) = &caller.share {
-        let of_base64 = op.value_b64.as_ref().map_or(0, |text| text.len() / 4 * 3);
-        share.admit_write(key.as_bytes().len() + op.value.map_or(of_base64, |json| json.get().len()))?;
+        let decoded_bytes = op.value_b64.as_ref().map_or(0, |text| text.len() / 4 * 3);
+        share.admit_write(key.as_bytes().len() + op.value.map_or(decoded_bytes, |json| json.get().len()))?;
     }
+
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
@@ -376,8 +394,8 @@ fn action(op: &Op<'_>) -> Result<Action, Problem> {
         }
         (Kind::Put, Some(value), None) => put("application/json", "", value.get().as_bytes().to_vec()),
         (Kind::Put, None, Some(value)) => {
-            let or_none = |text: &'_ Option<String>| text.clone().unwrap_or_default();
-            put(&or_none(&op.content_type), &or_none(&op.content_encoding), decode(value)?)
+            let or_empty = |text: &'_ Option<String>| text.clone().unwrap_or_default();
+            put(&or_empty(&op.content_type), &or_empty(&op.content_encoding), decode(value)?)
         }
         _ => Err(Problem::unprocessable(
             "bad_document",
@@ -391,6 +409,7 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
         let detail = format!("the value has {} bytes; {VALUE_BYTES_MAX} are possible", body.len());
         return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", detail));
     }
+
     check_content_type(content_type).map_err(NodeError::from)?;
     let bad = |bad: coding::BadCoding| Problem::unprocessable("bad_document", bad.to_string());
     let content_type = coding::join(content_type, coding).map_err(bad)?;
@@ -400,7 +419,7 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
 fn describe_batch() -> Described {
     let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
     let responses = [
-        (200, "An answer for each operation, in their order", Content::json::<Answers>()),
+        (200, "One result per operation, in request order", Content::json::<Answers>()),
         (413, "The document is larger than 8 MiB", Content::Problem),
         (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
     ];

@@ -32,10 +32,10 @@ const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/buckets", Need::ReadData, "All buckets", list).touching(Touches::Each).described(|| {
-                describe::ok::<Buckets>("All buckets by name; for a limited token, those that it reaches")
+            Route::get("/v1/buckets", Need::ReadData, "List buckets", list).touching(Touches::Each).described(|| {
+                describe::ok::<Buckets>("Buckets sorted by name; a limited token sees only those it may access")
             }),
-            Route::get("/v1/buckets/{name}", Need::ReadData, "One bucket's definition", show)
+            Route::get("/v1/buckets/{name}", Need::ReadData, "Get a bucket's definition", show)
                 .touching(Touches::Definition)
                 .described(|| {
                     describe::plain(&[
@@ -44,7 +44,7 @@ pub(crate) fn routes() -> Routes {
                         (404, "There is no such bucket", Content::Problem),
                     ])
                 }),
-            Route::put("/v1/buckets/{name}", Need::Data, "Make or change a bucket", make).described(|| {
+            Route::put("/v1/buckets/{name}", Need::Data, "Create or update a bucket", make).described(|| {
                 describe::made::<BucketDocument, BucketView>(json!({ "kind": "lww", "n": 3, "ttl": "30d" })).optional()
             }),
             Route::delete("/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", remove)
@@ -97,8 +97,8 @@ pub struct BucketDocument {
     pub r: Option<u8>,
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
     pub w: Option<u8>,
-    /// Missing: as it is. Null: none.
-    #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+    /// The time to live of values. Omit it to keep the current setting, or send null to remove it.
+    #[serde(default, deserialize_with = "nullable", skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::duration)]
     pub ttl: Option<Option<String>>,
     pub class: Option<Class>,
@@ -109,8 +109,8 @@ pub struct BucketDocument {
     pub partition_by: Option<PartitionBy>,
 }
 
-/// Tells a field that is null from one that is missing.
-fn given<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
+/// Distinguishes a null field (`Some(None)`) from a missing one (`None`).
+fn nullable<'de, D: Deserializer<'de>>(field: D) -> Result<Option<Option<String>>, D::Error> {
     Option::deserialize(field).map(Some)
 }
 
@@ -132,11 +132,11 @@ fn view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
     }
 }
 
-/// `GET /v1/buckets`: those that the caller reaches.
+/// `GET /v1/buckets` lists the buckets that the caller may access.
 pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Buckets> {
     let buckets = node.control.buckets();
-    let reached = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
-    let all: Vec<_> = reached.map(|(name, bucket)| view(&node, name, bucket)).collect();
+    let accessible = buckets.iter().filter(|(name, _)| caller.reaches_into(name));
+    let all: Vec<_> = accessible.map(|(name, bucket)| view(&node, name, bucket)).collect();
     Json(Buckets { buckets: all })
 }
 
@@ -154,14 +154,14 @@ pub async fn make(
     let (parts, body) = request.into_parts();
     let name = BUCKET_PARAM.of(&parts.uri)?;
     let options = options(body::document(&node, &parts.headers, body).await?)?;
-    let made = node.control.put_bucket(&caller, &name, options).await?;
+    let is_new = node.control.put_bucket(&caller, &name, options).await?;
     let bucket = node.control.bucket_view(&name).await?;
-    Ok((if made { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
+    Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
 }
 
-/// Reads a document, without a node.
+/// Parses and validates a bucket definition without a node, for the fuzzer.
 pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
-    options(body::from_json(bytes)?).map(|_wish| ())
+    options(body::from_json(bytes)?).map(|_options| ())
 }
 
 fn options(document: BucketDocument) -> Result<BucketOptions, Problem> {
@@ -171,9 +171,10 @@ fn options(document: BucketDocument) -> Result<BucketOptions, Problem> {
         Some(None) => Some(None),
         Some(Some(ttl)) => Some(Some(query::ttl_ms("ttl", &ttl)?)),
     };
-    let strong_fields = document
-        .fields
-        .map(|all| all.into_iter().filter(|(_, how)| *how == Consistency::Strong).map(|(name, _)| name).collect());
+
+    let strong_fields = document.fields.map(|all| {
+        all.into_iter().filter(|(_, consistency)| *consistency == Consistency::Strong).map(|(name, _)| name).collect()
+    });
     Ok(BucketOptions {
         kind,
         strong_fields,
@@ -198,7 +199,7 @@ fn parse_kind(kind: &str) -> Result<Kind, Problem> {
         "counter" | "set" | "flag" => {
             let detail =
                 format!("a {kind} is a field of a record, so create a bucket of kind `map`; nothing was changed");
-            // Programs know this code from the releases that had no maps.
+            // Keep this problem code: clients know it from the releases that had no maps.
             Err(Problem::unprocessable("kind_comes_later", detail))
         }
         other => {

@@ -1,4 +1,4 @@
-//! `/v1/debug/bundle`: all that is known of the cluster in one file, for people who cannot reach it.
+//! `/v1/debug/bundle` collects the cluster's diagnostics in one file, for support staff who cannot reach the cluster.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri, header};
@@ -25,55 +25,53 @@ use ringfort_runtime::caller::Caller;
 
 const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
 
-/// The report quotes logs, and has a script that searches them. The sandbox gives it an origin of its own, so it cannot use
-/// the visitor's session.
+/// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches them. The sandbox
+/// gives the report its own origin, so it cannot use the visitor's session.
 const REPORT_POLICY: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
 const FETCH_PARAMETERS: &[Parameter] =
-    &[parameter::query("file", "Only this file, as text", Form::TextUpTo(256), "report.html")];
+    &[parameter::query("file", "Return only this file of the bundle, as text", Form::TextUpTo(256), "report.html")];
 
-const SEND_PARAMETERS: &[Parameter] = &[parameter::query("part", "Mail only this part again", Form::UpTo(999), "1")];
+const SEND_PARAMETERS: &[Parameter] = &[parameter::query("part", "Resend only this mail part", Form::UpTo(999), "1")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/debug/bundle", Need::Observe, "Put all that is known of the cluster into one file", make)
-                .described(|| {
-                    let example = json!({ "small": false, "hide_names": true });
-                    let responses = [
-                        (201, "It is kept in memory until two later ones are made", Content::json::<BundleView>()),
-                        (422, "A field is unknown, or a secret would be in it", Content::Problem),
-                    ];
+            Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle", make).described(|| {
+                let example = json!({ "small": false, "hide_names": true });
+                let responses = [
+                    (201, "The bundle, kept in memory until two newer ones exist", Content::json::<BundleView>()),
+                    (422, "A field is unknown, or the bundle would contain a secret", Content::Problem),
+                ];
 
-                    describe::plain(&responses).document::<BundleOptions>(example).optional()
-                }),
-            Route::get("/v1/debug/bundles", Need::Observe, "Files of that kind that this node made lately", list)
-                .described(|| describe::ok::<Bundles>("The newest first")),
-            Route::get("/v1/debug/bundles/{id}", Need::Observe, "One of them, or a file in it", fetch).described(
-                || {
+                describe::plain(&responses).document::<BundleOptions>(example).optional()
+            }),
+            Route::get("/v1/debug/bundles", Need::Observe, "List this node's recent support bundles", list)
+                .described(|| describe::ok::<Bundles>("Bundles, newest first")),
+            Route::get("/v1/debug/bundles/{id}", Need::Observe, "Download a support bundle or one of its files", fetch)
+                .described(|| {
                     let responses = [
-                        (200, "A ZIP file, or with `file` one file of it as text", Content::Stored),
-                        (404, "It is not kept any more", Content::Problem),
+                        (200, "The ZIP archive, or the text file that `file` selects", Content::Stored),
+                        (404, "The bundle is no longer available", Content::Problem),
                     ];
                     describe::plain(&responses).taking(FETCH_PARAMETERS)
-                },
-            ),
-            Route::post("/v1/debug/bundles/{id}/send", Need::Operate, "Send one to the vendor", send)
+                }),
+            Route::post("/v1/debug/bundles/{id}/send", Need::Operate, "Send a support bundle to the vendor", send)
                 .described(|| {
                     let responses = [
-                        (204, "It arrived", Content::Nothing),
-                        (404, "It is not kept any more", Content::Problem),
-                        (422, "It may not be sent from here, or did not arrive", Content::Problem),
+                        (204, "The bundle was delivered", Content::Nothing),
+                        (404, "The bundle is no longer available", Content::Problem),
+                        (422, "Sending from here is not allowed, or delivery failed", Content::Problem),
                     ];
                     describe::plain(&responses).taking(SEND_PARAMETERS)
                 })
                 .without_body(),
-            Route::post("/v1/mail/test", Need::Operate, "Send a mail, to see whether alarms would arrive", test_mail)
+            Route::post("/v1/mail/test", Need::Operate, "Send a test mail to check alarm delivery", test_mail)
                 .described(|| {
                     let responses = [
-                        (204, "The relay took it", Content::Nothing),
-                        (422, "It did not, or there is none; says why", Content::Problem),
+                        (204, "The relay accepted the mail", Content::Nothing),
+                        (422, "Sending failed, or no relay is configured; see `detail`", Content::Problem),
                     ];
                     describe::plain(&responses)
                 })
@@ -90,7 +88,7 @@ pub struct Bundles {
     pub sends_to: Option<Destination>,
 }
 
-/// What a body asks for, where no node runs that could read it.
+/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::document`].
 pub(super) fn options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }
@@ -106,7 +104,7 @@ pub async fn make(
     Ok((StatusCode::CREATED, Json(bundle.view_for(&caller))))
 }
 
-/// `POST /v1/debug/bundles/{id}/send?part=`: to the vendor.
+/// `POST /v1/debug/bundles/{id}/send?part=` sends a bundle to the vendor.
 pub async fn send(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -135,14 +133,14 @@ pub async fn fetch(
 ) -> Result<Response, Problem> {
     let id = BUNDLE_PARAM.of(&uri)?;
     let bundle = node.bundles.get(&id)?;
-    // The answer comes first, so that only the name of a real file gets into the audit.
-    let response = answer(&bundle, &uri)?;
+    // Build the response first, so that the audit records only names of files that exist.
+    let response = download_response(&bundle, &uri)?;
     node.bundles.note_download(&caller, &id, parameter::parse(&uri, FETCH_PARAMETERS)?.text("file")?).await;
     Ok(response)
 }
 
-/// A bundle, its report as a page, or another of its files as text.
-pub(super) fn answer(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
+/// Serves the whole bundle, its report as HTML, or another of its files as text.
+pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, Problem> {
     let query = parameter::parse(uri, FETCH_PARAMETERS)?;
     Ok(match query.text("file")? {
         Some(name) => {

@@ -1,4 +1,5 @@
-//! `/v1/cache`: results that hold while their sources are unchanged, and that one caller computes for all.
+//! `/v1/cache` stores computed results, which are valid while their source keys are unchanged. On a miss, one caller
+//! gets a ticket to compute the result, and the others wait.
 
 use std::time::Duration;
 
@@ -31,30 +32,30 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
-const ONE: &str = "/v1/cache/{bucket}/{*id}";
-/// Long enough to outlast a caller that died with its ticket.
-const WAIT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
+const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
+/// The default wait for another caller's result. It outlasts the lease of a caller that died while holding the ticket.
+const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(ONE, Need::ReadValues, "A result of unchanged sources, or a ticket to compute it", read)
+            Route::get(RESULT_PATH, Need::ReadValues, "Get a cached result, or a ticket to compute it", read)
                 .touching(Touches::Key)
                 .described(describe_read),
-            Route::put(ONE, Need::WriteValues, "Store the result of a ticket", write)
+            Route::put(RESULT_PATH, Need::WriteValues, "Store a computed result, using its ticket", write)
                 .touching(Touches::Key)
                 .described(describe_write),
-            Route::delete(ONE, Need::WriteValues, "Give a ticket back; without one, drop the result", remove)
+            Route::delete(RESULT_PATH, Need::WriteValues, "Release a ticket; without one, drop the result", remove)
                 .touching(Touches::Key)
-                .described(|| described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), UNKNOWN])),
+                .described(|| described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN])),
         ],
-        in_path: vec![parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
+        in_path: vec![parameter::path("id", "The result's id: the rest of the path", Form::KEY, "EDDF")],
     }
 }
 
-const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::Answer = (504, "Whether the request took effect is unknown", Content::Problem);
 
-/// Every method takes the parameters of all, so that a client needs only one URL.
+/// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only one URL.
 fn query(uri: &Uri) -> Result<Query, Problem> {
     Query::parse_with_list(
         uri,
@@ -63,7 +64,7 @@ fn query(uri: &Uri) -> Result<Query, Problem> {
     )
 }
 
-fn source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
+fn parse_source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     let mut parts = given.splitn(2, |byte| *byte == b'/');
     let bucket =
         parts.next().and_then(|name| std::str::from_utf8(name).ok()).filter(|name| check_bucket_name(name).is_ok());
@@ -73,7 +74,7 @@ fn source(given: &[u8]) -> Result<(String, Vec<u8>), Problem> {
     bucket.zip(key).map(|(bucket, key)| (bucket.to_owned(), key.to_vec())).ok_or_else(bad)
 }
 
-fn answer(lookup: &Lookup, request: &HeaderMap) -> Response {
+fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
     let miss = |detail| Problem::new(StatusCode::NOT_FOUND, "cache_miss", detail);
     match lookup {
         Lookup::Hit(_, etag) if etag::is_known(request, etag.as_bytes()) => {
@@ -95,7 +96,7 @@ fn answer(lookup: &Lookup, request: &HeaderMap) -> Response {
             let problem = Problem::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 "still_computing",
-                "another caller computes this result; ask again",
+                "another caller is computing this result; try again",
             );
             Problem { retry_after_s: Some(1), ..problem }.into_response()
         }
@@ -108,23 +109,25 @@ async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let result = path::bucket_and_id(uri.path())?;
+    let result_key = path::bucket_and_id(uri.path())?;
     let query = query(&uri)?;
-    let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT));
-    // Now, so that nobody computes a result that its PUT would refuse.
+    let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
+    // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT would reject.
     query.ttl_ms("ttl")?;
-    let sources = query.all("of").map(source).collect::<Result<_, _>>()?;
-    let question = node.cache.question(&caller, result, sources).await?;
-    let lookup = node.cache.look_up(&question).await?;
-    let now = answer(&lookup, &headers);
-    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
+    let sources = query.all("of").map(parse_source).collect::<Result<_, _>>()?;
+
+    let request = node.cache.question(&caller, result_key, sources).await?;
+    let lookup = node.cache.look_up(&request).await?;
+    let immediate = lookup_response(&lookup, &headers);
+    let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(immediate) };
+
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
         let lookup = tokio::select! {
-            lookup = node.cache.wait(&question, job, wait) => lookup?,
+            lookup = node.cache.wait(&request, job, wait) => lookup?,
             dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
         };
         node.control.recheck(&caller)?;
-        Ok(answer(&lookup, &headers))
+        Ok(lookup_response(&lookup, &headers))
     }))
 }
 
@@ -135,12 +138,13 @@ async fn write(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Receipt>, Problem> {
-    let result = path::bucket_and_id(uri.path())?;
+    let result_key = path::bucket_and_id(uri.path())?;
     let ttl_ms = query(&uri)?.ttl_ms("ttl")?;
     let Some(ticket) = headers::text(&headers, &TICKET)? else {
         let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
     };
+
     let content_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default().to_owned();
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
         let detail =
@@ -149,12 +153,13 @@ async fn write(
     }
     check_content_type(&content_type).map_err(NodeError::from)?;
     let coding = headers::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
-    let redeemed = node.cache.redeem(&caller, result, ticket).await?;
+
+    let redeemed = node.cache.redeem(&caller, result_key, ticket).await?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let stored =
         node.cache.store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
     let changed =
-        "a source has changed or the result was dropped since the ticket was given; nothing was stored; ask again";
+        "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
     stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
 }
 
@@ -165,7 +170,7 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (bucket, id) = path::bucket_and_id(uri.path())?;
-    let _known = query(&uri)?;
+    let _validated = query(&uri)?;
     match headers::text(&headers, &TICKET)? {
         Some(ticket) => node.cache.give_back(node.cache.redeem(&caller, (bucket, id), ticket).await?).await,
         None => node.cache.drop_result(&caller, (bucket, id)).await?,
@@ -174,7 +179,7 @@ async fn remove(
 }
 
 const TICKET_HEADER: Parameter =
-    parameter::header("Ringfort-Ticket", "From the GET that missed", Form::TextUpTo(12 * 1024), "AQEG");
+    parameter::header("Ringfort-Ticket", "The ticket from the cache miss", Form::TextUpTo(12 * 1024), "AQEG");
 const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", Form::DURATION, "1h");
 
 fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
@@ -195,10 +200,11 @@ fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Descri
 const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "of",
-        "A source as BUCKET/KEY; repeat it for each",
-        Form::Other(
-            || json!({ "type": "array", "maxItems": SOURCES_MAX, "items": { "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" } }),
-        ),
+        "A source key as BUCKET/KEY; repeat the parameter for each source",
+        Form::Other(|| {
+            let source = json!({ "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" });
+            json!({ "type": "array", "maxItems": SOURCES_MAX, "items": source })
+        }),
         "[\"airports/EDDM\"]",
     ),
     parameter::query(
@@ -218,26 +224,26 @@ const READ_PARAMETERS: &[Parameter] = &[
 fn describe_read() -> Described {
     let responses = [
         (200, "The result; its sources are unchanged", Content::Stored),
-        (304, "The result is still the one with this ETag", Content::Nothing),
+        (304, "The result still matches `If-None-Match`", Content::Nothing),
         (
             404,
             "`cache_miss`, with `ticket` and the header `Ringfort-Ticket` if the caller may write; or there is no \
              such bucket",
             Content::Problem,
         ),
-        (503, "`still_computing`: the wait is over; or the node cannot answer now", Content::Problem),
+        (503, "`still_computing`: the wait timed out; or the node is unavailable", Content::Problem),
     ];
     described(READ_PARAMETERS, &responses)
 }
 
 fn describe_write() -> Described {
     let responses = [
-        (200, "On disk", Content::json::<Receipt>()),
-        (408, "The body came too slowly", Content::Problem),
+        (200, "The result is stored on disk", Content::json::<Receipt>()),
+        (408, "Reading the request body timed out", Content::Problem),
         (409, "`sources_changed`: nothing was stored", Content::Problem),
         (413, "The result is larger than 1 MiB", Content::Problem),
         (428, "The ticket is missing", Content::Problem),
-        UNKNOWN,
+        OUTCOME_UNKNOWN,
         (507, "The disk is full; nothing was stored", Content::Problem),
     ];
     described(&[TICKET_HEADER, TTL], &responses).value()

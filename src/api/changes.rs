@@ -29,14 +29,9 @@ const BUCKET_PARAM: Param = Param::at("/v1/changes/{bucket}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(
-                "/v1/changes/{bucket}",
-                Need::ReadValues,
-                "The changes of a bucket; server-sent events",
-                changes,
-            )
-            .touching(Touches::Keys)
-            .described(describe_changes),
+            Route::get("/v1/changes/{bucket}", Need::ReadValues, "Stream a bucket's changes", changes)
+                .touching(Touches::Keys)
+                .described(describe_changes),
         ],
         in_path: Vec::new(),
     }
@@ -58,16 +53,18 @@ async fn changes(
             format!("`prefix` has at most {KEY_BYTES_MAX} bytes, as a key has"),
         ));
     }
+
     let after = headers.get("last-event-id").and_then(|id| EventId::parse(id.to_str().ok()?));
     let subscription = node.watches.subscribe(&caller, &bucket, prefix, after).await?;
     change_stream::answer(node, caller, change_stream::Keys { subscription, with_values })
 }
 
-fn answer(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
-    found.map_or_else(|| Ok(value::absent().into_response()), |value| value::all(value, request))
+fn value_response(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
+    found.map_or_else(|| Ok(value::absent().into_response()), |value| value::read_response(value, request))
 }
 
-/// `GET /v1/kv/{bucket}/{key}?wait=`. A wait that is only preferred may be left out.
+/// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the request fails when
+/// `is_required` is set. A wait from the `Prefer` header is optional, and is skipped instead.
 pub(crate) async fn poll(
     node: Node,
     caller: Caller,
@@ -80,28 +77,33 @@ pub(crate) async fn poll(
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
     };
+
     let found = node.keys.get_watched(&bucket, &key).await?;
-    let now = answer(found.as_ref(), &headers)?;
-    let is_known = now.status()
+    let immediate = value_response(found.as_ref(), &headers)?;
+    let is_unchanged = immediate.status()
         == if headers.contains_key(header::IF_NONE_MATCH) { StatusCode::NOT_MODIFIED } else { StatusCode::NOT_FOUND };
-    let Some(mut waiter) = waiter.filter(|_| is_known) else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
+    let mut waiter = match waiter {
+        Some(waiter) if is_unchanged => waiter,
+        _ => return Ok(immediate),
+    };
+
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
         let read = async || node.keys.get_watched(&bucket, &key).await;
         let found = tokio::select! {
             changed = tokio::time::timeout(wait, waiter.changed(found.as_ref())) => match changed {
                 Ok(changed) => changed?,
-                Err(_over) => read().await?,
+                Err(_elapsed) => read().await?,
             },
-            // Thousands are sent away at once, and each reads at the next node anyway.
+            // Do not read again: thousands of waiters are dismissed at once, and each rereads at another node.
             dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
         };
         node.control.recheck(&caller)?;
-        answer(found.as_ref(), &headers)
+        value_response(found.as_ref(), &headers)
     }))
 }
 
 const CHANGES_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
     parameter::query(
         "values",
         "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
@@ -110,15 +112,16 @@ const CHANGES_PARAMETERS: &[Parameter] = &[
     ),
     parameter::header(
         "Last-Event-ID",
-        "Go on behind this event, if this node still can",
+        "Resume after this event, if this node still can",
         Form::TextUpTo(64),
         "3f9c-42",
     ),
 ];
 
 fn describe_changes() -> Described {
-    let events = "`change` has a document with `key` (or `key_b64`), `etag`, `deleted`, `size` and perhaps `expires` and `siblings`. `reset` \
-        comes first, and whenever a change may have been missed. `beat` comes every 5 s. `end` is the last one, with its `reason`";
+    let events = "Server-sent events. `change` has `key` (or `key_b64`), `etag`, `deleted`, `size`, and optionally \
+        `expires` and `siblings`. `reset` is sent first, and whenever a change may have been missed. `beat` is sent \
+        every 5 s. `end` is the last event, and has a `reason`";
     let responses = [
         (200, events, Content::Events),
         (404, "There is no such bucket", Content::Problem),

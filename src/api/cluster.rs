@@ -1,4 +1,4 @@
-//! `/v1/members` and `/v1/invites`: who is in the cluster, and how nodes come and go.
+//! `/v1/members` and `/v1/invites` list the cluster's nodes, and add, drain, replace and remove them.
 
 use std::time::Duration;
 
@@ -32,96 +32,83 @@ use ringfort_runtime::caller::Caller;
 const INVITE_PARAM: Param = Param::at("/v1/invites/{id}");
 const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
 
-/// How long an invite opens the cluster where nothing else is said: a working day and a night.
-const INVITE_TTL: Duration = Duration::from_secs(24 * 3600);
+/// The default lifetime of an invite: a working day and a night.
+const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
 
 #[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/members", Need::Observe, "Every node, whether it is there and serves", members)
-                .described(|| describe::ok::<Members>("Every node that is not removed")),
-            Route::post(
-                "/v1/members/find",
-                Need::Owner,
-                "Look for members at these addresses, where they got other ones and are not found",
-                find,
-            )
-            .described(|| {
-                let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
-                let responses = [
-                    (
-                        200,
-                        "Who is at each of them; a member that is there is called there from now on",
-                        Content::json::<Found>(),
-                    ),
-                    (422, "One of them is no address, or there are none or too many", Content::Problem),
-                ];
-                describe::plain(&responses).document::<SearchDocument>(example)
-            }),
-            Route::post("/v1/invites", Need::Admin, "An invite for one machine; shown once", invite)
+            Route::get("/v1/members", Need::Observe, "List members with their state", members)
+                .described(|| describe::ok::<Members>("All nodes except removed ones")),
+            Route::post("/v1/members/find", Need::Owner, "Find members whose addresses have changed", find).described(
+                || {
+                    let example = json!({ "addresses": ["10.0.0.2", "10.0.0.3:7400"] });
+                    let responses = [
+                        (
+                            200,
+                            "The node at each address; a member found there is contacted there from now on",
+                            Content::json::<Found>(),
+                        ),
+                        (422, "An address is invalid, or the list is empty or too long", Content::Problem),
+                    ];
+                    describe::plain(&responses).document::<SearchDocument>(example)
+                },
+            ),
+            Route::post("/v1/invites", Need::Admin, "Create an invite for one machine; it is shown once", invite)
                 .described(|| describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200])),
-            Route::get("/v1/invites", Need::Admin, "Open invites, without their secrets", list_invites)
+            Route::get("/v1/invites", Need::Admin, "List open invites, without their secrets", list_invites)
                 .described(|| describe::ok::<Invites>("Open invites, oldest first")),
             Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(
-                || describe::removed().without(&[409]).with(&[(422, "A machine has joined with it", Content::Problem)]),
+                || describe::removed().without(&[409]).with(&[(422, "The invite was already used", Content::Problem)]),
             ),
-            Route::post("/v1/members/{id}/leave", Need::Operate, "Let a node give away what it owns and go", leave)
-                .described(|| describe::ordered::<MemberChange>(200, "It gives away what it owns, or did so already"))
+            Route::post("/v1/members/{id}/leave", Need::Operate, "Hand off a node's data, then remove it", leave)
+                .described(|| describe::ordered::<MemberChange>(200, "The node is leaving, or has already left"))
                 .without_body(),
-            Route::post("/v1/members/{id}/remove", Need::Operate, "Strike off a node that is gone for ever", remove)
-                .described(|| {
+            Route::post("/v1/members/{id}/remove", Need::Operate, "Remove a permanently lost node", remove).described(
+                || {
                     let example = json!({ "accept_loss": false, "gone_for_good": false });
-                    let may_return = "It is up, restarts, or was there within the last hour \
-                    and `gone_for_good` is not given; or acked \
-                writes would be lost, or too few voters left; nothing was changed";
-                    describe::ordered::<MemberChange>(200, "Nobody waits for it any more, or did so already")
-                        .with(&[(409, may_return, Content::Problem)])
+                    let conflict = "The node is up, is restarting, or was seen within the last hour and \
+                        `gone_for_good` is not set; or acknowledged writes would be lost, or too few voters would \
+                        remain; nothing was changed";
+                    describe::ordered::<MemberChange>(200, "The node is removed, or already was")
+                        .with(&[(409, conflict, Content::Problem)])
                         .document::<Removal>(example)
                         .optional()
-                }),
-            Route::post("/v1/members/{id}/replace", Need::Operate, "Put a new node in the places of another", replace)
-                .described(|| {
-                    describe::ordered::<MemberChange>(200, "The new one takes its places")
+                },
+            ),
+            Route::post("/v1/members/{id}/replace", Need::Operate, "Replace a node with a new one", replace).described(
+                || {
+                    describe::ordered::<MemberChange>(200, "The new node takes over the old node's partitions")
                         .document::<ReplacementDocument>(json!({ "by": 4 }))
-                }),
-            Route::post(
-                "/v1/members/{id}/drain",
-                Need::Operate,
-                "Ask devices to use other nodes; the node keeps what it owns",
-                drain,
-            )
-            .described(|| {
-                let example = json!({ "reason": "a new power supply", "for": "1h" });
-                describe::ordered::<MemberChange>(200, "Devices are asked to go elsewhere, or were so already")
-                    .document::<DrainDocument>(example)
-                    .optional()
-            }),
-            Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a node again", undrain)
+                },
+            ),
+            Route::post("/v1/members/{id}/drain", Need::Operate, "Drain a node; it keeps its partitions", drain)
                 .described(|| {
-                    describe::ordered::<MemberChange>(200, "Devices are not asked to go elsewhere, or were not")
-                })
+                    let example = json!({ "reason": "a new power supply", "for": "1h" });
+                    describe::ordered::<MemberChange>(200, "Devices are directed to other nodes, or already were")
+                        .document::<DrainDocument>(example)
+                        .optional()
+                }),
+            Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a drained node again", undrain)
+                .described(|| describe::ordered::<MemberChange>(200, "The node is not drained"))
                 .without_body(),
-            Route::get(
-                "/v1/members/{id}/inside",
-                Need::Observe,
-                "The process, tasks, disk and configuration of a node; the last minutes of a lost one",
-                inside,
-            )
-            .described(|| {
-                describe::plain(&[
-                    (
-                        200,
-                        "How it is within; of a node that is gone, its last minutes as others keep them",
-                        Content::json::<InsideView>(),
-                    ),
-                    (400, "The name is invalid", Content::Problem),
-                    (404, "There is no such node", Content::Problem),
-                    (503, "It does not answer, and nobody has anything of it", Content::Problem),
-                ])
-            }),
+            Route::get("/v1/members/{id}/inside", Need::Observe, "Inspect the internals of a node", inside).described(
+                || {
+                    describe::plain(&[
+                        (
+                            200,
+                            "Process, tasks, disk and configuration; for a lost node, its last recorded minutes",
+                            Content::json::<InsideView>(),
+                        ),
+                        (400, "The name is invalid", Content::Problem),
+                        (404, "There is no such node", Content::Problem),
+                        (503, "The node does not respond, and no other node has a record of it", Content::Problem),
+                    ])
+                },
+            ),
         ],
-        in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
+        in_path: vec![parameter::path("id", "The node's number or name, or the invite's number", Form::Text, "7")],
     }
 }
 
@@ -197,7 +184,8 @@ pub async fn invite(
     let (parts, body) = request.into_parts();
     let document: InviteDocument = body::document(&node, &parts.headers, body).await?;
     let ttl = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
-    let ttl = ttl.map_or(INVITE_TTL, Duration::from_millis);
+    let ttl = ttl.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
+
     let invitation = node.joins.invite(&caller, ttl, document.replaces.as_deref(), document.gone_for_good).await?;
     Ok((StatusCode::CREATED, Json(invitation)))
 }
@@ -263,7 +251,8 @@ pub async fn undrain(
     Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&uri)?, None).await?))
 }
 
-/// `GET /v1/members/{id}/inside`: of any node, from any node; of one that is gone, its last minutes.
+/// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the last recorded
+/// minutes.
 pub async fn inside(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
     Ok(Json(node.last_minutes.inside(&MEMBER_PARAM.of(&uri)?).await?))
 }

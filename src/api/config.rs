@@ -1,4 +1,4 @@
-//! `/v1/config`, what it says and reading it anew, and `/v1/ca`.
+//! `/v1/config` shows and reloads the configuration. `/v1/ca` serves and replaces the cluster's certificate authority.
 
 use axum::extract::State;
 use axum::http::header;
@@ -23,56 +23,49 @@ use ringfort_runtime::settings::{ConfigEntry, Reloaded};
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/config", Need::Observe, "The configuration, and where each value came from", show)
-                .described(|| describe::ok::<Configuration>("Every key, and what HTTPS shows")),
-            Route::post(
-                "/v1/config/reload",
-                Need::Admin,
-                "Read configuration and certificate anew; on any error everything stays as it was",
-                reload,
-            )
-            .described(|| {
-                describe::plain(&[
-                    (200, "What changed", Content::json::<Reloaded>()),
-                    (422, "The configuration or certificate is wrong; everything stays as it was", Content::Problem),
-                ])
-            })
-            .without_body(),
-            Route::get("/v1/ca", Need::Nothing, "The certificate of the cluster's authority", authority).described(
-                || {
-                    describe::plain(&[(
-                        200,
-                        "The certificate in PEM; during a replacement, the other one follows",
-                        Content::Pem,
-                    )])
-                },
-            ),
-            Route::get("/v1/ca/status", Need::Observe, "The pins, and the replacement of the authority", status)
-                .described(|| describe::ok::<AuthorityStatus>("As this machine knows it")),
-            Route::post("/v1/ca/prepare", Need::Admin, "Make a new authority, and trust both", |node, caller| {
+            Route::get("/v1/config", Need::Observe, "Get the configuration and the origin of each value", show)
+                .described(|| describe::ok::<Configuration>("All configuration keys, and the HTTPS certificate")),
+            Route::post("/v1/config/reload", Need::Admin, "Reload the configuration and certificate", reload)
+                .described(|| {
+                    describe::plain(&[
+                        (200, "The changes that the reload found", Content::json::<Reloaded>()),
+                        (422, "The configuration or certificate is invalid; nothing was changed", Content::Problem),
+                    ])
+                })
+                .without_body(),
+            Route::get("/v1/ca", Need::Nothing, "Get the cluster's CA certificate", authority).described(|| {
+                describe::plain(&[(
+                    200,
+                    "The CA certificate in PEM; during a replacement, the other CA's certificate follows",
+                    Content::Pem,
+                )])
+            }),
+            Route::get("/v1/ca/status", Need::Observe, "Get the CA's pins and replacement status", status)
+                .described(|| describe::ok::<AuthorityStatus>("The status as this machine knows it")),
+            Route::post("/v1/ca/prepare", Need::Admin, "Create a new CA and trust both CAs", |node, caller| {
                 replace(node, caller, Step::Prepare)
             })
             .described(describe_step)
             .without_body(),
-            Route::post("/v1/ca/switch", Need::Admin, "Use the new authority", |node, caller| {
+            Route::post("/v1/ca/switch", Need::Admin, "Switch to the new CA", |node, caller| {
                 replace(node, caller, Step::Switch)
             })
             .described(describe_step)
             .without_body(),
-            Route::post("/v1/ca/finish", Need::Admin, "Stop trusting the old authority", |node, caller| {
+            Route::post("/v1/ca/finish", Need::Admin, "Stop trusting the old CA", |node, caller| {
                 replace(node, caller, Step::Finish)
             })
             .described(describe_step)
             .without_body(),
-            Route::post("/v1/ca/cancel", Need::Admin, "Forget a prepared authority", |node, caller| {
+            Route::post("/v1/ca/cancel", Need::Admin, "Discard the prepared CA", |node, caller| {
                 replace(node, caller, Step::Cancel)
             })
             .described(describe_step)
             .without_body(),
-            Route::get("/v1/ca/new", Need::Observe, "Only the newest authority", newest).described(|| {
+            Route::get("/v1/ca/new", Need::Observe, "Get only the newest CA certificate", newest).described(|| {
                 describe::plain(&[
                     (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
-                    (422, "This machine has yet to get it", Content::Problem),
+                    (422, "This machine has not received the certificate yet", Content::Problem),
                 ])
             }),
         ],
@@ -94,26 +87,26 @@ pub struct AuthorityView {
 
 pub async fn show(State(node): State<Node>) -> Json<Configuration> {
     let settings = node.configuration.now();
-    let answer = Configuration {
+    let response = Configuration {
         config: settings.config.clone(),
         certificate: settings.certificate.clone(),
         authority: AuthorityView { fingerprint: node.authority.now().fingerprint.clone() },
     };
-    Json(answer)
+    Json(response)
 }
 
 pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Reloaded>, Problem> {
     Ok(Json(node.reloads.reload(&caller).await?))
 }
 
-/// `GET /v1/ca`: the authority's certificate, for whoever wants to trust it.
+/// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores.
 pub async fn authority(State(node): State<Node>) -> Response {
     let authority = node.authority.now();
     let pem = authority.pem.clone() + authority.other.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
-/// Some trust stores import only the first certificate of a file.
+/// Returns the newest CA certificate alone, because some trust stores import only the first certificate of a file.
 async fn newest(State(node): State<Node>) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], node.trust.newest().await?).into_response())
 }
@@ -134,7 +127,7 @@ async fn replace(
 fn describe_step() -> describe::Described {
     describe::change().with(&[
         (200, "The step has begun. It is complete if `waiting_for` is empty", Content::json::<AuthorityStatus>()),
-        (409, "It is not the next step, or a machine has yet to do the previous one", Content::Problem),
+        (409, "The step is out of order, or a machine has not finished the previous step", Content::Problem),
         (500, "The new key cannot be stored", Content::Problem),
     ])
 }

@@ -1,4 +1,4 @@
-//! `/v1/crashes`: what failed in the cluster, and each report. Any node answers for all.
+//! `/v1/crashes` lists and returns crash reports. Any node serves the reports of the whole cluster.
 
 use axum::Json;
 use axum::extract::State;
@@ -23,12 +23,12 @@ const REPORT_PARAM: Param = Param::at("/v1/crashes/{id}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/crashes", Need::Observe, "Crash reports of all nodes", list).described(describe_list),
-            Route::get("/v1/crashes/{id}", Need::Observe, "One crash report", one).described(|| {
+            Route::get("/v1/crashes", Need::Observe, "List crash reports of all nodes", list).described(describe_list),
+            Route::get("/v1/crashes/{id}", Need::Observe, "Get a crash report", show).described(|| {
                 describe::plain(&[
                     (200, "The report", Content::json::<Report>()),
                     (400, "The id is invalid", Content::Problem),
-                    (404, "Nobody who answers keeps it", Content::Problem),
+                    (404, "No reachable node has this report", Content::Problem),
                 ])
             }),
         ],
@@ -41,25 +41,20 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView
     Ok(Json(node.crash_reports.matching(&query).await))
 }
 
-pub async fn one(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
+pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
     Ok(Json(node.crash_reports.report(&REPORT_PARAM.of(&uri)?).await?))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
-    parameter::query("kind", "Only of this kind", Form::Other(|| json!({ "enum": Kind::ALL })), "panic"),
-    parameter::query("node", "Only of the node with this number or name", Form::Text, "n2"),
-    parameter::query("since", "From then on: a day, an instant, or how long ago", Form::Text, "2026-11-29"),
-    parameter::query("until", "Up to then; a day is meant whole", Form::Text, "2026-11-29"),
-    parameter::query(
-        "text",
-        "Reports that say this somewhere, whatever the case of its letters",
-        Form::Text,
-        "journal",
-    ),
-    parameter::query("regex", "Reports of which one line fits this expression", Form::Text, "sync(ed)?$"),
+    parameter::query("kind", "Only reports of this kind", Form::Other(|| json!({ "enum": Kind::ALL })), "panic"),
+    parameter::query("node", "Only reports from the node with this number or name", Form::Text, "n2"),
+    parameter::query("since", "Start time: a date, a timestamp, or a duration before now", Form::Text, "2026-11-29"),
+    parameter::query("until", "End time; a date includes that whole day", Form::Text, "2026-11-29"),
+    parameter::query("text", "Only reports that contain this text, ignoring case", Form::Text, "journal"),
+    parameter::query("regex", "Only reports with a line that matches this regex", Form::Text, "sync(ed)?$"),
 ];
 
 fn describe_list() -> Described {
-    describe::ok::<CrashesView>("Crash reports of all nodes, the newest first; who did not answer is named")
+    describe::ok::<CrashesView>("Crash reports, newest first, and the nodes that did not respond")
         .taking(LIST_PARAMETERS)
 }

@@ -12,22 +12,22 @@ pub(crate) const ANY: SchemaOf = |_| json_schema!({});
 pub(crate) const TEXT: SchemaOf = |_| json_schema!({ "type": "string" });
 pub(crate) const BYTES: SchemaOf = |_| json_schema!({ "type": "string", "format": "binary" });
 
-/// What an answer carries.
+/// The kind of body that a response has.
 #[derive(Clone, Copy)]
 pub enum Content {
     Nothing,
     Problem,
-    /// A document of this schema.
+    /// JSON with this schema.
     Json(SchemaOf),
     Text,
     Pem,
     Events,
-    /// A document, or events with `follow=true`.
+    /// JSON, or server-sent events if the request has `follow=true`.
     JsonOrEvents(SchemaOf),
     /// NDJSON or CSV.
     Rows,
     File,
-    /// A value under the type that it was stored with.
+    /// A stored value, with the content type that it was written with.
     Stored,
 }
 
@@ -41,19 +41,19 @@ impl Content {
     }
 }
 
-/// Status, meaning, content.
+/// One documented response: its status code, description and kind of body.
 pub type Answer = (u16, &'static str, Content);
 
-const TOO_SLOW: Answer = (408, "The body came too slowly", Content::Problem);
+const TOO_SLOW: Answer = (408, "Reading the request body timed out", Content::Problem);
 
-/// An operation, without what its need and path say already.
+/// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path and required scope.
 #[derive(Default)]
 pub(crate) struct Described {
     pub parameters: Vec<Parameter>,
     /// Media type, schema and example of each form of the request's body.
     pub bodies: Vec<(&'static str, SchemaOf, Value)>,
     pub is_body_optional: bool,
-    /// Of two with one status, the later counts.
+    /// If two responses have the same status code, the later one wins.
     pub responses: Vec<Answer>,
 }
 
@@ -78,25 +78,25 @@ impl Described {
         self
     }
 
-    /// The body is a JSON document. This also adds the refusals of one that cannot be read.
+    /// Declares a JSON request body, and adds the error responses for a body that cannot be read or parsed.
     pub(crate) fn document<T: JsonSchema>(mut self, example: Value) -> Self {
         let refusals = [
-            (400, "Not JSON", Content::Problem),
+            (400, "The body is not valid JSON", Content::Problem),
             TOO_SLOW,
             (413, "The document is larger than 64 KiB", Content::Problem),
-            (422, "A field is unknown or of a wrong type", Content::Problem),
+            (422, "A field is unknown or has the wrong type", Content::Problem),
         ];
         self.responses.splice(..0, refusals);
         self.body("application/json", schema::<T>(), example)
     }
 
-    /// The body is a value to store.
+    /// Declares a request body that is stored as a value.
     pub(crate) fn value(self) -> Self {
         let value: SchemaOf = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
         self.body("application/octet-stream", value, json!("hello")).optional()
     }
 
-    /// The body may be missing.
+    /// Marks the request body as optional.
     pub(crate) fn optional(self) -> Self {
         Self { is_body_optional: true, ..self }
     }
@@ -110,7 +110,7 @@ pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> Described {
     plain(&[(200, meaning, Content::json::<T>())])
 }
 
-/// Any change of the control state.
+/// The error responses of any route that changes the control state.
 pub(crate) fn change() -> Described {
     plain(&[
         (504, "Whether the change took effect is unknown", Content::Problem),
@@ -118,22 +118,22 @@ pub(crate) fn change() -> Described {
     ])
 }
 
-/// A change of something that has a name.
+/// The error responses of a route that changes a named resource, such as a bucket or a user.
 pub(crate) fn named_change() -> Described {
     change().with(&[
         (400, "The body is not JSON, or the name is invalid", Content::Problem),
-        (404, "It was removed at the same moment", Content::Problem),
+        (404, "The resource was removed concurrently", Content::Problem),
         TOO_SLOW,
-        (409, "It collides with what is there, or a limit is reached", Content::Problem),
+        (409, "The request conflicts with the current state, or a limit is reached", Content::Problem),
         (422, "A field or the name is unknown or out of range", Content::Problem),
-        (500, "The node failed", Content::Problem),
+        (500, "Internal error", Content::Problem),
     ])
 }
 
 pub(crate) fn made<Request: JsonSchema, View: JsonSchema>(example: Value) -> Described {
     let view = Content::json::<View>();
     named_change()
-        .with(&[(200, "Changed, or the same already", view), (201, "Created", view)])
+        .with(&[(200, "Updated, or already up to date", view), (201, "Created", view)])
         .document::<Request>(example)
 }
 
@@ -141,18 +141,22 @@ pub(crate) fn removed() -> Described {
     change().with(&[
         (204, "Removed", Content::Nothing),
         (400, "The name is invalid", Content::Problem),
-        (404, "There is no such thing", Content::Problem),
-        (409, "It is needed", Content::Problem),
+        (404, "The resource does not exist", Content::Problem),
+        (409, "The resource is still needed", Content::Problem),
         (422, "The name is invalid", Content::Problem),
     ])
 }
 
-/// An order about nodes or the layout.
+/// The responses of a route that changes the membership or the layout.
 pub(crate) fn ordered<View: JsonSchema>(status: u16, done: &'static str) -> Described {
     change().with(&[
         (status, done, Content::json::<View>()),
         (400, "The body is not JSON, or the name is invalid", Content::Problem),
         (404, "There is no such node", Content::Problem),
-        (409, "Confirmed writes would be lost, too few voters would be left, or the state differs", Content::Problem),
+        (
+            409,
+            "Acknowledged writes would be lost, too few voters would remain, or the cluster's state conflicts",
+            Content::Problem,
+        ),
     ])
 }

@@ -1,4 +1,5 @@
-//! `/v1/documents`: configuration whose versions each hold from a given time. [`crate::routing`] reuses the handlers.
+//! `/v1/documents` serves versioned configuration, where each version takes effect at a given time. [`crate::routing`]
+//! reuses the handlers.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -31,55 +32,50 @@ use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const DOCUMENT_PARAM: Param = Param::at(ONE);
+const DOCUMENT_PARAM: Param = Param::at(DOCUMENT_PATH);
 
 const FROM: HeaderName = HeaderName::from_static("ringfort-from");
 const NEXT: HeaderName = HeaderName::from_static("ringfort-next");
 const FINAL: HeaderName = HeaderName::from_static("ringfort-final");
 
-const ONE: &str = "/v1/documents/{name}";
-const VERSION: &str = "/v1/documents/{name}/versions/{number}";
+const DOCUMENT_PATH: &str = "/v1/documents/{name}";
+const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/documents", Need::ReadData, "All documents, with their current and staged versions", list)
-                .described(|| describe::ok::<Documents>("All documents by name")),
-            Route::get(ONE, Need::ReadValues, "The version in force now, or at another time", read)
+            Route::get("/v1/documents", Need::ReadData, "List documents with current and staged versions", list)
+                .described(|| describe::ok::<Documents>("All documents, sorted by name")),
+            Route::get(DOCUMENT_PATH, Need::ReadValues, "Read a document as of now or a given time", read)
                 .touching(Touches::Document)
                 .described(describe_read),
-            Route::put(ONE, Need::Data, "Add a version that holds at once, or from a later time", write)
+            Route::put(DOCUMENT_PATH, Need::Data, "Add a document version that takes effect now or later", write)
                 .touching(Touches::Document)
                 .described(|| describe_write().body("*/*", describe::ANY, json!({ "cents_per_kwh": 31 }))),
-            Route::delete(ONE, Need::Data, "Remove a document; its history stays", remove)
+            Route::delete(DOCUMENT_PATH, Need::Data, "Remove a document, keeping its history", remove)
                 .touching(Touches::Document)
                 .described(describe_remove),
-            Route::get("/v1/documents/{name}/versions", Need::ReadData, "Its versions, page by page", versions)
+            Route::get("/v1/documents/{name}/versions", Need::ReadData, "List a document's versions", versions)
                 .touching(Touches::Document)
                 .described(describe_versions),
-            Route::get(VERSION, Need::ReadData, "The body of one version", read_version)
+            Route::get(VERSION_PATH, Need::ReadData, "Read one version of a document", read_version)
                 .touching(Touches::Document)
                 .described(describe_version),
-            Route::delete(VERSION, Need::Data, "Cancel a staged version", cancel)
+            Route::delete(VERSION_PATH, Need::Data, "Cancel a staged version of a document", cancel)
                 .touching(Touches::Document)
                 .described(describe_cancel),
-            Route::get("/v1/documents/{name}/diff", Need::ReadData, "What differs between two versions", diff)
+            Route::get("/v1/documents/{name}/diff", Need::ReadData, "Compare two versions of a document", diff)
                 .touching(Touches::Document)
                 .described(describe_diff),
-            Route::post(
-                "/v1/seal/reset",
-                Need::Admin,
-                "Take the seal of documents back to the present, after wrong clocks",
-                reset_seal,
-            )
-            .described(|| {
-                describe::plain(&[
-                    (204, "Done", Content::Nothing),
-                    (409, "An update is not finished", Content::Problem),
-                    (504, "Whether it took effect is unknown", Content::Problem),
-                ])
-            })
-            .without_body(),
+            Route::post("/v1/seal/reset", Need::Admin, "Reset the document seal after a clock error", reset_seal)
+                .described(|| {
+                    describe::plain(&[
+                        (204, "The seal is reset to the present", Content::Nothing),
+                        (409, "An update is not finished", Content::Problem),
+                        (504, "Whether the request took effect is unknown", Content::Problem),
+                    ])
+                })
+                .without_body(),
         ],
         in_path: vec![
             parameter::path("name", "The document", Form::BUCKET_NAME, "tariff"),
@@ -137,28 +133,34 @@ pub(crate) async fn read(
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
     }
+
     let found = node.documents.in_force(&caller, &name, at_ms).await?;
     let seen = found.version.as_ref().map(|version| version.number);
     let is_final = found.is_final;
-    let mut response = answer(&node, &name, found, &headers).await?;
+    let mut response = in_force_response(&node, &name, found, &headers).await?;
     if at_ms.is_some() {
         response.headers_mut().insert(FINAL, header_value(&is_final.to_string()));
         return Ok(response);
     }
-    // A client that has a version hears of a removal at once. One without waits for the first version.
-    let is_known = response.status() == StatusCode::NOT_MODIFIED
+
+    // Wait only if the client is up to date. A client that has a version learns of a removal immediately, and a client
+    // without one waits for the first version.
+    let is_unchanged = response.status() == StatusCode::NOT_MODIFIED
         || (seen.is_none() && !headers.contains_key(header::IF_NONE_MATCH));
-    let Some(wait) = wait.filter(|_| is_known) else { return Ok(response) };
+    let wait = match wait {
+        Some(wait) if is_unchanged => wait,
+        _ => return Ok(response),
+    };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), response, async move {
         node.documents.changed(&caller, &name, seen, wait).await;
         node.control.recheck(&caller)?;
-        answer(&node, &name, node.documents.in_force(&caller, &name, None).await?, &headers).await
+        in_force_response(&node, &name, node.documents.in_force(&caller, &name, None).await?, &headers).await
     }))
 }
 
-async fn answer(node: &Node, name: &str, found: InForce, request: &HeaderMap) -> Result<Response, Problem> {
+async fn in_force_response(node: &Node, name: &str, found: InForce, request: &HeaderMap) -> Result<Response, Problem> {
     let mut response = match &found.version {
-        Some(version) => body_of(node, version, request).await?,
+        Some(version) => version_response(node, version, request).await?,
         None => Problem::new(
             StatusCode::NOT_FOUND,
             "no_version",
@@ -172,7 +174,7 @@ async fn answer(node: &Node, name: &str, found: InForce, request: &HeaderMap) ->
     Ok(response)
 }
 
-async fn body_of(node: &Node, version: &Version, request: &HeaderMap) -> Result<Response, Problem> {
+async fn version_response(node: &Node, version: &Version, request: &HeaderMap) -> Result<Response, Problem> {
     let etag = etag_of(version.number);
     let mut response = match &version.content {
         None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
@@ -190,7 +192,7 @@ pub(crate) async fn read_version(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    body_of(&node, &node.documents.version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
+    version_response(&node, &node.documents.version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
 }
 
 fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
@@ -228,10 +230,12 @@ pub(crate) async fn write(
             "send a document without Content-Encoding; nothing was changed",
         ));
     }
+
     let terms = terms(&query, &headers)?;
     let sent_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
     let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
+
     let mut notes = Vec::new();
     if name == routes::NAME {
         let missing = node.documents.missing_buckets(&node.documents.table_of(&content).await?);
@@ -239,6 +243,7 @@ pub(crate) async fn write(
             missing.iter().take(10).map(|bucket| format!("there is no bucket `{bucket}`; its rules answer 404")),
         );
     }
+
     let (number, is_new) = node.documents.put(&caller, &name, Some(content), terms).await?;
     let from_ms = node.documents.version(&caller, &name, number).await?.from_ms;
     let staged = node.documents.view(&caller, &name).await?.staged;
@@ -246,6 +251,7 @@ pub(crate) async fn write(
     notes.extend(
         later.map(|other| format!("version {} is staged, and replaces this one at {}", other.version, other.from)),
     );
+
     let receipt = DocumentReceipt { name, version: number, from: tick_text(from_ms), staged, notes };
     let status = if is_new && number == 1 { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, [(header::ETAG, etag_of(number))], Json(receipt)).into_response())
@@ -297,7 +303,7 @@ async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Calle
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn reading(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
+fn describe_get(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
         (400, "A parameter is invalid", Content::Problem),
         (404, "There is no such document or version", Content::Problem),
@@ -309,54 +315,57 @@ fn reading(parameters: &[Parameter], responses: &[describe::Answer]) -> Describe
 const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "at",
-        "What held then. `Ringfort-Final` says whether that answer can still change",
+        "Read the version in force at this time. `Ringfort-Final` indicates whether the result can still change",
         Form::TIME,
         "2026-12-18T14:05:00Z",
     ),
-    parameter::query("wait", "Wait up to 5m for another version than that of `If-None-Match`", Form::DURATION, "1s"),
+    parameter::query("wait", "Wait up to 5m for a version that differs from `If-None-Match`", Form::DURATION, "1s"),
     parameter::header("If-None-Match", "The ETag that the client has", Form::TextUpTo(64), "\"42\""),
 ];
 
 pub(crate) fn describe_read() -> Described {
     let found = (
         200,
-        "The body. `ETag` is its version, `Ringfort-From` its time, `Ringfort-Next` what is staged",
+        "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
         Content::Stored,
     );
-    reading(READ_PARAMETERS, &[found, (304, "That version is still in force", Content::Nothing)])
+    describe_get(READ_PARAMETERS, &[found, (304, "The client's version is still in force", Content::Nothing)])
 }
 
 pub(crate) fn describe_version() -> Described {
-    reading(&[], &[(200, "The body", Content::Stored)])
+    describe_get(&[], &[(200, "The body of this version", Content::Stored)])
 }
 
 const VERSIONS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` of the page before", Form::AtLeast(1), "42"),
-    parameter::query("limit", "Versions of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("before", "`next` from the previous page", Form::AtLeast(1), "42"),
+    parameter::query("limit", "Maximum versions per page", Form::UpTo(LIST_PAGE_MAX), "100"),
 ];
 
 pub(crate) fn describe_versions() -> Described {
-    reading(VERSIONS_PARAMETERS, &[(200, "The highest number first", Content::json::<VersionsView>())])
+    describe_get(
+        VERSIONS_PARAMETERS,
+        &[(200, "A page of versions, highest number first", Content::json::<VersionsView>())],
+    )
 }
 
 const DIFF_PARAMETERS: &[Parameter] = &[
-    parameter::query("old", "A version [default: the one that `new` replaces]", Form::AtLeast(1), "42"),
-    parameter::query("new", "A version [default: the highest that is not cancelled]", Form::AtLeast(1), "43"),
+    parameter::query("old", "The base version [default: the one that `new` replaces]", Form::AtLeast(1), "42"),
+    parameter::query("new", "The version to compare [default: the highest not cancelled]", Form::AtLeast(1), "43"),
 ];
 
 pub(crate) fn describe_diff() -> Described {
-    reading(DIFF_PARAMETERS, &[(200, "A unified diff; empty where both are equal", Content::Text)])
+    describe_get(DIFF_PARAMETERS, &[(200, "A unified diff; empty if the versions are equal", Content::Text)])
 }
 
 pub(crate) fn describe_cancel() -> Described {
-    describe::removed().with(&[(409, "Its time has come", Content::Problem)])
+    describe::removed().with(&[(409, "The version has already taken effect", Content::Problem)])
 }
 
 const FROM_TIME: Parameter =
     parameter::query("from", "When the change takes effect [default: at once]", Form::TIME, "2036-12-20T01:00:00Z");
 const IF_MATCH: Parameter = parameter::header(
     "If-Match",
-    "The version in force, or the latest staged one. Needed while one is staged",
+    "The version in force, or the latest staged version. Required while a version is staged",
     Form::TextUpTo(64),
     "\"42\"",
 );
@@ -374,9 +383,9 @@ pub(crate) fn describe_remove() -> Described {
 
 pub(crate) fn describe_write() -> Described {
     describe_remove().taking(&[EMPTY]).without(&[204]).with(&[
-        (200, "The new version, or the one that has this body already", Content::json::<DocumentReceipt>()),
+        (200, "The new version, or the existing version with the same body", Content::json::<DocumentReceipt>()),
         (201, "The first version", Content::json::<DocumentReceipt>()),
-        (408, "The body came too slowly", Content::Problem),
+        (408, "Reading the request body timed out", Content::Problem),
         (413, "The body is too large", Content::Problem),
     ])
 }

@@ -1,4 +1,4 @@
-//! What a file of handlers declares: each route's row with its OpenAPI text.
+//! The types with which each handler module declares its routes and their OpenAPI descriptions.
 
 use crate::describe::Described;
 use crate::parameter::Parameter;
@@ -7,7 +7,7 @@ use ringfort_http::route::Route;
 /// The routes of one file. [`crate::routes`] lists these.
 pub(crate) struct Routes {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// What the names in braces mean in these routes, beside [`crate::parameter::IN_ANY_PATH`].
+    /// The path parameters of these routes, in addition to [`crate::parameter::IN_ANY_PATH`].
     pub(crate) in_path: Vec<Parameter>,
 }
 
@@ -39,7 +39,8 @@ impl Endpoint {
     }
 }
 
-/// Whether only the router knows this path: it is another one with an empty key.
+/// Whether `path` is the empty-key variant of another route. The router needs such paths, but the OpenAPI document
+/// omits them.
 #[must_use]
 pub fn is_empty_key(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP)

@@ -1,5 +1,5 @@
-//! `/v1/events` streams server-sent events. It replays those after the caller's last one, then follows. The stream ends
-//! when the node stops or the caller loses access.
+//! `/v1/events` streams cluster events as server-sent events. It replays the events after `Last-Event-ID`, then sends
+//! new ones. The stream ends when the node stops or the caller loses access.
 
 use std::convert::Infallible;
 
@@ -28,13 +28,8 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(
-                "/v1/events",
-                Need::Observe,
-                "What happened in the cluster, as this node sees it; server-sent events",
-                events,
-            )
-            .described(describe_events),
+            Route::get("/v1/events", Need::Observe, "Stream cluster events as this node sees them", events)
+                .described(describe_events),
         ],
         in_path: Vec::new(),
     }
@@ -52,7 +47,7 @@ struct Stream {
     follows: bool,
     begun: bool,
     ended: bool,
-    _place: Permit,
+    _permit: Permit,
 }
 
 pub async fn events(
@@ -67,22 +62,24 @@ pub async fn events(
         Some("false") => false,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`follow` is true or false")),
     };
-    let place = node.permits.enter_events(&caller)?;
+
+    let permit = node.permits.enter_events(&caller)?;
     let after = headers.get("last-event-id").map(|id| id.to_str().ok().and_then(EventId::parse));
-    // What is no id of ours is one of which nothing is known.
+    // Treat a malformed id like an unknown one, so that the client gets a `missed` event.
     let after = after.map(|id| id.unwrap_or(EventId { node: node.cluster.who.node, start: 0, seq: u64::MAX }));
+
     let events = node.timeline.new_events();
     let beat = node.sampler.beat();
-    let stream = Stream { node, caller, after, events, beat, follows, begun: false, ended: false, _place: place };
-    let pieces = stream::unfold(stream, |mut stream| async {
-        let piece = stream.next().await?;
-        Some((Ok::<Bytes, Infallible>(piece.into()), stream))
+    let stream = Stream { node, caller, after, events, beat, follows, begun: false, ended: false, _permit: permit };
+    let chunks = stream::unfold(stream, |mut stream| async {
+        let chunk = stream.next().await?;
+        Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
     });
-    Ok(sse::answer(Body::from_stream(pieces)))
+    Ok(sse::answer(Body::from_stream(chunks)))
 }
 
 impl Stream {
-    /// What is to be sent next; `None` at the end.
+    /// Waits for the next chunk to send. Returns `None` at the end of the stream.
     async fn next(&mut self) -> Option<String> {
         if self.ended {
             return None;
@@ -94,53 +91,56 @@ impl Stream {
                 () = self.node.stopping.begun() => return None,
             }
         }
+
         self.ended = !self.follows;
         if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
+
         self.events.mark_unchanged();
-        // Also a sign of life.
-        let mut piece = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
+        // The SSE comment `: beat` serves as a keep-alive.
+        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
         self.begun = true;
         let following = self.node.timeline.events_after(self.after);
         self.after = Some(following.last);
-        write(&following, &mut piece);
-        Some(piece)
+        write(&following, &mut chunk);
+        Some(chunk)
     }
 }
 
-fn write(following: &Following, piece: &mut String) {
+fn write(following: &Following, chunk: &mut String) {
     if following.missed {
-        let text = "events before these are not known here: they are not kept any more, or were told by another node or \
-                    before a restart; ask /v1/members, /v1/ring and /v1/status for what is now";
-        piece.push_str(&format!("event: missed\ndata: {}\n\n", json!({ "text": text })));
+        let text = "events before these are not known here: they are no longer retained, or came from another node or \
+            from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";
+        chunk.push_str(&format!("event: missed\ndata: {}\n\n", json!({ "text": text })));
     }
     for event in &following.events {
         let data = serde_json::to_string(event).unwrap_or_default();
-        piece.push_str(&format!("id: {}\nevent: {}\ndata: {data}\n\n", event.id, event.kind));
+        chunk.push_str(&format!("id: {}\nevent: {}\ndata: {data}\n\n", event.id, event.kind));
     }
 }
 
 const EVENTS_PARAMETERS: &[Parameter] = &[
-    parameter::query("follow", "false: end behind what is kept", Form::TRUE_OR_FALSE, "false"),
+    parameter::query("follow", "If false, end the stream after the retained events", Form::TRUE_OR_FALSE, "false"),
     parameter::header(
         "Last-Event-ID",
-        "Only events behind this one [default: all that are kept]",
+        "Only events after this one [default: all retained events]",
         Form::TextUpTo(64),
         "1.3.42",
     ),
 ];
 
 fn describe_events() -> Described {
-    let told = "Each event with an `id`, its kind as `event`, and as `data` a document with `id`, `kind`, `at`, `node` (null where \
-                it is about none), `code` (of an alarm) and `text`. Kinds: node_started, member_joined, member_moved, member_up, \
-                member_suspect, member_down, member_stopping, member_gone, member_leaving, member_removed, member_drained, \
-                member_undrained, plan_staged, plan_cleared, layout_committed, layout_phase, layout_at_rest, crash, \
-                alarm_raised, alarm_cleared; more may come. `missed` has no id: there was more than what follows. A comment every few \
-                seconds is a sign of life";
+    let description = "Server-sent events. Each has an `id`, its kind as `event`, and JSON `data` with `id`, `kind`, \
+        `at`, `node` (null if it concerns no node), `code` (for alarms) and `text`. Kinds: node_started, \
+        member_joined, member_moved, member_up, member_suspect, member_down, member_stopping, member_gone, \
+        member_leaving, member_removed, member_drained, member_undrained, plan_staged, plan_cleared, \
+        layout_committed, layout_phase, layout_at_rest, crash, alarm_raised, alarm_cleared; more may be added. \
+        `missed` has no id, and means that earlier events are unavailable. A keep-alive comment is sent every few \
+        seconds";
     let responses = [
-        (200, told, Content::Events),
-        (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
+        (200, description, Content::Events),
+        (503, "Too many streams are open, or the node is stopping", Content::Problem),
     ];
     describe::plain(&responses).taking(EVENTS_PARAMETERS)
 }

@@ -1,4 +1,4 @@
-//! `/v1/fleets`: devices with tokens of their own, and the ids that are blocked.
+//! `/v1/fleets` manages fleets, whose devices each have their own token, and blocks single devices.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -22,45 +22,39 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
 
-const FLEET_PARAM: Param = Param::at(ONE);
+const FLEET_PARAM: Param = Param::at(FLEET_PATH);
 const DEVICE_PARAM: Param = Param::at("/v1/fleets/{name}/devices/{id}");
 
-const ONE: &str = "/v1/fleets/{name}";
+const FLEET_PATH: &str = "/v1/fleets/{name}";
 const AFTER: Parameter =
-    parameter::query("after", "The `next` of the page before", Form::TextUpTo(ID_BYTES_MAX), "meter-7");
-const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
+    parameter::query("after", "`next` from the previous page", Form::TextUpTo(ID_BYTES_MAX), "meter-7");
+const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
+    MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/fleets", Need::Admin, "All fleets", list).described(|| describe::ok::<Fleets>("By name")),
-            Route::get(ONE, Need::Admin, "One fleet", show)
-                .described(|| describe_read::<FleetView>("Its keys and patterns")),
-            Route::put(ONE, Need::Admin, "Create a fleet, or replace its definition; blocked ids stay blocked", define)
+            Route::get("/v1/fleets", Need::Admin, "List fleets", list)
+                .described(|| describe::ok::<Fleets>("All fleets, sorted by name")),
+            Route::get(FLEET_PATH, Need::Admin, "Get a fleet", show)
+                .described(|| describe_read::<FleetView>("The fleet's public keys and access patterns")),
+            Route::put(FLEET_PATH, Need::Admin, "Create or replace a fleet; blocked devices stay blocked", define)
                 .described(|| {
                     describe::made::<Document, FleetView>(
                         json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
                     )
                 }),
-            Route::delete(ONE, Need::Admin, "Remove a fleet; its data stays", remove).described(describe::removed),
-            Route::post("/v1/fleets/{name}/block", Need::Admin, "Shut devices out", block).described(describe_block),
-            Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Let devices in again", block)
-                .described(describe_block),
-            Route::get("/v1/fleets/{name}/blocked", Need::Admin, "The blocked ids", blocked)
-                .described(|| describe_read::<BlockedDevices>("Up to 1,000, in order").taking(&[AFTER])),
-            Route::get(
-                "/v1/fleets/{name}/devices/{id}",
-                Need::Admin,
-                "One device: its keys, and whether it is present or blocked",
-                device,
-            )
-            .described(|| {
-                describe_read::<DeviceView>("Any valid id is a device").with(&[(
-                    422,
-                    "The id breaks its rule",
-                    Content::Problem,
-                )])
-            }),
+            Route::delete(FLEET_PATH, Need::Admin, "Remove a fleet, keeping its data", remove)
+                .described(describe::removed),
+            Route::post("/v1/fleets/{name}/block", Need::Admin, "Block devices", block).described(describe_block),
+            Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Unblock devices", block).described(describe_block),
+            Route::get("/v1/fleets/{name}/blocked", Need::Admin, "List blocked device ids", blocked)
+                .described(|| describe_read::<BlockedDevices>("Up to 1,000 ids, sorted").taking(&[AFTER])),
+            Route::get("/v1/fleets/{name}/devices/{id}", Need::Admin, "Get a device's keys and status", device)
+                .described(|| {
+                    describe_read::<DeviceView>("The device, and whether it is present or blocked; any valid id works")
+                        .with(&[(422, "The device id is invalid", Content::Problem)])
+                }),
         ],
         in_path: vec![
             parameter::path("name", "The fleet", Form::BUCKET_NAME, "meters"),
@@ -134,7 +128,8 @@ async fn block(
 async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
     let query = parameter::parse(&uri, &[AFTER])?;
     let (ids, more) = node.fleets.blocked(&name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
-    Ok(Json(BlockedDevices { next: ids.last().filter(|_| more).cloned(), ids }))
+    let next = if more { ids.last().cloned() } else { None };
+    Ok(Json(BlockedDevices { ids, next }))
 }
 
 async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
@@ -144,7 +139,7 @@ async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, 
 fn describe_read<T: JsonSchema>(meaning: &'static str) -> Described {
     describe::plain(&[
         (200, meaning, Content::json::<T>()),
-        (400, "A name or a parameter is not understood", Content::Problem),
+        (400, "A name or a parameter is invalid", Content::Problem),
         (404, "There is no such fleet", Content::Problem),
     ])
 }

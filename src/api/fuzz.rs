@@ -10,7 +10,7 @@ use crate::headers::{content_type, header_value};
 use crate::kv::{WRITE_PARAMETERS, options};
 use crate::value::is_executable;
 
-/// Reads what a request says beside its key and body, without a node.
+/// Parses a request's query and headers as the handlers do, without a node.
 pub fn read_request(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
         .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));

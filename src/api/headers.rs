@@ -8,11 +8,11 @@ use ringfort_proto::kv::object::{check_content_type, coding};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// Bytes in an `Idempotency-Key`: two UUIDs and a prefix.
+/// The maximum length of an `Idempotency-Key`: enough for two UUIDs and a prefix.
 pub(crate) const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// The causal context of a read, for the write that is based on it.
 pub const CONTEXT: HeaderName = HeaderName::from_static("ringfort-context");
-/// Names an operation over retries.
+/// Identifies an operation across retries.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Option<&'h str>, Problem> {
@@ -20,7 +20,7 @@ pub(crate) fn text<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Result<Opti
     headers.get(name).map(|value| value.to_str().map_err(|_invalid| bad())).transpose()
 }
 
-/// The type of a value and how its bytes are coded, as they are stored.
+/// Joins `Content-Type` and `Content-Encoding` into the form that is stored with a value.
 pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     let content_type = text(headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     check_content_type(content_type).map_err(NodeError::from)?;
@@ -36,29 +36,31 @@ pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
     Ok(())
 }
 
-/// One caller's keys are not another's: a user and a token may have one name, so it counts how they came in as well.
+/// Returns the `Idempotency-Key` prefixed with the caller's identity, so that different callers' keys never collide.
+/// The prefix includes the authentication method, because a user and a token may have the same name.
 pub(crate) fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
-    // The gate has put it there.
+    // `caller` comes from the request's extensions, where `http::gate` has inserted it.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else { return Ok(None) };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
         let detail = format!("an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes");
         return Err(Problem::bad_request("bad_idempotency_key", detail));
     }
+
     let device = match (&caller.device, &caller.share) {
         (Some(device), _) => format!("/{}", device.id),
         (None, Some(share)) if caller.is_app() => format!("/{}", share.number()),
         (None, _) => String::new(),
     };
-    // The number that the audit chains too: it never changes.
+    // The number of `via` is stable across releases, because the audit's hash chain includes it too.
     Ok(Some([&[caller.via as u8], caller.name.as_bytes(), device.as_bytes(), b"\0", key.as_bytes()].concat()))
 }
 
-/// Header values come from checked input or from us.
+/// Converts text to a header value. The fallback should never apply, because `text` is validated or generated here.
 pub(crate) fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_str(text).unwrap_or_else(|_invalid| HeaderValue::from_static("application/octet-stream"))
 }
 
-/// The members of a header that is a list, from all its lines.
+/// Returns the items of a comma-separated header, from all its occurrences.
 pub(crate) fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
     let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()

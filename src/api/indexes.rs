@@ -23,23 +23,24 @@ use ringfort_http::path::Param;
 use ringfort_proto::kv::index::Definition;
 
 const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
-const INDEX_PARAM: Param = Param::at(ONE);
+const INDEX_PARAM: Param = Param::at(INDEX_PATH);
 
-const ALL: &str = "/v1/buckets/{name}/indexes";
-const ONE: &str = "/v1/buckets/{name}/indexes/{index}";
+const INDEXES_PATH: &str = "/v1/buckets/{name}/indexes";
+const INDEX_PATH: &str = "/v1/buckets/{name}/indexes/{index}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(ALL, Need::ReadData, "The indexes of a bucket", list)
+            Route::get(INDEXES_PATH, Need::ReadData, "List a bucket's indexes", list)
                 .touching(Touches::Definition)
                 .described(describe_read::<Indexes>),
-            Route::get(ONE, Need::ReadData, "One index, and how far it is built", show)
+            Route::get(INDEX_PATH, Need::ReadData, "Get an index and its build progress", show)
                 .touching(Touches::Definition)
                 .described(describe_read::<IndexView>),
-            Route::put(ONE, Need::Data, "Make or replace an index; it is built in the background", define)
+            Route::put(INDEX_PATH, Need::Data, "Create or replace an index; it is built in the background", define)
                 .described(|| describe::made::<Definition, IndexView>(json!({ "field": "/country", "type": "text" }))),
-            Route::delete(ONE, Need::Data, "Remove an index; the values stay", remove).described(describe::removed),
+            Route::delete(INDEX_PATH, Need::Data, "Remove an index, keeping the values", remove)
+                .described(describe::removed),
         ],
         in_path: vec![
             parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
@@ -92,8 +93,8 @@ async fn remove(
 
 fn describe_read<T: JsonSchema>() -> Described {
     describe::plain(&[
-        (200, "With the progress of each machine", Content::json::<T>()),
-        (400, "A name is not understood", Content::Problem),
+        (200, "The definition of each index, and its build progress on each machine", Content::json::<T>()),
+        (400, "A name is invalid", Content::Problem),
         (404, "There is no such bucket or index", Content::Problem),
     ])
 }

@@ -1,4 +1,4 @@
-//! `/v1/kv`: values, one at a time.
+//! `/v1/kv` reads, writes and deletes single values.
 
 use axum::Json;
 use axum::body::Body;
@@ -12,7 +12,7 @@ use crate::describe::{Content, Described};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::{CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, check_whole, content_type, header_value, idempotency, text};
 use crate::parameter::{self, Form, Parameter};
-use crate::value::{AGE_MS, Siblings, absent, all, one_of, siblings};
+use crate::value::{AGE_MS, Siblings, absent, read_response, sibling_response, siblings};
 use crate::{changes, describe, ranges};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
@@ -36,7 +36,7 @@ use ringfort_runtime::telemetry::Operation;
 
 /// A value's path, as axum matches it.
 pub(crate) const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
-/// The same with nothing behind the slash: an empty key.
+/// The path of an empty key, which [`KV_KEY`] does not match.
 pub(crate) const KV_EMPTY: &str = "/v1/kv/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
@@ -47,12 +47,12 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Key)
                 .answered_by(|node, request| Box::pin(read(State(node), request).map(IntoResponse::into_response)))
                 .described(describe_read),
-            Route::put(KV_KEY, Need::WriteValues, "Store a value; answers when it is on disk", write)
+            Route::put(KV_KEY, Need::WriteValues, "Store a value; responds once it is on disk", write)
                 .counted_as(Operation::Put)
                 .touching(Touches::Key)
                 .answered_by(|node, request| Box::pin(write(State(node), request).map(IntoResponse::into_response)))
                 .described(describe_write),
-            Route::delete(KV_KEY, Need::WriteValues, "Delete a value; answers when that is on disk", remove)
+            Route::delete(KV_KEY, Need::WriteValues, "Delete a value; responds once the deletion is on disk", remove)
                 .counted_as(Operation::Delete)
                 .touching(Touches::Key)
                 .answered_by(|node, request| Box::pin(remove(State(node), request).map(IntoResponse::into_response)))
@@ -84,29 +84,32 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         Some(_) => return Err(Problem::bad_request("bad_parameter", "consistency is local, quorum or all")),
     };
     let options = ReadOptions { r: query.number("r")?, consistency };
+
     if let Some(wait) = long_poll::wanted(&query, request.headers())? {
         let is_plain = options == ReadOptions::default() && query.bytes("sibling").is_none();
-        let head = request.headers().clone();
+        let headers = request.headers().clone();
         let is_required = query.bytes("wait").is_some();
         let caller = request.extensions().get::<Caller>().cloned();
-        match caller.filter(|_| is_plain) {
-            Some(caller) => {
-                return Box::pin(changes::poll(node, caller, (bucket, key), head, (wait, is_required))).await;
+        match caller {
+            Some(caller) if is_plain => {
+                return Box::pin(changes::poll(node, caller, (bucket, key), headers, (wait, is_required))).await;
             }
-            None if is_required => {
+            _ if is_required => {
                 return Err(Problem::bad_request("bad_parameter", "`wait` goes with no other parameter"));
             }
-            None => {}
+            _ => {}
         }
     }
+
     let found = node.keys.get(&bucket, &key, options).await?;
     let Some(value) = found else { return Err(absent()) };
     let mut response = match query.number::<usize>("sibling")? {
-        Some(number) => one_of(&value, number)?,
-        None => all(&value, request.headers())?,
+        Some(number) => sibling_response(&value, number)?,
+        None => read_response(&value, request.headers())?,
     };
+
     if consistency == Consistency::Local && node.keys.key_owners(&bucket, &key)?.owners.len() == 1 {
-        // The only owner's answer is never stale. How old one of several may be, nobody measures yet: nothing is claimed.
+        // A sole replica is never stale. With several replicas staleness is not measured, so the header is omitted.
         response.headers_mut().insert(AGE_MS, HeaderValue::from_static("0"));
     }
     Ok(response)
@@ -118,6 +121,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     let options = options(&parameter::parse(&parts.uri, WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let content_type = content_type(&parts.headers)?;
     check_whole(&parts.headers)?;
+
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     match node.keys.put(&bucket, key.clone(), action, options).await {
@@ -137,7 +141,7 @@ pub async fn write(State(node): State<Node>, request: Request) -> Result<Respons
     }
 }
 
-/// Like [`Json`], whose small buffer would grow in every write.
+/// Serializes a write receipt like [`Json`], but preallocates: the buffer of `Json` would have to grow on every write.
 fn receipt_response(receipt: &Receipt) -> Response {
     let mut json = Vec::with_capacity(256 + receipt.context.len());
     serde_json::to_writer(&mut json, receipt).unwrap_or_else(|error| unreachable!("a receipt is JSON: {error}"));
@@ -146,12 +150,12 @@ fn receipt_response(receipt: &Receipt) -> Response {
     response
 }
 
-/// The gate has checked that the caller reaches the key, but only for a write.
+/// Whether a writer may also read the key. The gate has checked only write access.
 fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
     caller.may_at(Need::ReadValues, bucket, key)
 }
 
-/// A refusal with what the writer has to merge. Where that cannot be read now, the refusal alone.
+/// Adds the siblings that the writer must merge to `problem`. If they cannot be read, returns `problem` unchanged.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
     match node.keys.get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => problem.with_members(json!(siblings(&value))),
@@ -171,6 +175,7 @@ pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller
     if if_none_match.is_some_and(|value| value.trim() != "*") {
         return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
     }
+
     let etags =
         text(headers, &header::IF_MATCH)?.map(|list| list.split(',').map(|one| one.trim().to_owned()).collect());
     Ok(WriteOptions {
@@ -183,7 +188,7 @@ pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller
     })
 }
 
-/// The keys that a list is asked for, and how many of them.
+/// Parses the key range and the page size of a list request.
 pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => return Err(Problem::bad_request("bad_parameter", "give after or after_b64, not both")),
@@ -197,33 +202,36 @@ pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
 }
 
 pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
-    let limit = Some(query.number("limit")?.unwrap_or(max)).filter(|limit| (1..=max).contains(limit));
-    limit.ok_or_else(|| Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")))
+    let limit = query.number("limit")?.unwrap_or(max);
+    if !(1..=max).contains(&limit) {
+        return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")));
+    }
+    Ok(limit)
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "r",
-        "Replicas that must agree; may only raise the bucket's number. A strong bucket ignores it",
+        "Read quorum; may only raise the bucket's `r`. A strong bucket ignores it",
         Form::REPLICAS,
         "2",
     ),
     parameter::query(
         "consistency",
-        "Who must agree; local is this node alone. A strong bucket ignores it: every read is linearizable",
+        "Which replicas must agree; `local` is this node alone. Ignored by strong buckets, which are linearizable",
         Form::OneOf(&["local", "quorum", "all"]),
         "quorum",
     ),
-    parameter::query("sibling", "Which of several concurrent values, from 0", Form::AtLeast(0), "0"),
+    parameter::query("sibling", "Select one of several concurrent values, counted from 0", Form::AtLeast(0), "0"),
     parameter::query(
         "wait",
-        "Wait up to 5m for another value than that of `If-None-Match`; without it, for any value",
+        "Wait up to 5m for a value that differs from `If-None-Match`, or for any value if that header is absent",
         Form::DURATION,
         "1s",
     ),
     parameter::header(
         "If-None-Match",
-        "ETags: 304 where one still fits",
+        "Respond with 304 if one of these ETags matches",
         Form::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
@@ -233,12 +241,12 @@ fn describe_read() -> Described {
     let responses = [
         (
             200,
-            "The value. `Ringfort-Expires-In-Ms` says when its TTL ends. `Ringfort-Unavailable-Fields` names the strong fields \
-             of a record that it lacks",
+            "The value. `Ringfort-Expires-In-Ms` is its remaining TTL. `Ringfort-Unavailable-Fields` lists a record's \
+             strong fields that could not be read",
             Content::Stored,
         ),
         (300, "Several concurrent values; `sibling` picks one", Content::json::<Siblings>()),
-        (304, "The value is still the one with this ETag", Content::Nothing),
+        (304, "The value still matches `If-None-Match`", Content::Nothing),
         (400, "The key or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket or value", Content::Problem),
         (
@@ -248,7 +256,7 @@ fn describe_read() -> Described {
         ),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (422, "A parameter is out of range", Content::Problem),
-        (500, "What is stored for this key is damaged", Content::Problem),
+        (500, "The stored data for this key is corrupt", Content::Problem),
     ];
     ranges::describe(describe::plain(&responses).taking(READ_PARAMETERS))
 }
@@ -263,38 +271,38 @@ fn describe_delete() -> Described {
 
 pub(crate) const W: Parameter = parameter::query(
     "w",
-    "Replicas that must be on disk; may only raise the bucket's number, and not that of a strong bucket",
+    "Write quorum; may only raise the bucket's `w`, and not in a strong bucket",
     Form::REPLICAS,
     "2",
 );
 pub(crate) const TTL: Parameter =
     parameter::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", Form::DURATION, "1h");
-pub(crate) const BASED_ON: Parameter = parameter::header(
+pub(crate) const CONTEXT_HEADER: Parameter = parameter::header(
     "Ringfort-Context",
-    "The context of the read that this is based on. A strong bucket ignores it",
+    "The causal context of the read that this write is based on. A strong bucket ignores it",
     Form::TextUpTo(12 * 1024),
     "AQEB",
 );
 pub(crate) const ONCE: Parameter = parameter::header(
     "Idempotency-Key",
-    "The same for every retry of one operation",
+    "Identifies the operation; send the same key with every retry",
     Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX })),
     "order-1",
 );
 pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
     W,
     TTL,
-    BASED_ON,
+    CONTEXT_HEADER,
     ONCE,
     parameter::header(
         "If-Match",
-        "Only where one of these ETags fits. Only a strong bucket makes this a compare-and-set across all nodes",
+        "Write only if one of these ETags matches. This is a cluster-wide compare-and-set only in a strong bucket",
         Form::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
     parameter::header(
         "If-None-Match",
-        "`*`: only where no value is. Only a strong bucket ensures one winner across all nodes",
+        "`*`: write only if the key has no value. Only a strong bucket ensures one winner across all nodes",
         Form::TextUpTo(16),
         "*",
     ),
@@ -302,18 +310,18 @@ pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
 
 pub(crate) fn written() -> Described {
     describe::plain(&[
-        (200, "On disk. In a strong bucket, the answer to a PUT has the new `ETag`", Content::json::<Receipt>()),
+        (200, "The write is on disk. In a strong bucket, a PUT returns the new `ETag`", Content::json::<Receipt>()),
         (400, "The key, the context or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
-        (408, "The body came too slowly", Content::Problem),
+        (408, "Reading the request body timed out", Content::Problem),
         (
             409,
             "The bucket takes no values, the idempotency key was used for another request, or there are too many \
              siblings",
             Content::Problem,
         ),
-        (412, "The condition does not hold; nothing was changed", Content::Problem),
-        (413, "The value is larger than 1 MiB, or all values of the key are together", Content::Problem),
+        (412, "The precondition failed; nothing was changed", Content::Problem),
+        (413, "The value exceeds 1 MiB, or the key's siblings together are too large", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
         (
             422,
@@ -322,19 +330,21 @@ pub(crate) fn written() -> Described {
         ),
         (428, "A deletion needs the context of a read", Content::Problem),
         (429, "Too many idempotency keys for this key", Content::Problem),
-        (500, "What is stored for this key is damaged", Content::Problem),
+        (500, "The stored data for this key is corrupt", Content::Problem),
         (504, "Whether the write is stored is unknown; it may still take effect later", Content::Problem),
         (507, "The disk is full; nothing was stored", Content::Problem),
     ])
 }
 
-pub(crate) const PREFIX: Parameter = parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(1024), "ED");
+pub(crate) const PREFIX: Parameter =
+    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(1024), "ED");
 pub(crate) const AFTER: Parameter =
-    parameter::query("after", "Only keys behind this one, in byte order", Form::TextUpTo(1024), "EDDF");
+    parameter::query("after", "Only keys after this one, in byte order", Form::TextUpTo(1024), "EDDF");
 pub(crate) const AFTER_B64: Parameter = parameter::query(
     "after_b64",
-    "The same as base64, for keys that are not UTF-8; not both",
+    "`after` in base64, for keys that are not UTF-8; cannot be combined with `after`",
     Form::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
     "RURE",
 );
-pub(crate) const LIMIT: Parameter = parameter::query("limit", "Keys of a page", Form::UpTo(LIST_PAGE_MAX), "100");
+pub(crate) const LIMIT: Parameter =
+    parameter::query("limit", "Maximum keys per page", Form::UpTo(LIST_PAGE_MAX), "100");

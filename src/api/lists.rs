@@ -1,4 +1,4 @@
-//! `GET /v1/kv/{bucket}`: pages of keys, in their own order or in that of an index.
+//! `GET /v1/kv/{bucket}` lists keys page by page, in byte order or in the order of an index.
 
 use axum::Extension;
 use axum::extract::State;
@@ -67,7 +67,7 @@ pub struct ListRow {
     pub at: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
-    /// With values: when the first of their TTLs ends.
+    /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
     // Serde cannot read raw JSON through `flatten`, so a reader parses the row as a `Reading` too.
@@ -77,7 +77,7 @@ pub struct ListRow {
     pub siblings: Vec<Reading>,
 }
 
-/// As text, or else as base64.
+/// Returns `(text, None)` if the bytes are UTF-8, and otherwise `(None, base64)`.
 pub(crate) fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
     String::from_utf8(bytes)
         .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
@@ -100,7 +100,7 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
-    // Before the read, so that no value ends between the read and its row.
+    // Take the time before the read, so that no value expires between being read and being rendered.
     let now_ms = time::wall_ms();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
         let mut found = node.indexes.query(&bucket, &by_index(index, &query)?).await?;
@@ -111,12 +111,13 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         let next = found.next.take().map(spelled).unwrap_or_default();
         (found, next)
     };
-    // Nothing after a position is the end of a list, or a poll for new keys.
-    let goes_on = ["after", "after_b64"].iter().any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
+
+    // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is counted separately.
+    let has_cursor = ["after", "after_b64"].iter().any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
     let index = query.text("index")?;
     let remark = Remark {
         activity: index.map(|_| "queries"),
-        result: found.rows.is_empty().then_some(if goes_on { NOTHING_NEW } else { EMPTY }),
+        result: found.rows.is_empty().then_some(if has_cursor { NOTHING_NEW } else { EMPTY }),
         detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
     };
 
@@ -131,28 +132,31 @@ async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Probl
             "`equals` and `starts` need an `index`; for keys use `prefix`",
         ));
     }
+
     let (mut range, limit) = kv::range(query)?;
     if query.flag("reverse")? {
         let after = if range.after.is_empty() { vec![u8::MAX; KEY_BYTES_MAX + 1] } else { range.after };
         range = Range { after, way: Way::Back, ..range };
     }
+
     let [from, before] = ["from", "before"].map(|name| query.bytes(name).map(<[u8]>::to_vec));
     Ok(node.keys.list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
 }
 
 fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
-    let no_cursor =
+    let bad_cursor =
         || Problem::bad_request("bad_parameter", "with an `index`, `after` is the `next` of the page before");
     let cursor =
         |text| codec::from_base64url(text).filter(|it| it.len() <= POSITION_BYTES_MAX && index::key_of(it).is_some());
     let after = query
         .text("after")?
         .filter(|text| !text.is_empty())
-        .map(|text| cursor(text).ok_or_else(no_cursor))
+        .map(|text| cursor(text).ok_or_else(bad_cursor))
         .transpose()?;
     if query.bytes("after_b64").is_some() {
-        return Err(no_cursor());
+        return Err(bad_cursor());
     }
+
     let text = |name| Ok::<_, Problem>(query.text(name)?.map(str::to_owned));
     Ok(query::Query {
         index: index.to_owned(),
@@ -173,35 +177,35 @@ const PARAMETERS: &[Parameter] = &[
     kv::AFTER,
     kv::AFTER_B64,
     kv::LIMIT,
-    parameter::query("from", "Only keys from this one on; with `index`, values", Form::TextUpTo(KEY_BYTES_MAX), "EDDA"),
+    parameter::query(
+        "from",
+        "Inclusive lower bound on keys, or on values with `index`",
+        Form::TextUpTo(KEY_BYTES_MAX),
+        "EDDA",
+    ),
     parameter::query(
         "before",
-        "Only keys before this one; with `index`, values",
+        "Exclusive upper bound on keys, or on values with `index`",
         Form::TextUpTo(KEY_BYTES_MAX),
         "EDDZ",
     ),
-    parameter::query("reverse", "Begin with the last", Form::TRUE_OR_FALSE, "false"),
-    parameter::query("values", "Add the values; a page then ends after 4 MiB of them", Form::TRUE_OR_FALSE, "true"),
+    parameter::query("reverse", "List in descending order", Form::TRUE_OR_FALSE, "false"),
+    parameter::query("values", "Include values; a page then ends after 4 MiB of them", Form::TRUE_OR_FALSE, "true"),
     parameter::query(
         "index",
-        "Find keys by this index, in the order of its values. `after` is then a `next`",
+        "Find keys by this index, sorted by indexed value. `after` then takes `next` from the previous page",
         Form::TextUpTo(KEY_BYTES_MAX),
         "country",
     ),
     parameter::query("equals", "With `index`: only this value", Form::TextUpTo(KEY_BYTES_MAX), "DE"),
-    parameter::query(
-        "starts",
-        "With an `index` of texts: only values that begin so",
-        Form::TextUpTo(KEY_BYTES_MAX),
-        "D",
-    ),
+    parameter::query("starts", "With a text `index`: only values with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "D"),
 ];
 
 fn describe_list() -> Described {
-    describe::ok::<ListPage>("A page, in byte order").taking(PARAMETERS).with(&[
+    describe::ok::<ListPage>("A page of keys, in byte order or index order").taking(PARAMETERS).with(&[
         (404, "There is no such bucket or index", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
-        (422, "The index holds numbers, and a condition is none", Content::Problem),
-        (500, "What is stored is damaged", Content::Problem),
+        (422, "The index is numeric, but a condition is not a number", Content::Problem),
+        (500, "The stored data is corrupt", Content::Problem),
     ])
 }

@@ -1,5 +1,5 @@
-//! `/v1/logs`: the log of all nodes from any of them, by page or followed as server-sent events; and `/v1/log-level`, which
-//! changes what is logged for a time.
+//! `/v1/logs` serves the merged log of all nodes, page by page or as server-sent events. `/v1/log-level` changes a log
+//! level temporarily.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -32,35 +32,29 @@ use ringfort_proto::diagnostics::search::{Key, Level};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 
-/// Between two looks at the other nodes for who follows their log.
+/// How often the nodes are polled for new lines while a client follows the log.
 const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(
-                "/v1/logs",
-                Need::Observe,
-                "The log of all nodes in causal order, by page or followed as server-sent events",
-                show,
-            )
-            .described(describe_logs),
-            Route::post(
-                "/v1/log-level",
-                Need::Operate,
-                "Change what is logged of a part of the program, for a time",
-                set_level,
-            )
-            .described(|| {
-                let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
-                let responses = [
-                    (200, "Changed; nodes on which it is not are named", Content::json::<LevelChanged>()),
-                    (400, "Not JSON, or the node is invalid", Content::Problem),
-                    (422, "The target, the level or the time is out of range", Content::Problem),
-                ];
+            Route::get("/v1/logs", Need::Observe, "Read or follow the log of all nodes, in causal order", show)
+                .described(describe_logs),
+            Route::post("/v1/log-level", Need::Operate, "Change a module's log level temporarily", set_level)
+                .described(|| {
+                    let example = json!({ "target": "ringfort::store", "level": "debug", "for": "10m" });
+                    let responses = [
+                        (
+                            200,
+                            "The new level; `refused` lists nodes that did not apply it",
+                            Content::json::<LevelChanged>(),
+                        ),
+                        (400, "The body is not JSON, or the node is invalid", Content::Problem),
+                        (422, "The target, level or duration is out of range", Content::Problem),
+                    ];
 
-                describe::plain(&responses).document::<LevelDocument>(example)
-            }),
+                    describe::plain(&responses).document::<LevelDocument>(example)
+                }),
         ],
         in_path: Vec::new(),
     }
@@ -102,11 +96,11 @@ struct Stream {
     follower: Follower,
     begun: bool,
     silent: Vec<SilentView>,
-    _place: Permit,
+    _permit: Permit,
 }
 
-/// A search that cannot be made, as a refusal.
-fn refused(error: SearchError) -> Problem {
+/// Converts an invalid search into a 400 response.
+fn bad_search(error: SearchError) -> Problem {
     Problem::bad_request("bad_parameter", error.to_string())
 }
 
@@ -117,25 +111,26 @@ pub async fn show(
     uri: Uri,
 ) -> Result<Response, Problem> {
     let parsed = parameter::parse(&uri, SHOW_PARAMETERS)?;
-    let asked = logs::read(&node, &parsed)?;
+    let log_query = logs::read(&node, &parsed)?;
     if parsed.flag("follow")? {
-        return follow(node, caller, &headers, asked);
+        return follow(node, caller, &headers, log_query);
     }
-    let page = node.log_search.page(&asked).await.map_err(refused)?;
+    let page = node.log_search.page(&log_query).await.map_err(bad_search)?;
     Ok(Json(page).into_response())
 }
 
-fn follow(node: Node, caller: Caller, headers: &HeaderMap, asked: LogQuery) -> Result<Response, Problem> {
-    Filter::new(asked.search.clone(), asked.after, asked.before).map_err(refused)?;
+fn follow(node: Node, caller: Caller, headers: &HeaderMap, log_query: LogQuery) -> Result<Response, Problem> {
+    Filter::new(log_query.search.clone(), log_query.after, log_query.before).map_err(bad_search)?;
     let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
-    let place = node.permits.enter_events(&caller)?;
-    let follower = Follower::new(LogQuery { after: last.or(asked.after), before: None, ..asked });
-    let stream = Stream { node, caller, follower, begun: false, silent: Vec::new(), _place: place };
-    let pieces = stream::unfold(stream, |mut stream| async {
-        let piece = stream.next().await?;
-        Some((Ok::<Bytes, Infallible>(piece.into()), stream))
+    let permit = node.permits.enter_events(&caller)?;
+    let follower = Follower::new(LogQuery { after: last.or(log_query.after), before: None, ..log_query });
+    let stream = Stream { node, caller, follower, begun: false, silent: Vec::new(), _permit: permit };
+
+    let chunks = stream::unfold(stream, |mut stream| async {
+        let chunk = stream.next().await?;
+        Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
     });
-    Ok(sse::answer(Body::from_stream(pieces)))
+    Ok(sse::answer(Body::from_stream(chunks)))
 }
 
 impl Stream {
@@ -149,23 +144,24 @@ impl Stream {
         if !self.node.access.is_still_allowed(&self.caller, Need::Observe) {
             return None;
         }
+
         let page = self.follower.next(&self.node.log_search).await;
-        // A comment is a sign of life.
-        let mut piece = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
+        // The SSE comment `: beat` serves as a keep-alive.
+        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
         self.begun = true;
-        self.write(&page, &mut piece);
-        Some(piece)
+        self.write(&page, &mut chunk);
+        Some(chunk)
     }
 
-    fn write(&mut self, page: &LogPage, piece: &mut String) {
+    fn write(&mut self, page: &LogPage, chunk: &mut String) {
         if page.silent != self.silent {
             self.silent.clone_from(&page.silent);
             let data = json!(SilentEvent { silent: page.silent.clone() });
-            piece.push_str(&format!("event: silent\ndata: {data}\n\n"));
+            chunk.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
         for line in &page.lines {
             let data = serde_json::to_string(line).unwrap_or_default();
-            piece.push_str(&format!("id: {}\nevent: line\ndata: {data}\n\n", line.record.key()));
+            chunk.push_str(&format!("id: {}\nevent: line\ndata: {data}\n\n", line.record.key()));
         }
     }
 }
@@ -181,33 +177,30 @@ pub async fn set_level(
         Problem::unprocessable("out_of_range", "level: one of error, warn, info, debug and trace; nothing was changed")
     })?;
     let for_ms = query::ttl_ms("for", &document.lasts)?;
-    let named = match &document.node {
+    let node_name = match &document.node {
         None | Some(Value::Null) => None,
         Some(Value::String(name)) => Some(name.clone()),
         Some(other) => Some(other.to_string()),
     };
-    let on = logs::named(&node, named.as_deref())?;
+    let target_node = logs::named(&node, node_name.as_deref())?;
+
     tracing::info!(caller = &*caller.name, part = document.target, level = level.name(), "a level is to be changed");
-    let refused = node.log_search.set_level(&caller, on, &document.target, level, for_ms).await;
+    let refused = node.log_search.set_level(&caller, target_node, &document.target, level, for_ms).await;
     let refused = refused.map_err(|error| match error {
         LevelOrderError::Level(error) => Problem::unprocessable("out_of_range", error.to_string()),
         LevelOrderError::Node(error) => error.into(),
     })?;
+
     let refused = refused.into_iter().map(|(node, reason)| SilentNode { node, reason }).collect();
     Ok(Json(LevelChanged { target: document.target, level, for_ms, refused }))
 }
 
 const SHOW_PARAMETERS: &[Parameter] = &[
-    parameter::query("node", "Of this node, by number or name [default: all]", Form::TextUpTo(64), "2"),
-    parameter::query(
-        "level",
-        "This level and more important ones",
-        Form::Other(|| json!({ "enum": Level::ALL })),
-        "warn",
-    ),
+    parameter::query("node", "Only this node, by number or name [default: all]", Form::TextUpTo(64), "2"),
+    parameter::query("level", "The minimum severity", Form::Other(|| json!({ "enum": Level::ALL })), "warn"),
     parameter::query(
         "target",
-        "This part of the program and all under it",
+        "Only this module and its submodules",
         Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "ringfort::store",
     ),
@@ -219,29 +212,29 @@ const SHOW_PARAMETERS: &[Parameter] = &[
     ),
     parameter::query(
         "regex",
-        "Lines in which this expression fits the message, a field or a span",
+        "Lines whose message, field or span matches this regex",
         Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "no (lease|leader)",
     ),
-    parameter::query("since", "From then on: an instant, or how long ago", Form::TextUpTo(32), "10m"),
-    parameter::query("until", "Up to then", Form::TextUpTo(32), "2026-11-20T15:36:30Z"),
+    parameter::query("since", "Start time: a timestamp, or a duration before now", Form::TextUpTo(32), "10m"),
+    parameter::query("until", "End time, in the format of `since`", Form::TextUpTo(32), "2026-11-20T15:36:30Z"),
     parameter::query(
         "after",
-        "Lines behind this one, the oldest first: `next` or `newest` of a page",
+        "Return the oldest lines after this cursor, which is a page's `next` or `newest`",
         Form::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
     parameter::query(
         "before",
-        "Lines before this one, the newest of them: `next` of a page",
+        "Return the newest lines before this cursor, which is a page's `next`",
         Form::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
-    parameter::query("limit", "Lines at most", Form::UpTo(LOG_PAGE_LINES_MAX), "100"),
-    parameter::query("follow", "true: go on with new lines as server-sent events", Form::TRUE_OR_FALSE, "false"),
+    parameter::query("limit", "Maximum lines per page", Form::UpTo(LOG_PAGE_LINES_MAX), "100"),
+    parameter::query("follow", "If true, stream new lines as server-sent events", Form::TRUE_OR_FALSE, "false"),
     parameter::header(
         "Last-Event-ID",
-        "With follow: only lines behind this one",
+        "With `follow`: resume after this line",
         Form::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
@@ -251,11 +244,12 @@ fn describe_logs() -> Described {
     let responses = [
         (
             200,
-            "Lines of all nodes, the earliest first; nodes that did not answer are named, with who has their last lines. \
-             Followed: each line as an event `line` with an id, and `silent` when other nodes do not answer",
+            "Log lines, oldest first. `silent` lists the nodes that did not respond, and which node has their last \
+             lines. With `follow`, each line is a `line` event with an id, and a `silent` event reports changes to \
+             that list",
             Content::JsonOrEvents(describe::schema::<LogPage>()),
         ),
-        (503, "As many streams as may be are open, or the node is stopping", Content::Problem),
+        (503, "Too many streams are open, or the node is stopping", Content::Problem),
     ];
     describe::plain(&responses).taking(SHOW_PARAMETERS)
 }

@@ -1,4 +1,4 @@
-//! What an admin would otherwise need a shell on a machine for: its certificate and its restart.
+//! Uploads a machine's certificate and restarts a machine, so that an admin needs no shell on it.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -27,35 +27,36 @@ const CERTIFICATE: &str = "/v1/certificate";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(CERTIFICATE, Need::Admin, "Give this machine a certificate of your own for HTTPS", upload)
-                .described(|| {
+            Route::put(CERTIFICATE, Need::Admin, "Upload an HTTPS certificate for this machine", upload).described(
+                || {
                     let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
                     describe::made::<CertificateDocument, CertificateView>(example).without(&[201, 404])
-                }),
+                },
+            ),
             Route::delete(CERTIFICATE, Need::Admin, "Remove the uploaded certificate of this machine", remove)
                 .described(describe::removed),
             Route::post(
                 "/v1/members/{id}/restart",
                 Need::Operate,
-                "Restart a machine, if the others can serve without it",
+                "Restart a machine if it can be spared",
                 restart,
             )
             .described(|| {
                 describe::plain(&[
-                    (204, "It has begun to restart", Content::Nothing),
-                    (400, "The name is not understood", Content::Problem),
+                    (204, "The restart has begun", Content::Nothing),
+                    (400, "The name is invalid", Content::Problem),
                     (404, "There is no such machine", Content::Problem),
                     (
                         409,
-                        "Requests would fail without it, an update is under way, or it would not start again",
+                        "Requests would fail without the machine, an update is running, or it could not start again",
                         Content::Problem,
                     ),
-                    (504, "It does not restart; the audit may have the order", Content::Problem),
+                    (504, "The machine is not restarting, but the audit may record the request", Content::Problem),
                 ])
             })
             .without_body(),
         ],
-        in_path: vec![parameter::path("id", "The number or the name", Form::Text, "7")],
+        in_path: vec![parameter::path("id", "The number or name of the machine", Form::Text, "7")],
     }
 }
 

@@ -29,7 +29,7 @@ use crate::headers;
 use crate::kv::{self, KV_EMPTY, KV_KEY};
 use crate::parameter::{self, Parameter};
 
-const PARAMETERS: &[Parameter] = &[kv::W, kv::TTL, kv::BASED_ON, kv::ONCE];
+const PARAMETERS: &[Parameter] = &[kv::W, kv::TTL, kv::CONTEXT_HEADER, kv::ONCE];
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(crate) fn routes() -> Routes {
@@ -49,7 +49,8 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// Any other type means operations, because curl's `-d` names a form.
+/// Parses a patch according to its content type. An unknown type is read as field operations, because `curl -d` sends
+/// the content type of a form.
 pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let patch = match content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
         MERGE_PATCH => Patch::of_merge_patch(body),
@@ -65,16 +66,19 @@ async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receip
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
     let options = kv::options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = action(headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
-    parts.extensions.get().map_or(Ok(()), |caller: &Caller| caller.check_bounds(&action, &bucket, &key))?;
+    if let Some(caller) = parts.extensions.get::<Caller>() {
+        caller.check_bounds(&action, &bucket, &key)?;
+    }
     Ok(Json(node.keys.put(&bucket, key, action, options).await?))
 }
 
 fn describe_patch() -> Described {
     let operations = json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
     let described = kv::written().taking(PARAMETERS).without(&[412, 428, 429]).with(&[
-        (200, "On disk", Content::json::<Receipt>()),
+        (200, "The change is stored on disk", Content::json::<Receipt>()),
         (
             409,
             "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
@@ -82,7 +86,7 @@ fn describe_patch() -> Described {
         ),
         (
             422,
-            "The patch is not one, or does not fit the bucket, a field's type or a limit; nothing was changed",
+            "The patch is malformed, or conflicts with the bucket, a field's type or a limit; nothing was changed",
             Content::Problem,
         ),
     ]);
@@ -107,7 +111,7 @@ struct FieldOperation {
     most: i64,
     #[schemars(length(max = 1000))]
     put: Vec<Value>,
-    /// Members of a set, or `true` for the whole field.
+    /// The members to remove from a set, or `true` to remove the whole field.
     #[schemars(extend("oneOf" = [{ "type": "array", "items": {}, "maxItems": 1000 }, { "const": true }]))]
     remove: Value,
     set: Value,

@@ -1,4 +1,5 @@
-//! What tells how the cluster serves its users: outcomes, refused requests, availability, and the MIB for SNMP.
+//! Routes that show how well the cluster serves its clients: outcomes, refused requests, availability, and the SNMP
+//! MIB.
 
 use axum::extract::State;
 use axum::{Extension, Json};
@@ -19,20 +20,20 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/outcomes", Need::Observe, "What clients get, and its lasting changes", outcomes)
-                .described(|| describe::ok::<OutcomesView>("Of all machines, over 15 days")),
-            Route::get("/v1/requests", Need::Observe, "The slowest requests, the busiest keys and the pools", requests)
-                .described(|| describe::ok::<LoadView>("Of all machines")),
-            Route::get("/v1/refused", Need::Observe, "Refused requests by code, token and bucket", refused)
-                .described(|| describe::ok::<RefusalsView>("Of all machines, each since its start")),
-            Route::get(
-                "/v1/availability",
-                Need::Observe,
-                "The share of time in which all data could be read and written",
-                availability,
-            )
-            .described(|| describe::ok::<AvailabilityView>("Over 30 days, with the latest outages")),
-            Route::get("/v1/snmp/mib", Need::Observe, "The MIB of this release", async || snmp::MIB)
+            Route::get("/v1/outcomes", Need::Observe, "Get request outcomes and their lasting changes", outcomes)
+                .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
+            Route::get("/v1/requests", Need::Observe, "Get slow requests, busy keys and pool usage", requests)
+                .described(|| describe::ok::<LoadView>("The load on all machines")),
+            Route::get("/v1/refused", Need::Observe, "Count refused requests by code, token and bucket", refused)
+                .described(|| describe::ok::<RefusalsView>("Counts from all machines, each since it started")),
+            Route::get("/v1/availability", Need::Observe, "Get the cluster's availability", availability).described(
+                || {
+                    describe::ok::<AvailabilityView>(
+                        "The share of 30 days in which all data was readable and writable, and the latest outages",
+                    )
+                },
+            ),
+            Route::get("/v1/snmp/mib", Need::Observe, "Download this release's SNMP MIB", async || snmp::MIB)
                 .described(|| describe::plain(&[(200, "RINGFORT-MIB", Content::Text)])),
         ],
         in_path: Vec::new(),

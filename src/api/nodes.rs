@@ -1,4 +1,4 @@
-//! `/v1/nodes`: where a device may go.
+//! `/v1/nodes` lists the nodes that a device may connect to.
 
 use std::time::Duration;
 
@@ -25,13 +25,14 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long a device may keep the list of nodes: nodes come and go in minutes, and a cache in front should help.
-const NODES_FRESH: Duration = Duration::from_secs(5);
+/// How long a device may cache the list of nodes. Membership changes take minutes, so brief caching is safe and saves
+/// requests.
+const CACHE_MAX_AGE: Duration = Duration::from_secs(5);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/nodes", Need::AnyValues, "Where a device may go: nodes that serve, the best first", nodes)
+            Route::get("/v1/nodes", Need::AnyValues, "List the nodes that a device may use, best first", nodes)
                 .touching(Touches::Nothing)
                 .described(describe_nodes),
         ],
@@ -44,7 +45,7 @@ pub struct Nodes {
     pub nodes: Vec<DeviceNode>,
 }
 
-/// `GET /v1/nodes`: it differs by device, so that only the device itself may keep it.
+/// `GET /v1/nodes`. The order differs by device, so the response is `private` and shared caches must not store it.
 pub async fn nodes(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -60,7 +61,7 @@ pub async fn nodes(
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     };
     for (name, value) in
-        [(header::CACHE_CONTROL, format!("private, max-age={}", NODES_FRESH.as_secs())), (header::ETAG, etag)]
+        [(header::CACHE_CONTROL, format!("private, max-age={}", CACHE_MAX_AGE.as_secs())), (header::ETAG, etag)]
     {
         response.headers_mut().extend(HeaderValue::try_from(value).ok().map(|value| (name, value)));
     }
@@ -68,26 +69,21 @@ pub async fn nodes(
 }
 
 const NODES_PARAMETERS: &[Parameter] = &[
-    parameter::query(
-        "zone",
-        "Where the device is [default: where the node is that is asked]",
-        Form::TextUpTo(NAME_BYTES_MAX),
-        "west",
-    ),
+    parameter::query("zone", "The device's zone [default: this node's zone]", Form::TextUpTo(NAME_BYTES_MAX), "west"),
     parameter::header(
         "If-None-Match",
-        "ETags: 304 where one still fits",
+        "Respond with 304 if one of these ETags matches",
         Form::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
 ];
 
 fn describe_nodes() -> Described {
-    let listed = "Nodes that serve: those of the zone first, of these the less busy; each device has an order of its own \
-                  among equals. It may be kept for `Cache-Control: max-age` and asked for again by its `ETag`. While a node \
-                  is drained or stops, its answers to devices carry `Ringfort-Nodes`, up to four URLs separated by commas, \
-                  the best first, and end their connection: the next request goes to the first that answers";
+    let listed = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
+        for each device. Cache the list for `Cache-Control: max-age`, and revalidate it with its `ETag`. A drained or \
+        stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
+        comma-separated URLs, best first. Send the next request to the first that responds";
     let responses =
-        [(200, listed, Content::json::<Nodes>()), (304, "The list is still the one with this ETag", Content::Nothing)];
+        [(200, listed, Content::json::<Nodes>()), (304, "The list still matches `If-None-Match`", Content::Nothing)];
     describe::plain(&responses).taking(NODES_PARAMETERS)
 }

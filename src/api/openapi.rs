@@ -1,4 +1,5 @@
-//! Builds the OpenAPI 3.1 document from the routes. What holds for all routes of a [`Need`] is added here.
+//! Builds the OpenAPI 3.1 document from the routes. It adds the security schemes and error responses that all routes
+//! with the same [`Need`] share.
 
 use std::collections::BTreeMap;
 
@@ -27,43 +28,48 @@ pub struct Document {
     components: Value,
 }
 
-/// An `Option` may be missing in a request, and is always in an answer. So each direction has a generator.
+/// One schema generator per direction, because an `Option` field may be missing in a request but is always present in a
+/// response.
 struct Schemas {
     requests: SchemaGenerator,
-    answers: SchemaGenerator,
+    responses: SchemaGenerator,
 }
 
 impl Schemas {
     fn new() -> Self {
         let mut settings = SchemaSettings::draft2020_12().with_transform(RecursiveTransform(simplify));
         settings.definitions_path = "/components/schemas".into();
-        Self { requests: settings.clone().for_deserialize().into(), answers: settings.for_serialize().into() }
+        Self { requests: settings.clone().for_deserialize().into(), responses: settings.for_serialize().into() }
     }
 
-    /// A type of both directions gets the schema of its request, which its answers fit too.
+    /// Returns all schemas by name. A type used in both directions gets its request schema, which responses satisfy
+    /// too.
     fn by_name(mut self) -> Map<String, Value> {
-        let mut all = self.answers.take_definitions(true);
+        let mut all = self.responses.take_definitions(true);
         all.extend(self.requests.take_definitions(true));
         all
     }
 }
 
-/// Rewrites what generators of clients do not know: `true` as a schema, unsigned formats, an enum as `oneOf`.
+/// Rewrites constructs that client generators do not support: `true` as a schema, unsigned formats, an enum as `oneOf`.
 fn simplify(schema: &mut Schema) {
     if schema.as_bool() == Some(true) {
         *schema = json_schema!({});
     }
+
     // A generated client would send the default, which is not always the same as leaving the field out.
     schema.remove("default");
     if schema.get("format").and_then(Value::as_str).is_some_and(|format| format.starts_with("uint")) {
         schema.remove("format");
     }
-    let words =
-        |one: &Value| one.get("const").map(|word| vec![word.clone()]).or_else(|| one.get("enum")?.as_array().cloned());
-    if let Some(words) =
-        schema.get("oneOf").and_then(|all| all.as_array()?.iter().map(words).collect::<Option<Vec<_>>>())
+
+    let variants_of = |one: &Value| {
+        one.get("const").map(|value| vec![value.clone()]).or_else(|| one.get("enum")?.as_array().cloned())
+    };
+    if let Some(variants) =
+        schema.get("oneOf").and_then(|all| all.as_array()?.iter().map(variants_of).collect::<Option<Vec<_>>>())
     {
-        *schema = json_schema!({ "type": "string", "enum": words.concat() });
+        *schema = json_schema!({ "type": "string", "enum": variants.concat() });
     }
 }
 
@@ -83,16 +89,19 @@ pub(crate) fn build(files: &[Routes]) -> Document {
             paths.entry(path).or_default().insert(route.method.to_ascii_lowercase(), operation);
         }
     }
+
     let info = json!({
         "title": "Ringfort",
         "version": release::own(),
-        "description": "A store for devices. An answer to a write comes when it is on disk. A refusal is a problem document (RFC 9457) with a stable code and says whether anything was changed.",
+        "description": "A data store for devices. A write is acknowledged once it is on disk. An error is a problem \
+            document (RFC 9457) that has a stable code and states whether anything was changed.",
         "license": { "name": "Apache-2.0 OR MIT" },
     });
     let session =
-        "Of a sign-in at the console; over plain HTTP on loopback the cookie is `ringfort-` and the cluster's id";
+        "A console session. Over plain HTTP on loopback, the cookie is named `ringfort-` plus the cluster's id";
+    let bearer = "A token from `ringfort token create`, or the JWT of a device in a fleet";
     let schemes = json!({
-        "bearer": { "type": "http", "scheme": "bearer", "description": "A token of `ringfort token create`, or the JWT of a device in a fleet" },
+        "bearer": { "type": "http", "scheme": "bearer", "description": bearer },
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort", "description": session },
     });
     let components = json!({ "securitySchemes": schemes, "schemas": schemas.by_name() });
@@ -101,32 +110,36 @@ pub(crate) fn build(files: &[Routes]) -> Document {
 
 fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Described) -> Value {
     let has_query = described.parameters.iter().any(Parameter::is_in_query);
-    let bad_query = has_query.then_some((400, "A parameter is unknown, wrong or given twice", Content::Problem));
+    let bad_query = has_query.then_some((400, "A parameter is unknown, invalid or repeated", Content::Problem));
     let mut responses = Map::new();
-    // The operation's own answers come last, so they win.
+    // The operation's own responses come last, so they override the generic ones.
     for (status, text, content) in bad_query.into_iter().chain(refusals(route.need)).chain(described.responses) {
-        responses.insert(status.to_string(), response(&mut schemas.answers, text, content));
+        responses.insert(status.to_string(), response(&mut schemas.responses, text, content));
     }
+
     let mut operation = json!({
         "operationId": operation_id(route.method, path),
         "summary": route.summary,
-        "description": format!("Needs: {}.{}", need_in_words(route.need), limits_in_words(route)),
+        "description": format!("Needs: {}.{}", need_text(route.need), limits_text(route)),
         "parameters": described.parameters.iter().map(Parameter::document).collect::<Value>(),
         "security": security(route.need),
         "responses": responses,
     });
+
     let mut content = Map::new();
     for (media, schema, example) in described.bodies {
         content.insert(media.to_owned(), json!({ "schema": schema(&mut schemas.requests), "example": example }));
     }
-    if let Some(members) = operation.as_object_mut().filter(|_| !content.is_empty()) {
+    if let Some(members) = operation.as_object_mut()
+        && !content.is_empty()
+    {
         members
             .insert("requestBody".to_owned(), json!({ "required": !described.is_body_optional, "content": content }));
     }
     operation
 }
 
-/// `put_v1_kv_bucket_key`.
+/// Builds an id such as `put_v1_kv_bucket_key`.
 fn operation_id(method: &str, path: &str) -> String {
     let words = path.split(['/', '{', '}', '.']).filter(|word| !word.is_empty());
     words.fold(method.to_ascii_lowercase(), |id, word| id + "_" + word)
@@ -159,7 +172,7 @@ fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Valu
     json!({ "description": text, "content": content })
 }
 
-/// The schema of one event, by the names of its fields; later versions of the specification call it `itemSchema`.
+/// The schema of one server-sent event. Later OpenAPI versions call this `itemSchema`.
 fn event() -> Value {
     json!({
         "type": "object",
@@ -168,32 +181,28 @@ fn event() -> Value {
     })
 }
 
-/// What any route of this need may be refused with.
+/// The error responses that any route with this access requirement can return.
 fn refusals(need: Need) -> Vec<(u16, &'static str, Content)> {
     let mut refusals = vec![
-        (421, "Over plain HTTP: the host that is named is not this node; nothing was done", Content::Problem),
-        (
-            431,
-            "The head is larger than 16 KiB or has more than 100 fields; over HTTP/2 without a body",
-            Content::Problem,
-        ),
+        (421, "Over plain HTTP: `Host` does not name this node; nothing was done", Content::Problem),
+        (431, "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body", Content::Problem),
     ];
     if need != Need::Nothing {
-        refusals.push((401, "A token is needed, or this one is not valid", Content::Problem));
-        refusals.push((429, "This device of a fleet sends too many requests", Content::Problem));
-        refusals.push((403, "The token's scopes are not enough, or it is limited to other data", Content::Problem));
+        refusals.push((401, "The token is missing or invalid", Content::Problem));
+        refusals.push((429, "The device has exceeded its fleet's rate limit", Content::Problem));
+        refusals.push((403, "The token lacks the required scope, or is limited to other data", Content::Problem));
         let unavailable = if matches!(need, Need::Operate | Need::Admin) {
-            "Too much is under way, the node is stopping, or it has no contact with the control group and cannot tell \
-             whether the caller still may (`no_contact`); nothing was changed"
+            "The node is overloaded or stopping, or cannot reach the control group to verify the caller's access \
+             (`no_contact`); nothing was changed"
         } else {
-            "Too much is under way, or the node is stopping; nothing was changed"
+            "The node is overloaded or stopping; nothing was changed"
         };
         refusals.push((503, unavailable, Content::Problem));
     }
     refusals
 }
 
-/// A metrics route is open on loopback, and takes a token elsewhere.
+/// The security schemes that a route accepts. A metrics route is open on loopback, and needs a token elsewhere.
 fn security(need: Need) -> Value {
     if need == Need::Nothing {
         json!([])
@@ -206,8 +215,8 @@ fn security(need: Need) -> Value {
     }
 }
 
-/// Whether a token that is limited to a part of the data is let in.
-fn limits_in_words(route: &Route) -> &'static str {
+/// The sentence that describes how the route treats a token limited to a part of the data.
+fn limits_text(route: &Route) -> &'static str {
     match route.touches {
         _ if route.need == Need::Nothing => "",
         Touches::Everything => " Closed to tokens that are limited to a part of the data.",
@@ -219,7 +228,7 @@ fn limits_in_words(route: &Route) -> &'static str {
     }
 }
 
-fn need_in_words(need: Need) -> String {
+fn need_text(need: Need) -> String {
     let scopes = scope::one_of(need.scopes());
     match need {
         Need::Nothing => "no token".to_owned(),

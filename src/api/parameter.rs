@@ -9,15 +9,10 @@ use ringfort_base::schema;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 
-/// Any route may have these in its path.
+/// Path parameters that any route may use without declaring them.
 pub(crate) const IN_ANY_PATH: &[Parameter] = &[
     path("bucket", "The bucket", Form::BUCKET_NAME, "airports"),
-    path(
-        "key",
-        "Everything behind the bucket's slash, percent-decoded once: 1 to 1024 bytes of any kind",
-        Form::KEY,
-        "EDDF",
-    ),
+    path("key", "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes", Form::KEY, "EDDF"),
 ];
 
 /// The values that a parameter takes.
@@ -25,12 +20,12 @@ pub(crate) const IN_ANY_PATH: &[Parameter] = &[
 pub(crate) enum Form {
     Text,
     TextUpTo(usize),
-    /// Text under a rule of [`schema`].
+    /// Text constrained by one of the functions in [`schema`].
     Rule(fn(&mut Schema)),
     OneOf(&'static [&'static str]),
     Flag,
     AtLeast(usize),
-    /// A number from 1.
+    /// An integer from 1 to this maximum.
     UpTo(usize),
     Other(fn() -> Value),
 }
@@ -55,7 +50,7 @@ impl Form {
                 rule(&mut text);
                 text.into()
             }
-            Self::OneOf(words) => json!({ "enum": words }),
+            Self::OneOf(values) => json!({ "enum": values }),
             Self::Flag => json!({ "type": "boolean" }),
             Self::AtLeast(min) => json!({ "type": "integer", "minimum": min }),
             Self::UpTo(max) => json!({ "type": "integer", "minimum": 1, "maximum": max }),
@@ -67,7 +62,7 @@ impl Form {
 #[derive(Clone, Copy)]
 pub(crate) struct Parameter {
     pub(crate) name: &'static str,
-    place: &'static str,
+    location: &'static str,
     text: &'static str,
     form: Form,
     example: &'static str,
@@ -75,15 +70,15 @@ pub(crate) struct Parameter {
 }
 
 pub(crate) const fn query(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
-    Parameter { name, place: "query", text, form, example, is_required: false }
+    Parameter { name, location: "query", text, form, example, is_required: false }
 }
 
 pub(crate) const fn header(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
-    Parameter { place: "header", ..query(name, text, form, example) }
+    Parameter { location: "header", ..query(name, text, form, example) }
 }
 
 pub(crate) const fn path(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
-    Parameter { place: "path", ..query(name, text, form, example) }.required()
+    Parameter { location: "path", ..query(name, text, form, example) }.required()
 }
 
 impl Parameter {
@@ -92,15 +87,26 @@ impl Parameter {
     }
 
     pub(crate) fn is_in_query(&self) -> bool {
-        self.place == "query"
+        self.location == "query"
     }
 
     pub(crate) fn document(&self) -> Value {
-        let Self { name, place, text, form, example, is_required } = *self;
+        let Self { name, location, text, form, example, is_required } = *self;
         let schema = form.schema();
         let is_text = schema.get("type").is_none_or(|it| it == "string");
-        let example = serde_json::from_str(example).ok().filter(|_| !is_text).unwrap_or_else(|| json!(example));
-        json!({ "name": name, "in": place, "required": is_required, "description": text, "schema": schema, "example": example })
+        let example = match serde_json::from_str::<Value>(example) {
+            Ok(parsed) if !is_text => parsed,
+            _ => json!(example),
+        };
+
+        json!({
+            "name": name,
+            "in": location,
+            "required": is_required,
+            "description": text,
+            "schema": schema,
+            "example": example,
+        })
     }
 }
 

@@ -31,27 +31,29 @@ use ringfort_runtime::caller::Caller;
 
 const BUCKET_PARAM: Param = Param::at("/v1/presence/{bucket}");
 
-const ONE: &str = "/v1/presence/{bucket}/{*id}";
+const ID_PATH: &str = "/v1/presence/{bucket}/{*id}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(ONE, Need::WriteValues, "Arrive, or stay for another TTL", renew)
+            Route::put(ID_PATH, Need::WriteValues, "Mark an id as present, or renew its TTL", renew)
                 .storing_nothing()
                 .touching(Touches::Key)
                 .described(describe_renew),
-            Route::delete(ONE, Need::WriteValues, "Depart at once", sign_off)
+            Route::delete(ID_PATH, Need::WriteValues, "Mark an id as absent immediately", sign_off)
                 .storing_nothing()
                 .touching(Touches::Key)
-                .described(|| described(&[], &[(204, "It is not present any more", Content::Nothing), UNKNOWN])),
-            Route::get(ONE, Need::ReadValues, "Whether an id is present, and where", show)
+                .described(|| {
+                    described(&[], &[(204, "The id is no longer present", Content::Nothing), OUTCOME_UNKNOWN])
+                }),
+            Route::get(ID_PATH, Need::ReadValues, "Check whether an id is present, and on which machine", show)
                 .touching(Touches::Key)
                 .described(|| {
                     described(
                         &[],
                         &[
-                            (200, "It has not departed", Content::json::<Present>()),
-                            (404, "It is not present, or there is no such bucket", Content::Problem),
+                            (200, "The id is present", Content::json::<Present>()),
+                            (404, "The id is not present, or there is no such bucket", Content::Problem),
                         ],
                     )
                 }),
@@ -59,7 +61,7 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Keys)
                 .described(describe_list),
         ],
-        in_path: vec![parameter::path("id", "Everything behind the bucket's slash", Form::KEY, "EDDF")],
+        in_path: vec![parameter::path("id", "The id: the rest of the path", Form::KEY, "EDDF")],
     }
 }
 
@@ -71,7 +73,7 @@ pub struct PresenceReceipt {
     pub written: bool,
 }
 
-const UNKNOWN: describe::Answer = (504, "Whether it took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::Answer = (504, "Whether the request took effect is unknown", Content::Problem);
 
 fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
@@ -100,6 +102,7 @@ async fn renew(
             "the value of a present id is JSON or UTF-8 text; nothing was changed",
         ));
     }
+
     let written = node.presence.renew(&caller, &bucket, &id, ttl_ms, Blob(sent.bytes.clone())).await?;
     Ok(Json(PresenceReceipt {
         id,
@@ -111,14 +114,14 @@ async fn renew(
 
 async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
-    let _none = Query::parse(&uri, &[])?;
+    let _no_parameters = Query::parse(&uri, &[])?;
     node.presence.sign_off(&bucket, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
-    let _none = Query::parse(&uri, &[])?;
+    let _no_parameters = Query::parse(&uri, &[])?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "not_present", "this id is not present");
     node.presence.get(&bucket, &id).await?.map(Json).ok_or_else(absent)
 }
@@ -134,6 +137,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     };
     let prefix = query.text("prefix")?.unwrap_or_default();
     let after = query.text("after")?.unwrap_or_default();
+
     let listing = node.presence.list(&bucket, prefix, after, limit).await?;
     Ok((Remark::empty_if(listing.count == 0), Json(listing)))
 }
@@ -143,14 +147,14 @@ fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Descri
         (400, "The id or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
-        (414, "The id is far too long", Content::Problem),
+        (414, "The id is longer than 1 KiB", Content::Problem),
     ];
     describe::plain(&refusals).with(responses).taking(parameters)
 }
 
 const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
     "ttl",
-    "How long it stays without a renewal, from 1s to 24h [default: 90s]",
+    "How long the id stays present without a renewal, from 1s to 24h [default: 90s]",
     Form::DURATION,
     "90s",
 )];
@@ -159,14 +163,14 @@ fn describe_renew() -> Described {
     let responses = [
         (
             200,
-            "It is present. `written` is false for a renewal, which touches no disk",
+            "The id is present. `written` is false for a renewal, which needs no disk write",
             Content::json::<PresenceReceipt>(),
         ),
-        (408, "The body came too slowly", Content::Problem),
+        (408, "Reading the request body timed out", Content::Problem),
         (409, "The bucket holds files, a limit is reached, or an update is not finished", Content::Problem),
         (413, "The value is larger than 1 KiB", Content::Problem),
         (422, "The TTL is out of range, or the value is not UTF-8", Content::Problem),
-        UNKNOWN,
+        OUTCOME_UNKNOWN,
         (507, "The disk is full", Content::Problem),
     ];
     described(RENEW_PARAMETERS, &responses)
@@ -175,10 +179,10 @@ fn describe_renew() -> Described {
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only ids that begin so", Form::TextUpTo(ID_BYTES_MAX), "site-7/"),
-    parameter::query("after", "`next` of the page before", Form::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
-    parameter::query("limit", "Ids of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
-    parameter::query("count", "Only count, and list no ids", Form::TRUE_OR_FALSE, "true"),
+    parameter::query("prefix", "Only ids with this prefix", Form::TextUpTo(ID_BYTES_MAX), "site-7/"),
+    parameter::query("after", "`next` from the previous page", Form::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
+    parameter::query("limit", "Maximum ids per page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("count", "Return only the count", Form::TRUE_OR_FALSE, "true"),
 ];
 
 fn describe_list() -> Described {

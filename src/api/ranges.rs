@@ -10,7 +10,8 @@ use crate::parameter::{self, Form, Parameter};
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
 
-/// A shorter value fits into one packet, so `Accept-Ranges` would only cost its device traffic.
+/// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so the header would
+/// only add traffic.
 const ADVERTISED_BYTES_MIN: u64 = 1024;
 
 /// Cuts the response for a value down to the requested range.
@@ -26,6 +27,7 @@ pub(crate) fn of_value(
     if size >= ADVERTISED_BYTES_MIN {
         range::advertise(&mut response);
     }
+
     match range::wanted(request, etag.as_bytes(), size) {
         Wanted::Whole => response,
         Wanted::Unsatisfiable => range::unsatisfiable(size),
@@ -38,20 +40,25 @@ pub(crate) fn of_value(
     }
 }
 
-pub(crate) fn fits_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
+pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
     let named = crate::headers::members(request, "if-match");
 
-    // A proxy that compresses weakens the ETag. That is enough for a whole value.
-    let fits_weakly =
+    // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a range.
+    let matches_weakly =
         |named: &str| !request.contains_key("range") && named.strip_prefix("W/").is_some_and(|tag| etag == tag);
-    named.is_empty() || named.iter().any(|named| named == "*" || etag == named || fits_weakly(named))
+    named.is_empty() || named.iter().any(|named| named == "*" || etag == named || matches_weakly(named))
 }
 
 const PARAMETERS: &[Parameter] = &[
-    parameter::header("Range", "One range of bytes; with several, all is sent", Form::TextUpTo(256), "bytes=0-99"),
+    parameter::header(
+        "Range",
+        "One byte range; with several, the whole value is sent",
+        Form::TextUpTo(256),
+        "bytes=0-99",
+    ),
     parameter::header(
         "If-Range",
-        "An ETag: send the range if it still fits, and else all",
+        "Send the range only if this ETag still matches, and otherwise the whole value",
         Form::TextUpTo(256),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),

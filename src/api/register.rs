@@ -1,4 +1,5 @@
-//! `/v1/register`: one holder for each id, saves under a fence, and the states that were refused.
+//! `/v1/register` gives each id to one holder at a time. The holder saves the id's state with a fencing token. A save
+//! with a stale token is refused, and its state is kept for inspection.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -32,7 +33,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
 const BUCKET_PARAM: Param = Param::at("/v1/register/{bucket}");
-const REFUSED_STATE_PARAM: Param = Param::at(KEPT);
+const REFUSED_STATE_PARAM: Param = Param::at(REFUSED_STATE_PATH);
 
 mod described;
 
@@ -40,32 +41,32 @@ const FENCE: HeaderName = HeaderName::from_static("ringfort-fence");
 const HOLDER: HeaderName = HeaderName::from_static("ringfort-holder");
 const REFUSED_PAGE_MAX: usize = 100;
 
-const ONE: &str = "/v1/register/{bucket}/{id}";
-const KEPT: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
+const ID_PATH: &str = "/v1/register/{bucket}/{id}";
+const REFUSED_STATE_PATH: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(ONE, Need::ReadValues, "Who holds an id, and who is next", look_up)
+            Route::get(ID_PATH, Need::ReadValues, "Get the current and next holder of an id", look_up)
                 .counted_as(Operation::Get)
                 .touching(Touches::Id)
                 .answered_by(|node, request| Box::pin(look_up(State(node), request).map(IntoResponse::into_response)))
                 .described(described::look_up),
-            Route::post(ONE, Need::WriteValues, "Take an id, and get its state and a fence", take)
+            Route::post(ID_PATH, Need::WriteValues, "Take an id, and get its state and a fence", take)
                 .counted_as(Operation::Put)
                 .touching(Touches::Id)
                 .described(described::take)
                 .without_body(),
-            Route::put(ONE, Need::WriteValues, "Save the state of an id under its fence", save)
+            Route::put(ID_PATH, Need::WriteValues, "Save the state of an id under its fence", save)
                 .counted_as(Operation::Put)
                 .touching(Touches::Id)
                 .described(described::save),
-            Route::delete(ONE, Need::WriteValues, "Let an id go", let_go)
+            Route::delete(ID_PATH, Need::WriteValues, "Release an id", release)
                 .storing_nothing()
                 .counted_as(Operation::Delete)
                 .touching(Touches::Id)
-                .described(described::let_go),
-            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "The state of an id", state)
+                .described(described::release),
+            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "Read the state of an id", state)
                 .counted_as(Operation::Get)
                 .touching(Touches::Id)
                 .described(described::state),
@@ -73,22 +74,22 @@ pub(crate) fn routes() -> Routes {
                 .counted_as(Operation::List)
                 .touching(Touches::Keys)
                 .described(described::list),
-            Route::get("/v1/register/{bucket}/{id}/refused", Need::ReadValues, "The refused states of an id", refused)
+            Route::get("/v1/register/{bucket}/{id}/refused", Need::ReadValues, "List an id's refused states", refused)
                 .touching(Touches::Id)
                 .described(described::refused),
-            Route::get("/v1/buckets/{name}/refused", Need::ReadValues, "The refused states of a register", refused)
+            Route::get("/v1/buckets/{name}/refused", Need::ReadValues, "List a register's refused states", refused)
                 .touching(Touches::Bucket)
                 .described(described::refused),
-            Route::get(KEPT, Need::ReadValues, "Read a refused state", refused_state)
+            Route::get(REFUSED_STATE_PATH, Need::ReadValues, "Read a refused state", refused_state)
                 .touching(Touches::Id)
                 .described(described::refused_state),
-            Route::delete(KEPT, Need::Data, "Discard a refused state", discard)
+            Route::delete(REFUSED_STATE_PATH, Need::Data, "Discard a refused state", discard)
                 .touching(Touches::Id)
                 .described(described::change),
             Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
-                "Make a refused state the present one, and free the id",
+                "Restore a refused state and free the id",
                 restore,
             )
             .described(described::restore)
@@ -101,7 +102,7 @@ pub(crate) fn routes() -> Routes {
             parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
             parameter::path(
                 "id",
-                "One percent-encoded path segment of any bytes, a slash as %2F",
+                "The id: arbitrary bytes as one percent-encoded path segment, with a slash as %2F",
                 Form::KEY,
                 "dev-4711",
             ),
@@ -133,23 +134,23 @@ pub struct RefusedStates {
     pub next: Option<String>,
 }
 
-/// The register and the id of a request that takes no parameters.
-fn subject(uri: &Uri) -> Result<(String, Key), Problem> {
+/// Parses the register's name and the id from the path, and rejects any query parameter.
+fn parse_target(uri: &Uri) -> Result<(String, Key), Problem> {
     Query::parse(uri, &[])?;
     path::register_and_id(uri.path())
 }
 
 fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
     let Some(text) = headers::text(headers, &FENCE)? else {
-        let detail = "send the header Ringfort-Fence that the take answered; nothing was changed";
+        let detail = "send the header Ringfort-Fence that the take returned; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "fence_needed", detail));
     };
     let bad = || Problem::bad_request("bad_header", "Ringfort-Fence is a whole number from 1; nothing was changed");
     text.parse().ok().filter(|fence| *fence > 0).ok_or_else(bad)
 }
 
-/// A state as it was saved; an empty body without a type if there is none.
-fn served(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
+/// Serves a state as it was saved. Without a state, the response has an empty body and no content type.
+fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = state.map_or_else(Response::default, |state| {
         let (content_type, coding) = coding::split(&state.content_type);
         value::harmless(content_type, coding, &state.body)
@@ -159,28 +160,31 @@ fn served(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
     response
 }
 
-fn held(view: IdView) -> Response {
+fn held_response(view: IdView) -> Response {
     let detail =
         "another program holds this id; send the device there, or ask again when that program has fallen silent";
-    let place = view.holder.as_ref().map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
+    let address = view.holder.as_ref().map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
     let silent_ms = view.holder.as_ref().and_then(|it| it.silent_ms);
     let members = json!({ "holder": view.holder, "since": view.since, "silent_ms": silent_ms });
     let mut response = Problem::new(StatusCode::CONFLICT, "held", detail).with_members(members).into_response();
-    response.headers_mut().extend(place.map(|place| (HOLDER, place)));
+    response.headers_mut().extend(address.map(|address| (HOLDER, address)));
     response
 }
 
 async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let life = Life::parse("as", parameter::parse(&uri, described::TAKE_PARAMETERS)?.text("as")?.unwrap_or_default())?;
-    // The answer is the state.
+    let session =
+        Life::parse("as", parameter::parse(&uri, described::TAKE_PARAMETERS)?.text("as")?.unwrap_or_default())?;
+
+    // The response contains the id's state, so taking an id also requires read access.
     caller.check(Need::ReadValues)?;
     if !caller.may_at(Need::ReadValues, &name, &id) {
         return Err(caller.out_of_reach("to take an id is to read its state too").into());
     }
-    Ok(match node.registers.take(&caller, &name, &id, &life).await? {
-        Take::Taken { fence, etag, state } => served(state.as_ref(), fence, Some(&etag)),
-        Take::Held(view) => held(*view),
+
+    Ok(match node.registers.take(&caller, &name, &id, &session).await? {
+        Take::Taken { fence, etag, state } => state_response(state.as_ref(), fence, Some(&etag)),
+        Take::Held(view) => held_response(*view),
     })
 }
 
@@ -191,7 +195,7 @@ async fn save(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (name, id) = subject(&uri)?;
+    let (name, id) = parse_target(&uri)?;
     let fence = fence_of(&headers)?;
     let Some(etags) = headers::text(&headers, &header::IF_MATCH)? else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
@@ -199,10 +203,12 @@ async fn save(
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "etag_needed", detail));
     };
     let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
+
     let content_type = headers::content_type(&headers)?;
     headers::check_whole(&headers)?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
+
     let (etag, mut response) = match node.registers.save(&caller, &name, &id, fence, &etags, state).await? {
         Save::Saved { etag } => (
             headers::header_value(&etag),
@@ -220,17 +226,19 @@ async fn save(
                 .with_members(json!({ "fence": fence, "kept": kept })));
         }
     };
+
     response.headers_mut().insert(header::ETAG, etag);
     Ok(response)
 }
 
-async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
+async fn release(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Result<StatusCode, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
-    let drops_state = match parameter::parse(&uri, described::LET_GO_PARAMETERS)?.text("state")? {
+    let drops_state = match parameter::parse(&uri, described::RELEASE_PARAMETERS)?.text("state")? {
         None | Some("keep") => false,
         Some("drop") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
     };
+
     match node.registers.let_go(&name, &id, fence_of(&headers)?, drops_state).await? {
         Release::Done => Ok(StatusCode::NO_CONTENT),
         Release::Fenced { fence } => {
@@ -241,15 +249,15 @@ async fn let_go(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resul
 }
 
 async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdView>, Problem> {
-    let (name, id) = subject(request.uri())?;
+    let (name, id) = parse_target(request.uri())?;
     Ok(Json(node.registers.look_up(&name, &id).await?.0))
 }
 
 async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let (name, id) = subject(&uri)?;
+    let (name, id) = parse_target(&uri)?;
     let (view, state) = node.registers.look_up(&name, &id).await?;
     let state = state.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
-    Ok(served(Some(&state), view.fence, view.etag.as_deref()))
+    Ok(state_response(Some(&state), view.fence, view.etag.as_deref()))
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
@@ -261,21 +269,22 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
     Ok(Json(RegisterIds { ids, next, next_b64 }))
 }
 
-/// Serves both lists: of one id, and of the whole register.
+/// Lists the refused states of one id or of the whole register, depending on the path.
 async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
     let name = BUCKET_PARAM.of(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
     let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
     let after = query.text("after")?.unwrap_or_default();
     let limit = kv::limit(&query, REFUSED_PAGE_MAX)?;
+
     let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
     Ok(Json(RefusedStates { refused: states, next }))
 }
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let (name, id) = subject(&uri)?;
+    let (name, id) = parse_target(&uri)?;
     let (view, state) = node.registers.refused_state(&name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
-    Ok(served(Some(&state), view.fence, None))
+    Ok(state_response(Some(&state), view.fence, None))
 }
 
 async fn discard(
@@ -283,7 +292,7 @@ async fn discard(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let (name, id) = subject(&uri)?;
+    let (name, id) = parse_target(&uri)?;
     node.registers.discard(&caller, &name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -303,7 +312,7 @@ async fn restore(
 }
 
 async fn free(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
-    let (name, id) = subject(&uri)?;
+    let (name, id) = parse_target(&uri)?;
     node.registers.free(&caller, &name, &id).await?;
     Ok(StatusCode::NO_CONTENT)
 }

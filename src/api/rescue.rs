@@ -1,5 +1,5 @@
-//! `/v1/rescue`: whether a node had to be rescued. A node that runs says that it is well; the rescue console says
-//! everything, and answers the probes and what devices ask.
+//! `/v1/rescue` reports whether a node is in rescue mode. A running node only reports that it is healthy. The rescue
+//! console returns a full diagnosis, and also responds to health probes and device requests.
 
 use std::sync::OnceLock;
 
@@ -17,7 +17,7 @@ use ringfort_base::release;
 use ringfort_diagnostics::bundle::BundleView;
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_diagnostics::rescue::Rescue;
-use ringfort_diagnostics::rescue::look::{Overview, State as How, Well};
+use ringfort_diagnostics::rescue::look::{Overview, State as RescueState, Well};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -34,12 +34,11 @@ const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/rescue", Need::Observe, "Whether this node runs, or had to be rescued", well).described(
+            Route::get("/v1/rescue", Need::Observe, "Check whether this node is in rescue mode", show).described(
                 || {
                     describe::ok::<RescueView>(
-                        "The node runs; where it had to be rescued its rescue console answers with more, \
-                 through the control socket and for \
-             operators who signed in to it",
+                        "The node's state. In rescue mode, the rescue console returns a full diagnosis, through the \
+                         control socket and to operators who signed in to it",
                     )
                 },
             ),
@@ -56,35 +55,36 @@ pub enum RescueView {
     Well(Well),
 }
 
-pub async fn well(State(node): State<Node>) -> Json<Well> {
+pub async fn show(State(node): State<Node>) -> Json<Well> {
     let who = &node.cluster.who;
     let release = release::own();
-    Json(Well { state: How::Well, node: who.node, name: who.name.clone(), release: release.to_owned() })
+    Json(Well { state: RescueState::Well, node: who.node, name: who.name.clone(), release: release.to_owned() })
 }
 
-/// What a rescue console serves to programs.
+/// The API routes of the rescue console.
 fn rescue_routes() -> Vec<Route<Rescue>> {
     vec![
-        Route::get("/healthz", Need::Nothing, "Whether the process lives", healthz),
-        Route::get("/readyz", Need::Nothing, "It takes no requests: always 503", readyz),
-        Route::get("/v1/rescue", Need::Observe, "Everything in one view", overview),
-        Route::post("/v1/rescue/again", Need::Operate, "Try a worker now", again),
-        Route::post("/v1/rescue/back", Need::Admin, "Go back to the previous release", back),
-        Route::get("/v1/crashes", Need::Observe, "Crash reports that this machine keeps", crashes),
-        Route::get("/v1/crashes/{id}", Need::Observe, "One of them", crash),
-        Route::post("/v1/debug/bundle", Need::Observe, "Put all that this machine tells into one file", make_bundle),
-        Route::get("/v1/debug/bundles/{id}", Need::Observe, "That file, or a file in it", fetch_bundle),
+        Route::get("/healthz", Need::Nothing, "Liveness probe", healthz),
+        Route::get("/readyz", Need::Nothing, "Readiness probe; always 503 in rescue mode", readyz),
+        Route::get("/v1/rescue", Need::Observe, "Get the rescue diagnosis", overview),
+        Route::post("/v1/rescue/again", Need::Operate, "Start the worker process now", restart_worker),
+        Route::post("/v1/rescue/back", Need::Admin, "Go back to the previous release", roll_back),
+        Route::get("/v1/crashes", Need::Observe, "List this machine's crash reports", crashes),
+        Route::get("/v1/crashes/{id}", Need::Observe, "Get a crash report", crash),
+        Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle for this machine", make_bundle),
+        Route::get("/v1/debug/bundles/{id}", Need::Observe, "Download a support bundle or its files", fetch_bundle),
     ]
 }
 
-/// What a rescue console serves to programs.
+/// The API that the rescue console serves.
 #[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
     RouteSet { rows: ROWS.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }
 }
 
-/// `GET /healthz`: the process answers. Whoever would restart it for another word would only disturb it.
+/// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the process, which would only
+/// interrupt the rescue.
 async fn healthz() -> &'static str {
     "rescue: this process answers, the node does not serve\n"
 }
@@ -97,19 +97,19 @@ async fn overview(State(rescue): State<Rescue>) -> Result<Json<Overview>, Proble
     Ok(Json(rescue.overview().await?))
 }
 
-async fn again(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
+async fn restart_worker(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
     rescue.start_again().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
+async fn roll_back(State(rescue): State<Rescue>) -> Result<StatusCode, Problem> {
     rescue.go_back().await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn crashes(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<CrashesView>, Problem> {
-    let meant = crashes::read(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
-    Ok(Json(rescue.crashes(meant).await?))
+    let filter = crashes::read(&Query::parse(&uri, &crashes::PARAMETERS)?)?;
+    Ok(Json(rescue.crashes(filter).await?))
 }
 
 async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
@@ -123,5 +123,5 @@ async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(Statu
 
 async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
     let found = rescue.bundle(&BUNDLE_PARAM.of(&uri)?)?;
-    bundle::answer(&found, &uri)
+    bundle::download_response(&found, &uri)
 }

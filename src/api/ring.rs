@@ -1,4 +1,5 @@
-//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where`: who owns what, how that changes, and where a key is.
+//! `/v1/ring`, `/v1/plan`, `/v1/convergence` and `/v1/where` show and change partition ownership, and locate a key's
+//! replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,23 +28,23 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// How long handoff is paused where nobody says: a busy hour.
-const HANDOFF_PAUSE: Duration = Duration::from_secs(3600);
+/// The default duration of a handoff pause: long enough to cover a peak hour.
+const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
-/// Where a key is, as axum matches it.
+/// The path that locates a key, as axum matches it.
 const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";
-/// The same with an empty key.
+/// The path of an empty key, which [`WHERE_KEY`] does not match.
 const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            // Observing, not reading: it takes the key's name and shows sizes and digests, never a value, so that whoever operates
-            // the cluster can look for a copy without being let into the data. Devices do not see how the cluster lies.
-            Route::get(WHERE_KEY, Need::Observe, "A key's owners, and what each of them holds", key_location)
+            // This route needs `observe` rather than read access. It shows sizes and digests but never a value, so an
+            // operator can locate a replica without access to the data, and devices cannot see the layout.
+            Route::get(WHERE_KEY, Need::Observe, "Locate a key's replicas and show what each holds", key_location)
                 .described(|| {
                     describe::plain(&[
-                        (200, "Its owners; those that do not answer in time are named", Content::json::<KeyLocation>()),
+                        (200, "The key's replicas, including those that timed out", Content::json::<KeyLocation>()),
                         (400, "The key or a parameter is invalid", Content::Problem),
                         (404, "There is no such bucket", Content::Problem),
                         (414, "The key is longer than 1 KiB", Content::Problem),
@@ -51,42 +52,32 @@ pub(crate) fn routes() -> Routes {
                 }),
             Route::get(WHERE_EMPTY, Need::Observe, "An empty key is refused", key_location)
                 .described(Described::default),
-            Route::get("/v1/ring", Need::Observe, "Who owns what, and how far a change of it has come", ring)
+            Route::get("/v1/ring", Need::Observe, "Get partition ownership and handoff progress", ring)
                 .described(|| describe::ok::<RingView>("The layout as this node knows it")),
-            Route::get(
-                "/v1/convergence",
-                Need::Observe,
-                "Whether the owners of each partition hold the same, and whether all nodes agree",
-                convergence,
-            )
-            .described(|| {
-                describe::ok::<Convergence>(
-                    "How equal the owners' copies are, as this node knows, and what every node says of itself",
-                )
-            }),
-            Route::post(
-                "/v1/ring/pause",
-                Need::Operate,
-                "Let partitions on their way wait, on all nodes, for a time",
-                pause,
-            )
-            .described(describe_pause),
-            Route::post("/v1/ring/resume", Need::Operate, "Let them go on", resume)
-                .described(|| describe::change().with(&[(204, "They go on, or did so already", Content::Nothing)]))
+            Route::get("/v1/convergence", Need::Observe, "Check whether replicas and nodes agree", convergence)
+                .described(|| {
+                    describe::ok::<Convergence>(
+                        "How far the replicas match, as this node knows it, and each node's own report",
+                    )
+                }),
+            Route::post("/v1/ring/pause", Need::Operate, "Pause handoff on all nodes for a time", pause)
+                .described(describe_pause),
+            Route::post("/v1/ring/resume", Need::Operate, "Resume handoff", resume)
+                .described(|| describe::change().with(&[(204, "Handoff is not paused", Content::Nothing)]))
                 .without_body(),
-            Route::get("/v1/plan", Need::Observe, "The plan that is staged: what moves where", plans)
-                .described(|| describe::ok::<PlansView>("What is staged; `plan` is null where nothing is")),
+            Route::get("/v1/plan", Need::Observe, "Get the staged plan of partition moves", plans)
+                .described(|| describe::ok::<PlansView>("The staged plan; `plan` is null if there is none")),
             Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan)
                 .described(|| {
-                    describe::ordered::<PlansView>(201, "Staged under the number that it shows").without(&[400, 404])
+                    describe::ordered::<PlansView>(201, "The staged plan, with its version").without(&[400, 404])
                 })
                 .without_body(),
-            Route::delete("/v1/plan", Need::Operate, "Drop what is staged", clear_plan)
-                .described(|| describe::change().with(&[(204, "Nothing is staged", Content::Nothing)])),
-            Route::post("/v1/plan/commit", Need::Operate, "Begin what is staged under this number", commit_plan)
+            Route::delete("/v1/plan", Need::Operate, "Discard the staged plan", clear_plan)
+                .described(|| describe::change().with(&[(204, "No plan is staged now", Content::Nothing)])),
+            Route::post("/v1/plan/commit", Need::Operate, "Commit the staged plan by its version", commit_plan)
                 .described(|| {
                     let example = json!({ "version": 3, "accept_loss": [] });
-                    describe::ordered::<Committed>(200, "It has begun")
+                    describe::ordered::<Committed>(200, "The plan is committed, and the layout change has begun")
                         .without(&[404])
                         .document::<CommitDocument>(example)
                 }),
@@ -137,7 +128,7 @@ pub async fn pause(
     let PauseDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    node.handoff.set_pause(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE)))).await?;
+    node.handoff.set_pause(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE_DEFAULT)))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -181,6 +172,6 @@ pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<Key
 
 fn describe_pause() -> Described {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
-    let done = (204, "Partitions on their way wait", Content::Nothing);
+    let done = (204, "Handoff is paused", Content::Nothing);
     describe::change().with(&[done]).document::<PauseDocument>(example).optional()
 }

@@ -17,7 +17,7 @@ use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
 
-/// Values come first, because the gate searches the rows in this order.
+/// All API routes. The key-value routes come first, because the gate searches the table in this order.
 fn all() -> Vec<Routes> {
     vec![
         kv::routes(),
@@ -66,21 +66,21 @@ fn all() -> Vec<Routes> {
         timeline::routes(),
         transfer::routes(),
         update::routes(),
-        own(),
+        openapi_routes(),
     ]
 }
 
-fn own() -> Routes {
+fn openapi_routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/openapi.json", Need::Nothing, "This document", document)
-                .described(|| describe::ok::<Document>("This document")),
+            Route::get("/v1/openapi.json", Need::Nothing, "Get this OpenAPI document", document)
+                .described(|| describe::ok::<Document>("The OpenAPI document")),
         ],
         in_path: Vec::new(),
     }
 }
 
-/// What is served to devices and programs.
+/// The API that a node serves to devices and programs.
 #[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route>> = OnceLock::new();

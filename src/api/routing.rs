@@ -1,4 +1,4 @@
-//! `/v1/routes`, the routing table, and `/d/`, where devices use it.
+//! `/v1/routes` manages the routing table, and `/d/` resolves device requests through it.
 
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode, Uri, header};
@@ -32,69 +32,54 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// The version of the table that answered.
+/// The version of the routing table that resolved the request.
 const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
 /// The table is also the document `routes`, with the same scopes.
-const AS_DOCUMENT: &str = "/v1/documents/routes";
+const ALIAS_PATH: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
-const ONE_VERSION: &str = "/v1/routes/versions/{number}";
+const VERSION_PATH: &str = "/v1/routes/versions/{number}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(
-                DEVICE_PATH,
-                Need::ReadValues,
-                "Follow the routing table: a redirect, a value or a file",
-                follow,
-            )
-            .counted_as(Operation::Get)
-            .touching(Touches::Each)
-            .described(describe_follow),
-            Route::post(DEVICE_PATH, Need::WriteValues, "Follow the routing table to a server", follow)
+            Route::get(DEVICE_PATH, Need::ReadValues, "Resolve a path to a redirect, a value or a file", follow)
+                .counted_as(Operation::Get)
+                .touching(Touches::Each)
+                .described(describe_follow),
+            Route::post(DEVICE_PATH, Need::WriteValues, "Redirect a POST according to the routing table", follow)
                 .storing_nothing()
                 .touching(Touches::Each)
                 .described(describe_redirect)
                 .without_body(),
-            Route::put(DEVICE_PATH, Need::WriteValues, "The same as POST", follow)
+            Route::put(DEVICE_PATH, Need::WriteValues, "Redirect a PUT according to the routing table", follow)
                 .storing_nothing()
                 .touching(Touches::Each)
                 .described(describe_redirect)
                 .without_body(),
-            Route::get("/v1/routes", Need::ReadRoutes, "The routing table", documents::read)
+            Route::get("/v1/routes", Need::ReadRoutes, "Get the routing table", documents::read)
                 .described(documents::describe_read),
-            Route::put(
-                "/v1/routes",
-                Need::Routes,
-                "Replace the whole table, at once or from a later time",
-                documents::write,
-            )
-            .described(describe_write),
-            Route::get("/v1/routes/try", Need::ReadRoutes, "Where a path leads, and by which rule", try_path)
-                .described(describe_try),
-            Route::get("/v1/routes/versions", Need::ReadRoutes, "The versions of the table", documents::versions)
-                .described(documents::describe_versions),
-            Route::get(ONE_VERSION, Need::ReadRoutes, "One version of the table", documents::read_version)
-                .described(documents::describe_version),
-            Route::delete(ONE_VERSION, Need::Routes, "Cancel a staged table", documents::cancel)
-                .described(documents::describe_cancel),
-            Route::get("/v1/routes/diff", Need::ReadRoutes, "What differs between two tables", documents::diff)
-                .described(documents::describe_diff),
-            Route::get(AS_DOCUMENT, Need::ReadRoutes, "The same as GET /v1/routes", documents::read)
-                .described(documents::describe_read),
-            Route::put(AS_DOCUMENT, Need::Routes, "The same as PUT /v1/routes", documents::write)
+            Route::put("/v1/routes", Need::Routes, "Replace the routing table, now or later", documents::write)
                 .described(describe_write),
-            Route::delete(AS_DOCUMENT, Need::Routes, "Remove the table; its history stays", documents::remove)
+            Route::get("/v1/routes/try", Need::ReadRoutes, "Test which routing rule matches a path", try_path)
+                .described(describe_try),
+            Route::get("/v1/routes/versions", Need::ReadRoutes, "List routing table versions", documents::versions)
+                .described(documents::describe_versions),
+            Route::get(VERSION_PATH, Need::ReadRoutes, "Get one version of the routing table", documents::read_version)
+                .described(documents::describe_version),
+            Route::delete(VERSION_PATH, Need::Routes, "Cancel a staged routing table", documents::cancel)
+                .described(documents::describe_cancel),
+            Route::get("/v1/routes/diff", Need::ReadRoutes, "Compare two routing table versions", documents::diff)
+                .described(documents::describe_diff),
+            Route::get(ALIAS_PATH, Need::ReadRoutes, "Get the routing table (alias of /v1/routes)", documents::read)
+                .described(documents::describe_read),
+            Route::put(ALIAS_PATH, Need::Routes, "Replace the routing table (alias of /v1/routes)", documents::write)
+                .described(describe_write),
+            Route::delete(ALIAS_PATH, Need::Routes, "Remove the routing table, keeping its history", documents::remove)
                 .described(documents::describe_remove),
         ],
         in_path: vec![
             parameter::path("number", "The version", Form::AtLeast(1), "43"),
-            parameter::path(
-                "path",
-                "What the rules of the routing table are matched against",
-                Form::Text,
-                "stations/EDDF",
-            ),
+            parameter::path("path", "The path to match against the routing rules", Form::Text, "stations/EDDF"),
         ],
     }
 }
@@ -123,12 +108,13 @@ async fn follow(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let sent = uri.path().strip_prefix("/d").unwrap_or_default();
-    let path = path::decode(sent)?;
+    let raw_path = uri.path().strip_prefix("/d").unwrap_or_default();
+    let path = path::decode(raw_path)?;
     let no_table = || Problem::new(StatusCode::NOT_FOUND, "no_route", "this cluster has no routing table in force");
     let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
-    let answer = async {
-        match target(&table, &path, sent)? {
+
+    let resolve = async {
+        match target(&table, &path, raw_path)? {
             Target::Redirect(url) => {
                 let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
                 let location = header::HeaderValue::try_from(url)
@@ -153,24 +139,26 @@ async fn follow(
                 ringfort_http::reach::check_rows(&node, &caller, Need::ReadValues, &bucket)?;
                 let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(value::absent)?;
 
-                // Two keys can have one ETag, and the next table may lead this path to the other.
-                let of_value = value.object.etag(value.now_ms);
-                let hash = checksum::sha256_16(&[of_value.as_bytes(), bucket.as_bytes(), b"/", key.as_bytes()]);
+                // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table may route
+                // this path to the other key.
+                let value_etag = value.object.etag(value.now_ms);
+                let hash = checksum::sha256_16(&[value_etag.as_bytes(), bucket.as_bytes(), b"/", key.as_bytes()]);
                 value::with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
             }
         }
     };
+
     let detail = table.find(&path).map(|(_, rule)| format!("(target {})", rule.public_target())).unwrap_or_default();
-    let mut response = (Extension(Remark { detail, ..Remark::default() }), answer.await).into_response();
+    let mut response = (Extension(Remark { detail, ..Remark::default() }), resolve.await).into_response();
     response.headers_mut().insert(VERSION, version.into());
     Ok(response)
 }
 
-fn target(table: &Table, path: &[u8], sent: &str) -> Result<Target, Problem> {
+fn target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
     let (_, rule) = table.find(path).ok_or_else(|| {
         Problem::new(StatusCode::NOT_FOUND, "no_route", "no rule of the routing table fits this path")
     })?;
-    rule.target(sent).ok_or_else(|| {
+    rule.target(raw_path).ok_or_else(|| {
         Problem::bad_request("bad_path", "a path that is redirected may not have `.` or `..` as a segment")
     })
 }
@@ -185,11 +173,13 @@ async fn try_path(
     if !path.starts_with('/') {
         return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
     }
+
     let version = node.documents.in_force(&caller, routes::NAME, documents::time_of(&query, "at")?).await?.version;
     let table = match version.as_ref().and_then(|version| version.content.as_ref()) {
         Some(content) => node.documents.table_of(content).await?,
         None => Table::default(),
     };
+
     let decoded = routes::decoded(path);
     let rule = table.find(&decoded);
     let (location, bucket, key) = match rule.map(|_| target(&table, &decoded, path)).transpose()? {
@@ -197,6 +187,7 @@ async fn try_path(
         Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
         None => (None, None, None),
     };
+
     let rule = rule.map(|(number, rule)| MatchedRule { number, path: rule.path.clone(), to: rule.to.clone() });
     let version = version.map(|version| version.number);
     Ok(Json(RouteTrial { path: path.to_owned(), version, rule, location, bucket, key }))
@@ -211,10 +202,10 @@ fn describe_follow() -> Described {
     ranges::describe(Described::default()).with(&[
         (200, "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
         (300, "Several concurrent values", Content::json::<Siblings>()),
-        (304, "The value is still the one of `If-None-Match`", Content::Nothing),
+        (304, "The value still matches `If-None-Match`", Content::Nothing),
         (307, "`Location` is the rule's URL with the request's path and query", Content::Nothing),
         (400, "The path is invalid", Content::Problem),
-        (404, "No rule fits, or there is no such bucket or value", Content::Problem),
+        (404, "No rule matches, or there is no such bucket or value", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
     ])
 }
@@ -223,19 +214,19 @@ fn describe_redirect() -> Described {
     describe::plain(&[
         (307, "Send the same request to `Location`. The body is not read", Content::Nothing),
         (400, "The path is invalid", Content::Problem),
-        (404, "No rule fits", Content::Problem),
-        (422, "The rule leads to a bucket", Content::Problem),
+        (404, "No rule matches", Content::Problem),
+        (422, "The rule's target is a bucket, which routes can only read", Content::Problem),
     ])
 }
 
 const TRY_PATH_PARAMETERS: &[Parameter] = &[
-    parameter::query("path", "What follows /d, decoded", Form::Text, "/stations/EDDF"),
-    parameter::query("at", "By the table of this time [default: now]", Form::TIME, "2026-12-18T14:05:00Z"),
+    parameter::query("path", "The decoded path after /d", Form::Text, "/stations/EDDF"),
+    parameter::query("at", "Use the table in force at this time [default: now]", Form::TIME, "2026-12-18T14:05:00Z"),
 ];
 
 fn describe_try() -> Described {
     let responses = [
-        (200, "The rule and its target; null where no rule fits", Content::json::<RouteTrial>()),
+        (200, "The matching rule and its target; null if no rule matches", Content::json::<RouteTrial>()),
         (422, "The time has no zone", Content::Problem),
     ];
     describe::plain(&responses).taking(TRY_PATH_PARAMETERS)

@@ -1,4 +1,4 @@
-//! `/v1/s3-backups`: the backups in S3, and the restore from there.
+//! `/v1/s3-backups` lists the backups in S3 and restores them.
 
 use std::collections::BTreeSet;
 
@@ -30,13 +30,14 @@ const S3_FAILS: Answer = (502, "S3 is unreachable or refuses the request", Conte
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/s3-backups", Need::Admin, "The backups in S3, of any cluster", list).described(|| {
-                describe::ok::<S3Backups>("The newest first; `backups` is null if S3 is not set up").with(&[S3_FAILS])
+            Route::get("/v1/s3-backups", Need::Admin, "List backups in S3, from any cluster", list).described(|| {
+                describe::ok::<S3Backups>("Backups, newest first; `backups` is null if S3 is not configured")
+                    .with(&[S3_FAILS])
             }),
             Route::post("/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", restore)
                 .described(describe_restore),
         ],
-        in_path: vec![parameter::path("name", "The backup, as the list names it", Form::Text, "backup.gz")],
+        in_path: vec![parameter::path("name", "The name from the list of backups", Form::Text, "backup.gz")],
     }
 }
 
@@ -47,7 +48,7 @@ pub struct S3Backups {
     pub failure: Option<String>,
 }
 
-/// The parameters of `POST /v1/restore`, and a key.
+/// The parameters of `POST /v1/restore`, plus a decryption key.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct S3RestoreRequest {
@@ -57,7 +58,7 @@ pub struct S3RestoreRequest {
     pub without: BTreeSet<String>,
     pub hold_app: bool,
     pub without_app: bool,
-    /// The text of the file of age-keygen, for an encrypted backup. The machine does not keep it.
+    /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store the key.
     pub key: Option<String>,
 }
 
@@ -85,7 +86,7 @@ async fn restore(
 fn describe_restore() -> Described {
     describe::named_change()
         .with(&[
-            (200, "What was restored", Content::json::<RestoreReport>()),
+            (200, "The restore report", Content::json::<RestoreReport>()),
             (404, "There is no such backup", Content::Problem),
             S3_FAILS,
         ])

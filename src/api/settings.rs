@@ -1,4 +1,4 @@
-//! `/v1/settings`: the settings that hold on all machines, and their tests.
+//! `/v1/settings` reads, changes and tests the cluster-wide settings.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -22,30 +22,30 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
-const SETTING_PARAM: Param = Param::at(ONE);
+const SETTING_PARAM: Param = Param::at(SETTING_PATH);
 
-const ONE: &str = "/v1/settings/{name}";
+const SETTING_PATH: &str = "/v1/settings/{name}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/contacts", Need::Observe, "Every address that the cluster may contact", contacts)
-                .described(|| describe::ok::<ContactList>("The addresses of all machines that answer")),
-            Route::get("/v1/settings", Need::Observe, "The settings of the cluster, without secrets", list)
-                .described(|| describe::ok::<SettingsView>("Every setting, and the machines whose own file wins")),
-            Route::get(ONE, Need::Observe, "One setting", show)
-                .described(|| describe_answer::<SettingView>("The setting")),
-            Route::put(ONE, Need::Admin, "Change a setting on all machines at once", set)
+            Route::get("/v1/contacts", Need::Observe, "List the addresses that the cluster may contact", contacts)
+                .described(|| describe::ok::<ContactList>("The addresses reported by all reachable machines")),
+            Route::get("/v1/settings", Need::Observe, "List cluster settings, without secrets", list)
+                .described(|| describe::ok::<SettingsView>("All settings, and the machines that override them")),
+            Route::get(SETTING_PATH, Need::Observe, "Get a setting", show)
+                .described(|| describe_response::<SettingView>("The setting")),
+            Route::put(SETTING_PATH, Need::Admin, "Change a setting on all machines at once", set)
                 .described(|| describe_change().document::<SettingDocument>(json!({ "value": "7" }))),
-            Route::delete(ONE, Need::Admin, "Remove a setting, so that its default holds", unset)
+            Route::delete(SETTING_PATH, Need::Admin, "Reset a setting to its default", unset)
                 .described(describe_change),
             Route::post("/v1/settings/{name}/test", Need::Operate, "Test a group of settings on every machine", test)
-                .described(|| describe_answer::<SettingsTest>("The result of each machine"))
+                .described(|| describe_response::<SettingsTest>("The result of each machine"))
                 .without_body(),
         ],
         in_path: vec![parameter::path(
             "name",
-            "The key of the setting; for a test, also its group",
+            "The setting's key; a test also accepts a group name",
             Form::Text,
             "backup_keep",
         )],
@@ -97,7 +97,7 @@ async fn set(
     change(&node, &caller, &uri, &text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?).await
 }
 
-/// A value as the configuration file would give it.
+/// Converts a JSON value to the text that the same setting would yield in the configuration file.
 fn text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
@@ -133,15 +133,15 @@ async fn test(
     Ok(Json(SettingsTest { ok: machines.iter().all(|trial| trial.ok), machines }))
 }
 
-fn describe_answer<T: JsonSchema>(meaning: &'static str) -> Described {
+fn describe_response<T: JsonSchema>(meaning: &'static str) -> Described {
     describe::plain(&[
         (200, meaning, Content::json::<T>()),
-        (400, "The name is not understood", Content::Problem),
+        (400, "The name is invalid", Content::Problem),
         (404, "There is no such setting", Content::Problem),
     ])
 }
 
 fn describe_change() -> Described {
-    let own = describe_answer::<SettingChanged>("It holds on all machines that do not set it themselves");
+    let own = describe_response::<SettingChanged>("The setting now applies on all machines that do not override it");
     describe::named_change().with(&own.responses)
 }

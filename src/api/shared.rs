@@ -1,4 +1,4 @@
-//! `/v1/shared`: every piece of shared state, of which kind it is, what it costs, and what stops without it.
+//! `/v1/shared` lists each item of shared state, with its kind, its cost, and the features that depend on it.
 
 use axum::Json;
 use axum::extract::State;
@@ -13,13 +13,8 @@ use ringfort_proto::access::scope::Need;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(
-                "/v1/shared",
-                Need::Observe,
-                "Every piece of shared state: its kind, its cost, what stops without it",
-                shared,
-            )
-            .described(|| describe::ok::<SharedView>("Every piece, with what this node holds of it")),
+            Route::get("/v1/shared", Need::Observe, "List shared state, its cost and what depends on it", shared)
+                .described(|| describe::ok::<SharedView>("Each item of shared state, with this node's part of it")),
         ],
         in_path: Vec::new(),
     }

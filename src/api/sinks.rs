@@ -37,68 +37,62 @@ mod described;
 
 const LEASE_MS: u64 = 60_000;
 const LEASE_MS_MAX: u64 = 3_600_000;
-const IDS_PAGE: usize = 10_000;
+const IDS_PAGE_DEFAULT: usize = 10_000;
 const IDS_PAGE_MAX: usize = 100_000;
 const PARKED_PAGE_MAX: usize = 100;
-/// Room for 10,000 ids.
+/// The size limit of a request body that lists ids: enough for 10,000 of them.
 const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/sinks", Need::Observe, "All sinks, with their backlog", list)
-                .described(|| describe::ok::<Sinks>("All sinks by name")),
-            Route::get("/v1/sinks/{name}", Need::Observe, "One sink", show)
+            Route::get("/v1/sinks", Need::Observe, "List sinks with their backlog", list)
+                .described(|| describe::ok::<Sinks>("All sinks, sorted by name")),
+            Route::get("/v1/sinks/{name}", Need::Observe, "Get a sink", show)
                 .touching(Touches::Sink)
                 .described(described::show),
-            Route::put("/v1/sinks/{name}", Need::Operate, "Make or replace a sink; needs `data` too", define)
+            Route::put("/v1/sinks/{name}", Need::Operate, "Create or replace a sink; needs `data` too", define)
                 .described(described::define),
             Route::delete("/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", remove)
                 .described(described::remove),
-            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Deliver nothing; changes wait", act)
+            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Pause a sink; its changes queue up", act)
                 .described(described::act)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/resume", Need::Operate, "End a pause", act)
+            Route::post("/v1/sinks/{name}/resume", Need::Operate, "Resume a paused sink", act)
                 .described(described::act)
                 .without_body(),
             Route::post("/v1/sinks/{name}/copy", Need::Operate, "Send all values again; needs `data` too", act)
                 .described(described::act)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch a batch of a pull sink", next)
+            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch the next batch from a pull sink", next)
                 .touching(Touches::Sink)
                 .described(described::next)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/done", Need::Data, "Confirm a batch", done)
+            Route::post("/v1/sinks/{name}/done", Need::Data, "Acknowledge a batch from a pull sink", done)
                 .touching(Touches::Sink)
                 .described(described::done),
-            Route::get("/v1/sinks/{name}/balance", Need::Observe, "Counts and a sum for each hour", balance)
+            Route::get("/v1/sinks/{name}/balance", Need::Observe, "Get a sink's hourly counts and checksums", balance)
                 .touching(Touches::Sink)
                 .described(described::balance),
-            Route::get("/v1/sinks/{name}/ids", Need::Observe, "The delivered ids of one hour", ids)
+            Route::get("/v1/sinks/{name}/ids", Need::Observe, "List the event ids delivered for one hour", ids)
                 .touching(Touches::Sink)
                 .described(described::ids),
-            Route::post(
-                "/v1/sinks/{name}/resend",
-                Need::Operate,
-                "Send delivered events again; needs `data` too",
-                resend,
-            )
-            .described(described::resend),
-            Route::get("/v1/sinks/{name}/parked", Need::Data, "The events that the receiver rejected", parked)
+            Route::post("/v1/sinks/{name}/resend", Need::Operate, "Resend delivered events; needs `data` too", resend)
+                .described(described::resend),
+            Route::get("/v1/sinks/{name}/parked", Need::Data, "List a sink's parked events", parked)
                 .described(described::parked),
-            Route::get("/v1/sinks/{name}/waiting", Need::Data, "The events that are not delivered yet", waiting)
+            Route::get("/v1/sinks/{name}/waiting", Need::Data, "List a sink's undelivered events", waiting)
                 .described(described::waiting),
-            Route::post("/v1/sinks/{name}/park", Need::Operate, "Set waiting events aside", park)
-                .described(described::park),
-            Route::post("/v1/sinks/{name}/parked/retry", Need::Operate, "Send parked events again", settle)
-                .described(described::settle),
+            Route::post("/v1/sinks/{name}/park", Need::Operate, "Park waiting events", park).described(described::park),
+            Route::post("/v1/sinks/{name}/parked/retry", Need::Operate, "Retry parked events", retry_or_drop)
+                .described(described::retry_or_drop),
             Route::post(
                 "/v1/sinks/{name}/parked/drop",
                 Need::Operate,
-                "Give up parked events; needs `data` too",
-                settle,
+                "Drop parked events; needs `data` too",
+                retry_or_drop,
             )
-            .described(described::settle),
+            .described(described::retry_or_drop),
         ],
         in_path: vec![parameter::path("name", "The sink", Form::BUCKET_NAME, "erp")],
     }
@@ -121,7 +115,7 @@ pub struct SinkConfirmation {
     pub refused: Option<Vec<Refusal>>,
 }
 
-/// Give either `ids`, or `from` and perhaps `to`.
+/// Give either `ids`, or `from` and optionally `to`.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SinkResend {
@@ -165,17 +159,19 @@ fn name(uri: &Uri) -> Result<String, Problem> {
 }
 
 fn limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
-    let limit = Some(query.number("limit")?.unwrap_or(default)).filter(|limit| (1..=max).contains(limit));
-
-    limit.ok_or_else(|| Problem::unprocessable("out_of_range", format!("limit: from 1 to {max}")))
+    let limit = query.number("limit")?.unwrap_or(default);
+    if !(1..=max).contains(&limit) {
+        return Err(Problem::unprocessable("out_of_range", format!("limit: from 1 to {max}")));
+    }
+    Ok(limit)
 }
 
-/// A document that may list ids, and so be larger than others.
-async fn with_ids<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
+/// Reads a JSON body that may list ids, and so has a higher size limit than other bodies.
+async fn read_large_json<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
     body::from_json(&body::whole(node, headers, body, LIST_BYTES_MAX).await?.bytes)
 }
 
-fn one_of(choices: &str) -> Problem {
+fn choice_error(choices: &str) -> Problem {
     Problem::unprocessable("bad_document", format!("give either {choices}; nothing was changed"))
 }
 
@@ -245,11 +241,13 @@ async fn next(
     let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
     let lease =
         Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
-    let now = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
-    let wait = wait.filter(|_| now.batch.is_none());
-    let now = (Remark::nothing_new_if(now.batch.is_none()), Json(now)).into_response();
-    let Some(wait) = wait else { return Ok(now) };
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), now, async move {
+
+    let immediate = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
+    let wait = if immediate.batch.is_none() { wait } else { None };
+    let immediate = (Remark::nothing_new_if(immediate.batch.is_none()), Json(immediate)).into_response();
+    let Some(wait) = wait else { return Ok(immediate) };
+
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
         let later = node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?;
         Ok((Remark::nothing_new_if(later.batch.is_none()), Json(later)).into_response())
     }))
@@ -257,7 +255,7 @@ async fn next(
 
 async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
     let name = name(&uri)?;
-    let SinkConfirmation { batch, refused } = with_ids(&node, &headers, body).await?;
+    let SinkConfirmation { batch, refused } = read_large_json(&node, &headers, body).await?;
     node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -274,7 +272,7 @@ async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Proble
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
     let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing)?;
-    let limit = limit(&query, IDS_PAGE, IDS_PAGE_MAX)?;
+    let limit = limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
     Ok(Json(node.sinks.ids(&name, hour, query.text("after")?, limit).await?))
 }
 
@@ -287,23 +285,23 @@ async fn resend(
 ) -> Result<Json<Affected>, Problem> {
     let name = name(&uri)?;
     check_data(&node, &caller, &name).await?;
-    let selection = match with_ids(&node, &headers, body).await? {
+    let selection = match read_large_json(&node, &headers, body).await? {
         SinkResend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
         SinkResend { from: Some(from), to, ids: None } => {
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), time::wall_ms())?;
             Selection::Between { from_ms, to_ms }
         }
-        SinkResend { .. } => return Err(one_of("`ids`, or `from` and perhaps `to`")),
+        SinkResend { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, Order::Resend, selection).await?))
 }
 
-/// A page of events, and the `after` of the next one.
+/// Returns a page of events, and the cursor for the next page.
 async fn page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
     let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
     let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
     let events = node.sinks.list(&name(uri)?, listing, query.text("after")?, limit).await?;
-    let next = events.last().filter(|_| events.len() == limit).map(|last| last.id.clone());
+    let next = if events.len() == limit { events.last().map(|last| last.id.clone()) } else { None };
     Ok((events, next))
 }
 
@@ -323,12 +321,12 @@ async fn park(
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
     let name = name(&uri)?;
-    let SinkPark { ids } = with_ids(&node, &headers, body).await?;
+    let SinkPark { ids } = read_large_json(&node, &headers, body).await?;
     Ok(Json(node.sinks.order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
 }
 
 /// Retries or drops parked events.
-async fn settle(
+async fn retry_or_drop(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -340,10 +338,10 @@ async fn settle(
         "retry" => Order::Retry,
         _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
     };
-    let selection = match with_ids(&node, &headers, body).await? {
+    let selection = match read_large_json(&node, &headers, body).await? {
         SinkParkedChoice { ids: Some(ids), all: false } => Selection::Ids(ids),
         SinkParkedChoice { ids: None, all: true } => Selection::All,
-        SinkParkedChoice { .. } => return Err(one_of("`ids` or `\"all\": true`")),
+        SinkParkedChoice { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, order, selection).await?))
 }

@@ -21,47 +21,47 @@ use ringfort_runtime::caller::Caller;
 
 const SITE: describe::Answer = (200, "The link and the open invite", Content::json::<SiteView>());
 const NO_LINK: describe::Answer = (404, "There is no second site", Content::Problem);
-const OTHER_SITE: describe::Answer = (502, "The other site refused, or was not reached", Content::Problem);
+const PEER_FAILED: describe::Answer = (502, "The other site refused or is unreachable", Content::Problem);
 const BYTES: &str = "application/octet-stream";
 
 const REMOVE_PARAMETERS: &[Parameter] =
-    &[parameter::query("accept_loss", "Remove it although changes wait", Form::Flag, "true")];
+    &[parameter::query("accept_loss", "Remove the link even if changes are waiting", Form::Flag, "true")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/site", Need::Observe, "The second site, with its backlog", show)
+            Route::get("/v1/site", Need::Observe, "Get the link to the second site and its backlog", show)
                 .described(|| describe::plain(&[SITE])),
             Route::delete("/v1/site", Need::Operate, "Remove the link and an open invite; needs `data` too", remove)
                 .described(|| describe::removed().taking(REMOVE_PARAMETERS)),
-            Route::post("/v1/site/invite", Need::Operate, "Make the line for a second site; needs `data` too", invite)
-                .described(|| {
-                    describe::made::<InviteRequest, Invited>(json!({ "buckets": ["orders"] })).without(&[200])
-                }),
-            Route::post("/v1/site/link", Need::Operate, "Link to the site that invites; needs `data` too", link)
-                .described(|| {
+            Route::post("/v1/site/invite", Need::Operate, "Invite a second site; needs `data` too", invite).described(
+                || describe::made::<InviteRequest, Invited>(json!({ "buckets": ["orders"] })).without(&[200]),
+            ),
+            Route::post("/v1/site/link", Need::Operate, "Accept a site's invite; needs `data` too", link).described(
+                || {
                     let example = json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
-                    describe::made::<LinkRequest, SiteView>(example).without(&[200]).with(&[OTHER_SITE])
-                }),
-            Route::post("/v1/site/copy", Need::Operate, "Send all linked keys again", copy)
+                    describe::made::<LinkRequest, SiteView>(example).without(&[200]).with(&[PEER_FAILED])
+                },
+            ),
+            Route::post("/v1/site/copy", Need::Operate, "Resend all linked keys to the other site", copy)
                 .described(|| describe::removed().without(&[204]).with(&[SITE]))
                 .without_body(),
-            Route::post("/v1/site/compare", Need::ReadData, "Whether both sites hold the same values", compare)
+            Route::post("/v1/site/compare", Need::ReadData, "Compare the values at both sites", compare)
                 .described(|| {
                     describe::plain(&[
                         (200, "The result for each bucket", Content::json::<Comparison>()),
                         NO_LINK,
-                        OTHER_SITE,
+                        PEER_FAILED,
                     ])
                 })
                 .without_body(),
-            Route::post(exchange::PATH, Need::Site, "Only for the other site: its calls, in a private format", answer)
+            Route::post(exchange::PATH, Need::Site, "Exchange messages with the other site (internal)", serve_peer)
                 .described(|| {
                     describe::plain(&[
-                        (200, "The reply", Content::Stored),
-                        (409, "The call does not fit this site", Content::Problem),
-                        (413, "The call is too large", Content::Problem),
-                        (422, "The call is not understood", Content::Problem),
+                        (200, "The response, in an internal format", Content::Stored),
+                        (409, "The request conflicts with this site's state", Content::Problem),
+                        (413, "The request is too large", Content::Problem),
+                        (422, "The request is malformed", Content::Problem),
                         (507, "The disk or the change log is full", Content::Problem),
                     ])
                     .body(BYTES, describe::BYTES, json!(""))
@@ -91,8 +91,8 @@ async fn invite(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Invited>), Problem> {
-    let asked = body::document(&node, &headers, body).await?;
-    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, asked, &node.authority.now()).await?)))
+    let request = body::document(&node, &headers, body).await?;
+    Ok((StatusCode::CREATED, Json(node.site.invite(&caller, request, &node.authority.now()).await?)))
 }
 
 async fn link(
@@ -114,7 +114,7 @@ async fn compare(State(node): State<Node>, Extension(caller): Extension<Caller>)
     Ok(Json(node.site.compare(&caller).await?))
 }
 
-async fn answer(
+async fn serve_peer(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,

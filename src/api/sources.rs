@@ -32,32 +32,32 @@ const SOURCE: describe::Answer = (200, "The source", Content::json::<SourceView>
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/sources", Need::Observe, "All sources, with their last run", list)
-                .described(|| describe::ok::<Sources>("All sources by name")),
-            Route::get("/v1/sources/{name}", Need::Observe, "One source, with its last 20 runs", show).described(
+            Route::get("/v1/sources", Need::Observe, "List sources with their last run", list)
+                .described(|| describe::ok::<Sources>("All sources, sorted by name")),
+            Route::get("/v1/sources/{name}", Need::Observe, "Get a source and its last 20 runs", show).described(
                 || {
                     describe::plain(&[
                         SOURCE,
-                        (400, "The name is not understood", Content::Problem),
+                        (400, "The name is invalid", Content::Problem),
                         (404, "There is no such source", Content::Problem),
                     ])
                 },
             ),
-            Route::put("/v1/sources/{name}", Need::Operate, "Make or replace a source; needs `data` too", define)
+            Route::put("/v1/sources/{name}", Need::Operate, "Create or replace a source; needs `data` too", define)
                 .described(|| {
                     let example =
                         json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
                     describe::made::<Document, SourceView>(example)
                 }),
-            Route::delete("/v1/sources/{name}", Need::Operate, "Remove a source; its bucket stays", remove)
+            Route::delete("/v1/sources/{name}", Need::Operate, "Remove a source, keeping its bucket", remove)
                 .described(describe::removed),
-            Route::post("/v1/sources/{name}/run", Need::Operate, "Import now", act)
+            Route::post("/v1/sources/{name}/run", Need::Operate, "Import from a source now", act)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/sources/{name}/pause", Need::Operate, "Start no further runs", act)
+            Route::post("/v1/sources/{name}/pause", Need::Operate, "Pause a source; no new runs start", act)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/sources/{name}/resume", Need::Operate, "End a pause", act)
+            Route::post("/v1/sources/{name}/resume", Need::Operate, "Resume a paused source", act)
                 .described(describe_action)
                 .without_body(),
             Route::post("/v1/sources/{name}/approve", Need::Operate, "Accept a held file; needs `data` too", approve)

@@ -1,4 +1,4 @@
-//! Probes, metrics, and the node in one view.
+//! Health probes, metrics, the node's status, and the integrity check of stored data.
 
 use axum::Json;
 use axum::extract::State;
@@ -20,23 +20,24 @@ use ringfort_proto::control::part::Drain;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/healthz", Need::Nothing, "Whether the process lives", healthz)
-                .described(|| describe::plain(&[(200, "The process lives", Content::Text)])),
-            Route::get("/readyz", Need::Nothing, "Whether the node takes requests; 503 while it drains", readyz)
-                .described(|| {
+            Route::get("/healthz", Need::Nothing, "Liveness probe", healthz)
+                .described(|| describe::plain(&[(200, "The process is alive", Content::Text)])),
+            Route::get("/readyz", Need::Nothing, "Readiness probe; 503 while the node drains", readyz).described(
+                || {
                     describe::plain(&[
-                        (200, "The node takes requests", Content::Text),
-                        (503, "The node drains; use another", Content::Problem),
+                        (200, "The node accepts requests", Content::Text),
+                        (503, "The node is draining or not ready; use another", Content::Problem),
                     ])
-                }),
-            Route::get("/metrics", Need::Metrics, "Counters for Prometheus; no token needed on loopback", metrics)
-                .described(|| describe::plain(&[(200, "Counters in Prometheus' text format", Content::Text)])),
-            Route::get("/v1/status", Need::Observe, "This node in one view", status)
-                .described(|| describe::ok::<Status>("The node in one view")),
-            Route::get("/v1/doctor", Need::Observe, "Read and check everything stored", doctor).described(|| {
+                },
+            ),
+            Route::get("/metrics", Need::Metrics, "Get Prometheus metrics; no token needed on loopback", metrics)
+                .described(|| describe::plain(&[(200, "Metrics in the Prometheus text format", Content::Text)])),
+            Route::get("/v1/status", Need::Observe, "Get this node's status", status)
+                .described(|| describe::ok::<Status>("The node's status")),
+            Route::get("/v1/doctor", Need::Observe, "Read and verify all stored data", doctor).described(|| {
                 describe::plain(&[
-                    (200, "What was found", Content::json::<Examination>()),
-                    (500, "The examination itself failed", Content::Problem),
+                    (200, "The findings", Content::json::<Examination>()),
+                    (500, "The check could not be completed", Content::Problem),
                 ])
             }),
         ],
@@ -44,12 +45,12 @@ pub(crate) fn routes() -> Routes {
     }
 }
 
-/// `GET /healthz`: the process answers.
+/// `GET /healthz` succeeds whenever the process can respond.
 pub async fn healthz() -> &'static str {
     "ok\n"
 }
 
-/// `GET /readyz`: the node takes requests.
+/// `GET /readyz` succeeds if clients should send requests to this node.
 pub async fn readyz(State(node): State<Node>) -> Response {
     if node.stopping.has_begun() {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "draining", "this node is stopping; use another").into_response()

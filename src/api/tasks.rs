@@ -40,55 +40,60 @@ use ringfort_runtime::error::NodeError;
 const TASK_PARAM: Param = Param::at("/v1/tasks/{name}");
 const ACTION_PARAM: Param = Param::at("/v1/tasks/{name}/{action}");
 
-/// The longest `wait` of a worker: proxies end quiet requests after about this time.
+/// The longest `wait` of a task worker, because proxies close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
-/// Bytes of the URL that a program gives for itself: the list of all programs fits into one message.
+/// The maximum length of the URL that a program advertises, so that the list of all programs fits into one message.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
 const FENCED: describe::Answer =
-    (409, "`fenced`: the try is over, so stop its work; `fence` is the latest one", Content::Problem);
+    (409, "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence", Content::Problem);
 
 const RUNS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` of the page before", Form::Text, "000000000000002a"),
-    parameter::query("limit", "Rows of a page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("before", "`next` from the previous page", Form::Text, "000000000000002a"),
+    parameter::query("limit", "Maximum rows per page", Form::UpTo(LIST_PAGE_MAX), "100"),
 ];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/tasks", Need::Observe, "All tasks, with their next and last run", list)
-                .described(|| describe::ok::<Tasks>("All tasks by name")),
-            Route::get("/v1/tasks/{name}", Need::Observe, "One task", show)
-                .described(|| of_task(&[(200, "The task", Content::json::<TaskView>())])),
-            Route::put("/v1/tasks/{name}", Need::Operate, "Make a task, or replace its definition", define).described(
-                || describe::made::<Document, TaskView>(json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" })),
-            ),
+            Route::get("/v1/tasks", Need::Observe, "List tasks with their next and last run", list)
+                .described(|| describe::ok::<Tasks>("All tasks, sorted by name")),
+            Route::get("/v1/tasks/{name}", Need::Observe, "Get a task", show)
+                .described(|| task_route(&[(200, "The task", Content::json::<TaskView>())])),
+            Route::put("/v1/tasks/{name}", Need::Operate, "Create or replace a task", define).described(|| {
+                describe::made::<Document, TaskView>(json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }))
+            }),
             Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove).described(describe::removed),
-            Route::get("/v1/tasks/{name}/runs", Need::Observe, "The ledger of a task, page by page", runs).described(
-                || of_task(&[(200, "The latest row first", Content::json::<RunsView>())]).taking(RUNS_PARAMETERS),
-            ),
-            Route::post("/v1/tasks/{name}/run", Need::Operate, "Start a run now", act)
+            Route::get("/v1/tasks/{name}/runs", Need::Observe, "List a task's runs", runs).described(|| {
+                task_route(&[(200, "A page of runs, newest first", Content::json::<RunsView>())])
+                    .taking(RUNS_PARAMETERS)
+            }),
+            Route::post("/v1/tasks/{name}/run", Need::Operate, "Run a task now", act)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Start no further runs", act)
+            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Pause a task; no new runs start", act)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/resume", Need::Operate, "End a pause", act)
+            Route::post("/v1/tasks/{name}/resume", Need::Operate, "Resume a paused task", act)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/take", Need::Data, "Take the next try, as a worker", take)
+            Route::post("/v1/tasks/{name}/take", Need::Data, "Lease a task's next attempt, as a worker", take)
                 .described(describe_take)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a try", beat).described(|| {
-                with_body::<TaskBeat>(
-                    json!({ "fence": 7 }),
-                    &[(200, "The try goes on", Content::json::<LeaseView>()), FENCED],
-                )
-            }),
-            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the end of a try", done).described(|| {
-                let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
-                with_body::<TaskReport>(example, &[(204, "Recorded, now or before", Content::Nothing), FENCED])
-            }),
+            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a task attempt", beat).described(
+                || {
+                    with_body::<TaskBeat>(
+                        json!({ "fence": 7 }),
+                        &[(200, "The lease was renewed", Content::json::<LeaseView>()), FENCED],
+                    )
+                },
+            ),
+            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the result of a task attempt", done).described(
+                || {
+                    let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
+                    with_body::<TaskReport>(example, &[(204, "The result is recorded", Content::Nothing), FENCED])
+                },
+            ),
         ],
         in_path: vec![parameter::path("name", "The task", Form::BUCKET_NAME, "nightly")],
     }
@@ -97,18 +102,21 @@ pub(crate) fn routes() -> Routes {
 pub(crate) fn program_routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/programs", Need::Observe, "Programs that send heartbeats", programs)
-                .described(|| describe::ok::<Programs>("All programs by name")),
-            Route::put("/v1/programs/{name}", Need::Data, "The heartbeat of a program", beat_program)
-                // A gateway needs a life also if its token is limited to one register.
+            Route::get("/v1/programs", Need::Observe, "List programs that send heartbeats", programs)
+                .described(|| describe::ok::<Programs>("All programs, sorted by name")),
+            Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", beat_program)
+                // A gateway needs a session even if its token is limited to one register.
                 .touching(Touches::Each)
                 .described(|| {
-                    let renewed =
-                        (200, "Its life, and the fences of its tries by task", Content::json::<ProgramLease>());
+                    let renewed = (
+                        200,
+                        "The session (`life`), and each attempt's fence by task",
+                        Content::json::<ProgramLease>(),
+                    );
                     let taken = (
                         409,
-                        "`name_taken`: another process has this name; `life_over`: its ids in registers went to \
-                     others, so forget them and begin a new life",
+                        "`name_taken`: another process has this name; `life_over`: the session's register ids went to \
+                         other programs, so forget them and start a new session",
                         Content::Problem,
                     );
                     with_body::<ProgramBeat>(json!({ "patience": "10s" }), &[renewed, taken])
@@ -249,6 +257,7 @@ pub async fn take(
         Some(_) => return Err(TaskError::invalid("create", "can only be `always`").into()),
         None => {}
     }
+
     let taken = tokio::select! {
         biased;
         error = node.control.access_lost(&caller) => return Err(error.into()),
@@ -289,6 +298,7 @@ pub async fn beat_program(
     let name = name(&uri)?;
     let is_new = life.is_none();
     let patience_ms = patience.map(|text| duration_ms("patience", &text, TIMEOUT_MS)).transpose()?;
+
     let life = match life {
         Some(text) => Life::parse("life", &text)?,
         None => {
@@ -297,20 +307,22 @@ pub async fn beat_program(
             Life::new(&name, patience_ms.unwrap_or(TIMEOUT_MS_DEFAULT), random)?
         }
     };
+
     if life.name != name || patience_ms.is_some_and(|ms| ms != life.patience_ms) {
         return Err(TaskError::invalid("life", "keeps the name and the patience that it began with").into());
     }
     if url.as_ref().is_some_and(|url| url.len() > PROGRAM_URL_BYTES_MAX || url.contains(char::is_control)) {
         return Err(TaskError::invalid("url", format!("is one line of at most {PROGRAM_URL_BYTES_MAX} bytes")).into());
     }
+
     let text = life.to_string();
     let (good_for_ms, fences) = node.tasks.beat_program(life, url, is_new).await?;
     Ok(Json(ProgramLease { life: text, good_for_ms, fences }))
 }
 
-fn of_task(responses: &[describe::Answer]) -> Described {
+fn task_route(responses: &[describe::Answer]) -> Described {
     let refusals = [
-        (400, "The request is not understood", Content::Problem),
+        (400, "The request is malformed", Content::Problem),
         (404, "There is no such task", Content::Problem),
         (422, "A field or parameter is unknown or out of range", Content::Problem),
     ];
@@ -318,36 +330,31 @@ fn of_task(responses: &[describe::Answer]) -> Described {
 }
 
 fn describe_change(responses: &[describe::Answer]) -> Described {
-    describe::change().with(&of_task(responses).responses)
+    describe::change().with(&task_route(responses).responses)
 }
 
 fn describe_action() -> Described {
     describe_change(&[
         (200, "The task", Content::json::<TaskView>()),
-        (409, "It cannot begin a run now", Content::Problem),
+        (409, "The task cannot start a run now", Content::Problem),
     ])
 }
 
 const TAKE_PARAMETERS: &[Parameter] = &[
-    parameter::query("as", "The `life` of the program", Form::Text, "3f9c0a1b2c3d4e5f.10000.worker").required(),
-    parameter::query("wait", "How long to wait for a try, at most 60s", Form::DURATION, "1s"),
-    parameter::query(
-        "create",
-        "Makes a task that always runs, where there is none",
-        Form::OneOf(&["always"]),
-        "always",
-    ),
+    parameter::query("as", "The program's session (`life`)", Form::Text, "3f9c0a1b2c3d4e5f.10000.worker").required(),
+    parameter::query("wait", "How long to wait for an attempt, at most 60s", Form::DURATION, "1s"),
+    parameter::query("create", "Create an always-running task if none exists", Form::OneOf(&["always"]), "always"),
 ];
 
 fn describe_take() -> Described {
     let responses = [
-        (200, "The try is the caller's", Content::json::<LeaseView>()),
-        (204, "There is nothing to do; ask again", Content::Nothing),
+        (200, "The caller holds the attempt's lease", Content::json::<LeaseView>()),
+        (204, "No attempt is due; poll again", Content::Nothing),
         (409, "The task is not for workers, or another process has the program's name", Content::Problem),
     ];
     describe_change(&responses).taking(TAKE_PARAMETERS)
 }
 
 fn with_body<T: JsonSchema>(example: Value, responses: &[describe::Answer]) -> Described {
-    describe::named_change().with(&of_task(responses).responses).document::<T>(example)
+    describe::named_change().with(&task_route(responses).responses).document::<T>(example)
 }

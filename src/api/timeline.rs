@@ -1,4 +1,4 @@
-//! `/v1/timeline` and `/v1/alarms`: what changed, and what is wrong, as all nodes see it.
+//! `/v1/timeline` and `/v1/alarms` list the changes and the active alarms that all nodes report.
 
 use axum::Json;
 use axum::extract::State;
@@ -24,10 +24,10 @@ use ringfort_proto::typed_time::Period;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/timeline", Need::Observe, "What changed, each with what it follows from", timeline)
+            Route::get("/v1/timeline", Need::Observe, "List cluster changes with their causes", timeline)
                 .described(describe_timeline),
-            Route::get("/v1/alarms", Need::Observe, "What is wrong, as all nodes see it", alarms)
-                .described(|| describe::ok::<AllAlarms>("What is wrong, each with who tells it")),
+            Route::get("/v1/alarms", Need::Observe, "List the active alarms of all nodes", alarms)
+                .described(|| describe::ok::<AllAlarms>("The alarms, each with the nodes that report it")),
         ],
         in_path: Vec::new(),
     }
@@ -44,11 +44,13 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     if limit == 0 || limit > TIMELINE_PAGE_MAX {
         return Err(Problem::bad_request("bad_parameter", format!("`limit` is 1 to {TIMELINE_PAGE_MAX}")));
     }
+
     let kind = query.text("kind")?.map(str::to_owned);
     if let Some(unknown) = kind.as_ref().filter(|kind| Kind::named(kind).is_none()) {
         let detail = format!("`kind` {} is not one that this release tells of", unknown.escape_default());
         return Err(Problem::bad_request("bad_parameter", detail));
     }
+
     let filter = Filter {
         since_ms: period(&query, "since")?.map_or(every.since_ms, |since| since.first_ms),
         until_ms: period(&query, "until")?.map_or(every.until_ms, |until| until.last_ms),
@@ -65,19 +67,18 @@ fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> 
 }
 
 const TIMELINE_PARAMETERS: &[Parameter] = &[
-    parameter::query("since", "From this time on, or from so long ago", Form::Text, "2h"),
-    parameter::query("until", "Up to this time, or so long ago", Form::Text, "1h"),
-    parameter::query("node", "Only what is about this node, or what it alone tells", Form::AtLeast(0), "1"),
+    parameter::query("since", "Start time: a timestamp, or a duration before now", Form::Text, "2h"),
+    parameter::query("until", "End time: a timestamp, or a duration before now", Form::Text, "1h"),
+    parameter::query("node", "Only entries about this node, or reported by it alone", Form::AtLeast(0), "1"),
     parameter::query(
         "kind",
-        "Only of this kind",
+        "Only entries of this kind",
         Form::Other(|| json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() })),
         "alarm_raised",
     ),
-    parameter::query("limit", "Entries at most, the newest ones", Form::UpTo(TIMELINE_PAGE_MAX), "100"),
+    parameter::query("limit", "Maximum entries; the newest are returned", Form::UpTo(TIMELINE_PAGE_MAX), "100"),
 ];
 
 fn describe_timeline() -> Described {
-    describe::ok::<TimelineView>("What changed, oldest first, each with what it follows from")
-        .taking(TIMELINE_PARAMETERS)
+    describe::ok::<TimelineView>("Changes with their causes, oldest first").taking(TIMELINE_PARAMETERS)
 }

@@ -31,15 +31,10 @@ const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - topic::NAME_BYTES_MAX;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post(
-                "/v1/kv/{bucket}",
-                Need::WriteValues,
-                "Append a value under a new key that sorts by time",
-                append,
-            )
-            .counted_as(Operation::Put)
-            .touching(Touches::Keys)
-            .described(describe_append),
+            Route::post("/v1/kv/{bucket}", Need::WriteValues, "Append a value under a new time-ordered key", append)
+                .counted_as(Operation::Put)
+                .touching(Touches::Keys)
+                .described(describe_append),
         ],
         in_path: Vec::new(),
     }
@@ -60,17 +55,20 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     if prefix.len() > PREFIX_BYTES_MAX {
         return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
     }
+
     let options = kv::options(&query, &parts.headers, parts.extensions.get())?;
     if options.if_absent || options.if_match.is_some() || options.context.is_some() {
         let detail = "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
         return Err(Problem::bad_request("bad_condition", detail));
     }
+
     let content_type = headers::content_type(&parts.headers)?;
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let name = match parts.headers.get(headers::IDEMPOTENCY_KEY).zip(options.idempotency.as_ref()) {
         Some((key, operation)) => topic::name_of_retries(key.as_bytes(), operation),
         None => node.topics.next_name().await?,
     };
+
     let key = format!("{prefix}{name}");
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     let receipt =
@@ -82,10 +80,10 @@ const APPEND_PARAMETERS: &[Parameter] = &[
     kv::W,
     kv::TTL,
     kv::ONCE,
-    parameter::query("prefix", "What the key begins with: the topic", Form::TextUpTo(PREFIX_BYTES_MAX), "room-7/"),
+    parameter::query("prefix", "The topic: a prefix for the new key", Form::TextUpTo(PREFIX_BYTES_MAX), "room-7/"),
 ];
 
 fn describe_append() -> Described {
-    let stored = (201, "On disk under `key`", Content::json::<Appended>());
+    let stored = (201, "The value is stored on disk under `key`", Content::json::<Appended>());
     kv::written().without(&[200, 412, 414, 428]).with(&[stored]).taking(APPEND_PARAMETERS).value()
 }

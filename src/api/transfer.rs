@@ -1,4 +1,4 @@
-//! Import and export: many keys as a stream.
+//! Streams many keys into a bucket (import) or out of it (export).
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -35,7 +35,7 @@ const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/buckets/{name}/import", Need::Data, "Import CSV, XLSX or NDJSON; repeatable", import)
+            Route::post("/v1/buckets/{name}/import", Need::Data, "Import CSV, XLSX or NDJSON; safe to retry", import)
                 .touching(Touches::Bucket)
                 .described(describe_import),
             Route::get("/v1/buckets/{name}/export", Need::ReadData, "Export as NDJSON or CSV, in key order", export)
@@ -63,12 +63,14 @@ pub async fn import(
         Some("keep") => ExistingRow::Keep,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "existing is replace or keep")),
     };
-    let sent = sent_as(&parts.headers);
-    if sent.essence == "multipart/form-data" {
+
+    let content_type = parse_content_type(&parts.headers);
+    if content_type.essence == "multipart/form-data" {
         let detail = "this is a form; send the file itself: `curl --data-binary @FILE`; nothing was changed";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_a_file", detail));
     }
-    let by_type = match sent.essence.as_str() {
+
+    let by_type = match content_type.essence.as_str() {
         CSV | XLSX => Some(Format::Csv),
         NDJSON => Some(Format::Ndjson),
         _ => None,
@@ -84,21 +86,24 @@ pub async fn import(
         let detail = "say `?format=csv`, `?format=xlsx` or `?format=ndjson`, or send text/csv or application/x-ndjson";
         Problem::bad_request("format_needed", detail)
     })?;
+
     let shape = Shape {
         format,
         key: query.text("key")?.map(str::to_owned),
-        encoding: encoding(query.text("encoding")?.or(sent.charset.as_deref()))?,
+        encoding: encoding(query.text("encoding")?.or(content_type.charset.as_deref()))?,
         separator: separator(&query)?,
         sheet: query.text("sheet")?.filter(|sheet| !sheet.is_empty()).map(str::to_owned),
         skip_lines: skip_lines(&query)?,
     };
+
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
     let import = node.imports.begin(&caller, &name, ImportOptions { shape, existing }, body).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| import.run(to)));
     }
+
     let report = import.finish().await?;
-    // A success for whoever only looks for one, and yet another answer than for a file that is there whole.
+    // 207 is still a success for clients that check only for 2xx, but lets others detect rejected rows.
     let status = if report.rejected == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
     Ok((status, Json(report)).into_response())
 }
@@ -138,19 +143,19 @@ fn skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
     query.text("skip_lines")?.map(|text| text.parse().map_err(wrong)).transpose()
 }
 
-/// What the sender says of the body.
-struct SentAs {
+/// The parsed `Content-Type` of a request.
+struct ContentType {
     essence: String,
     charset: Option<String>,
 }
 
-fn sent_as(headers: &HeaderMap) -> SentAs {
+fn parse_content_type(headers: &HeaderMap) -> ContentType {
     let text = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let mut parts = text.split(';').map(str::trim);
     let essence = parts.next().unwrap_or_default().to_ascii_lowercase();
     let mut named = parts.filter_map(|part| part.split_once('='));
     let charset = named.find(|(name, _)| name.eq_ignore_ascii_case("charset"));
-    SentAs { essence, charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()) }
+    ContentType { essence, charset: charset.map(|(_, value)| value.trim_matches('"').to_owned()) }
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
@@ -167,13 +172,15 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
         None if for_spreadsheet => export::Form::Csv(CsvStyle { separator, for_spreadsheet }),
         Some(Format::Ndjson) | None => export::Form::Ndjson,
     };
+
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    let pieces = node.exports.export(&name, prefix, form).await?;
-    let body = Body::from_stream(stream::unfold(pieces, async |mut pieces| {
-        let piece = pieces.recv().await?;
+    let chunks = node.exports.export(&name, prefix, form).await?;
+    let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| {
+        let chunk = chunks.recv().await?;
         drill::meet_body();
-        Some((piece, pieces))
+        Some((chunk, chunks))
     }));
+
     let content_type = match form {
         export::Form::Csv(_) => CSV,
         export::Form::Ndjson => NDJSON,
@@ -194,23 +201,18 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
     ),
     parameter::query(
         "format",
-        "How rows are written, where the content type does not say",
+        "The file format [default: from the content type]",
         Form::OneOf(&["csv", "xlsx", "ndjson"]),
         "csv",
     ),
-    parameter::query(
-        "existing",
-        "What happens to keys that have a value",
-        Form::OneOf(&["replace", "keep"]),
-        "replace",
-    ),
+    parameter::query("existing", "How to treat keys that already exist", Form::OneOf(&["replace", "keep"]), "replace"),
     parameter::query(
         "encoding",
-        "How letters are written, where the file has no mark",
+        "The character encoding, if the file has no byte order mark",
         Form::TextUpTo(64),
         "windows-1252",
     ),
-    parameter::query("separator", "What stands between columns: one character, or `tab`", Form::TextUpTo(3), "tab"),
+    parameter::query("separator", "The column separator: one character, or `tab`", Form::TextUpTo(3), "tab"),
     parameter::query(
         "sheet",
         "The sheet of a workbook; by default the first visible one with data",
@@ -229,7 +231,7 @@ fn describe_import() -> Described {
     let responses = [
         (200, "All rows are stored", Content::json::<ImportReport>()),
         (207, "Some rows are stored, and some were rejected", Content::json::<ImportReport>()),
-        (415, "This is a form, not a file", Content::Problem),
+        (415, "The body is a multipart form instead of the file itself", Content::Problem),
     ];
     describe::named_change()
         .with(&responses)
@@ -241,28 +243,23 @@ fn describe_import() -> Described {
 }
 
 const EXPORT_PARAMETERS: &[Parameter] = &[
-    parameter::query("format", "How rows are written", Form::OneOf(&["ndjson", "csv"]), "ndjson"),
-    parameter::query("prefix", "Only keys that begin so", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query("format", "The output format", Form::OneOf(&["ndjson", "csv"]), "ndjson"),
+    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
     parameter::query(
         "for",
-        "Write CSV that a spreadsheet leaves as it is",
+        "Write CSV whose cells a spreadsheet does not reinterpret",
         Form::OneOf(&["spreadsheet"]),
         "spreadsheet",
     ),
-    parameter::query(
-        "separator",
-        "What stands between columns of CSV: one character, or `tab`",
-        Form::TextUpTo(3),
-        "tab",
-    ),
+    parameter::query("separator", "The CSV column separator: one character, or `tab`", Form::TextUpTo(3), "tab"),
 ];
 
 fn describe_export() -> Described {
     let responses = [
-        (200, "All rows in key order; without its last chunk it is not all", Content::Rows),
+        (200, "All rows in key order; a response without its final chunk is incomplete", Content::Rows),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
-        (422, "A value cannot be a row of CSV", Content::Problem),
+        (422, "A value cannot be written as a CSV row", Content::Problem),
     ];
     describe::plain(&responses).taking(EXPORT_PARAMETERS)
 }

@@ -1,4 +1,4 @@
-//! `/v1/update`: releases in the cluster, and the update to another one.
+//! `/v1/update` shows which release each machine runs, and controls rolling updates.
 
 use axum::extract::{Request, State};
 use axum::http::{StatusCode, Uri};
@@ -24,22 +24,22 @@ use ringfort_runtime::vendor::Channel;
 const ACTION_PARAM: Param = Param::at("/v1/update/{order}");
 
 const ORDER_PARAMETERS: &[Parameter] =
-    &[parameter::query("pre_releases", "For `fetch`: take a pre-release too", Form::Flag, "false")];
+    &[parameter::query("pre_releases", "For `fetch`: include pre-releases", Form::Flag, "false")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/update", Need::Observe, "Which release runs where, and how the last update stands", show)
-                .described(|| describe::ok::<UpdateView>("`update` is null before the first one")),
-            Route::post("/v1/update", Need::Admin, "Update all machines to this signed release, one by one", apply)
+            Route::get("/v1/update", Need::Observe, "Get each machine's release and the update status", show)
+                .described(|| describe::ok::<UpdateView>("The status; `update` is null before the first update")),
+            Route::post("/v1/update", Need::Admin, "Upload a signed release and start a rolling update", apply)
                 .described(describe_release),
-            Route::post("/v1/update/{order}", Need::Admin, "Order something of the update, or fetch one", order)
+            Route::post("/v1/update/{order}", Need::Admin, "Control the update, or fetch a release", order)
                 .described(|| {
                     describe::plain(&[
-                        (200, "How the update stands now", Content::json::<UpdateView>()),
-                        (404, "There is no such order", Content::Problem),
-                        (409, "It does not fit how the update stands", Content::Problem),
-                        (422, "The vendor is not reached, or its release is not taken", Content::Problem),
+                        (200, "The current update status", Content::json::<UpdateView>()),
+                        (404, "There is no such action", Content::Problem),
+                        (409, "The action is not possible in the update's current state", Content::Problem),
+                        (422, "The vendor is unreachable, or its release was rejected", Content::Problem),
                     ])
                     .taking(ORDER_PARAMETERS)
                 })
@@ -47,7 +47,7 @@ pub(crate) fn routes() -> Routes {
         ],
         in_path: vec![parameter::path(
             "order",
-            "What is to become of it",
+            "The action to perform",
             Form::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
             "pause",
         )],
@@ -58,7 +58,7 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
     Json(node.updates.view())
 }
 
-/// `POST /v1/update?wait=`: a signed release.
+/// `POST /v1/update?wait=` uploads a signed release and starts or stages the update to it.
 pub async fn apply(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -70,7 +70,7 @@ pub async fn apply(
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
 
-/// `POST /v1/update/{order}`: what becomes of it; `fetch` asks the vendor for one.
+/// `POST /v1/update/{order}` controls the current update. `fetch` instead downloads a release from the vendor.
 pub async fn order(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -78,26 +78,27 @@ pub async fn order(
 ) -> Result<Json<UpdateView>, Problem> {
     let name = ACTION_PARAM.of(&uri)?;
     if name == "fetch" {
-        let asked =
-            parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?.is_some_and(|asked| asked != "false");
-        let channel = if asked { Channel::PreReleases } else { Channel::Stable };
+        let pre_releases =
+            parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?.is_some_and(|value| value != "false");
+        let channel = if pre_releases { Channel::PreReleases } else { Channel::Stable };
         let offered = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
     }
-    let known =
+
+    let detail =
         "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
-    let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", known))?;
+    let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
     Ok(Json(node.updates.order(&caller, order).await?))
 }
 
 const APPLY_PARAMETERS: &[Parameter] =
-    &[parameter::query("wait", "Take it in, and let it wait for `resume`", Form::Flag, "true")];
+    &[parameter::query("wait", "Stage the release, and start only on `resume`", Form::Flag, "true")];
 
 fn describe_release() -> Described {
     let responses = [
-        (202, "The machines get it, and restart one after the other", Content::json::<UpdateView>()),
-        (409, "It is no update for this cluster, or another one is on its way", Content::Problem),
-        (422, "It is no release that this machine takes", Content::Problem),
+        (202, "Accepted; the machines receive the release and restart one by one", Content::json::<UpdateView>()),
+        (409, "The release is not an update for this cluster, or another update is running", Content::Problem),
+        (422, "The body is not a release that this machine accepts", Content::Problem),
     ];
     describe::plain(&responses).taking(APPLY_PARAMETERS).body("application/gzip", describe::BYTES, json!(""))
 }

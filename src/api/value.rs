@@ -1,4 +1,5 @@
-//! Builds the response for a stored value: its siblings, its headers, and the protection of browsers from its content.
+//! Builds the response for a stored value, with its siblings and headers, and keeps browsers from executing its
+//! content.
 
 use axum::Json;
 use axum::body::Body;
@@ -20,14 +21,14 @@ use ringfort_runtime::error::NodeError;
 use crate::headers::{CONTEXT, header_value};
 use crate::ranges;
 
-/// The stored type of a value that goes out as a download.
+/// The original content type of a value that is served as a download.
 pub const CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
-/// How old an answer may be.
+/// An upper bound on how stale the returned value is.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
-/// How long a value with a TTL still lives. An expiry is no event of the watch, so a cache needs this. It is a duration
-/// because the reader's clock may differ.
+/// A value's remaining TTL. Caches need it because an expiry produces no change event. It is a duration because the
+/// reader's clock may differ.
 const EXPIRES_IN_MS: HeaderName = HeaderName::from_static("ringfort-expires-in-ms");
-/// The strong fields that the answer to a read lacks.
+/// The record's strong fields that could not be read, and so are missing from the response.
 pub(crate) const UNAVAILABLE_FIELDS: HeaderName = HeaderName::from_static("ringfort-unavailable-fields");
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -53,14 +54,14 @@ pub(crate) fn absent() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value")
 }
 
-pub(crate) fn one_of(value: &Value, number: usize) -> Result<Response, Problem> {
+pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
     let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
     let mut response = raw(sibling, value.now_ms);
     response.headers_mut().insert(CONTEXT, header_value(&value.context));
     Ok(response)
 }
 
-pub(crate) fn all(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
+pub(crate) fn read_response(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
     with_etag(value, request, &value.object.etag(value.now_ms))
 }
 
@@ -69,12 +70,13 @@ pub(crate) fn with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Resul
     let first = live.next();
     let several = live.next().is_some();
     let etag = header_value(etag);
+
     let mut response = match first {
         None => {
             // Deleted or expired: the context lets the next writer replace the tombstone.
             absent().into_response()
         }
-        Some(_) if !ranges::fits_if_match(request, &etag) => {
+        Some(_) if !ranges::satisfies_if_match(request, &etag) => {
             Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
         }
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
@@ -85,6 +87,7 @@ pub(crate) fn with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Resul
             response
         }
     };
+
     let headers = response.headers_mut();
     headers.insert(CONTEXT, header_value(&value.context));
     if first.is_some() {
@@ -117,21 +120,22 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
     Siblings { siblings, context: value.context.clone() }
 }
 
-/// A value as it was stored, in a form that no browser executes.
+/// Serves a value as it was stored, in a form that no browser executes.
 pub(crate) fn raw(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
     harmless(content_type, sibling.coding(), body)
 }
 
-/// Any bytes of users under their type, in a form that no browser executes.
+/// Serves user-supplied bytes with their content type, in a form that no browser executes.
 pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
-    // The gate and the server add theirs: the table would grow on every read.
+    // Reserve space for the headers that the gate and the server add, or the map would grow on every read.
     headers.reserve(12);
     if !coding.is_empty() {
         headers.insert(header::CONTENT_ENCODING, header_value(coding));
     }
+
     let executable = is_executable(content_type);
     let served = if executable || content_type.is_empty() {
         HeaderValue::from_static("application/octet-stream")
@@ -143,6 +147,7 @@ pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Respons
         headers.insert(CONTENT_TYPE, header_value(content_type));
         headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     }
+
     never_executed(headers);
     response
 }
@@ -152,13 +157,14 @@ pub(crate) fn never_executed(headers: &mut HeaderMap) {
     headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
 }
 
-/// Types that a browser might run, or that are not types at all: they go out as downloads.
+/// Whether a content type is malformed or one that a browser might execute. Such values are served as downloads.
 pub(crate) fn is_executable(content_type: &str) -> bool {
     if matches!(content_type, "application/json" | "application/octet-stream" | "text/plain") {
         return false;
     }
 
-    // A browser takes the last type of a list. A quoted parameter can have commas too, as that of a video's codecs.
+    // Check every type in a comma-separated list, because a browser uses the last one. Later items without a slash are
+    // skipped: they can be parts of a quoted parameter, such as a video's codecs.
     let mut members = content_type.split(',');
     members.next().into_iter().chain(members.filter(|member| member.contains('/'))).any(is_executable_type)
 }
@@ -168,11 +174,12 @@ fn is_executable_type(content_type: &str) -> bool {
     let Some((kind, name)) = essence.split_once('/') else { return !essence.is_empty() };
     let token = |c: char| c.is_ascii_alphanumeric() || "!#$&^_.+-".contains(c);
     let malformed = kind.is_empty() || name.is_empty() || !kind.chars().all(token) || !name.chars().all(token);
-    let runs = ["html", "xml", "svg", "xsl", "javascript", "ecmascript", "jscript", "livescript", "vbscript", "wasm"];
-    let shows_others = ["application/pdf", "application/x-shockwave-flash", "text/css", "text/cache-manifest"];
+    let scriptable =
+        ["html", "xml", "svg", "xsl", "javascript", "ecmascript", "jscript", "livescript", "vbscript", "wasm"];
+    let embedding_types = ["application/pdf", "application/x-shockwave-flash", "text/css", "text/cache-manifest"];
     malformed
-        || runs.iter().any(|word| name.contains(word))
-        || shows_others.contains(&essence.as_str())
+        || scriptable.iter().any(|word| name.contains(word))
+        || embedding_types.contains(&essence.as_str())
         || matches!(kind, "multipart" | "message")
 }
 

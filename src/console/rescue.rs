@@ -1,5 +1,6 @@
-//! The console of a node that fails at every start: what happened, its reports, its log, its disk, and how to go on. The looks
-//! of the console, without script and without anything live: there is no node behind it.
+//! The rescue console runs in place of a node that fails at every start. It shows the failure, crash reports, the log,
+//! the disk's state and the next steps. It looks like the normal console, but has no scripts or live updates, because
+//! no node is running.
 
 use std::sync::OnceLock;
 
@@ -23,21 +24,21 @@ use ringfort_runtime::caller::Caller;
 pub mod login;
 pub mod pages;
 
-/// What happened, and how to go on.
+/// The page that explains the failure and the next steps.
 pub const OVERVIEW: &str = "/";
-/// The disk.
+/// The page that shows disk problems.
 pub const DISK: &str = "/disk";
-/// Try a worker.
+/// The action that tries to start the worker process again.
 pub const AGAIN: &str = "/again";
 
-/// A page of the navigation.
+/// An entry in the navigation bar.
 pub struct Tab {
     pub path: &'static str,
-    /// For people.
+    /// The label to display.
     pub name: &'static str,
 }
 
-/// All of them.
+/// The navigation entries, in display order.
 pub const TABS: [Tab; 4] = [
     Tab { path: OVERVIEW, name: "What happened" },
     Tab { path: crashes::LIST, name: "Crashes" },
@@ -45,31 +46,31 @@ pub const TABS: [Tab; 4] = [
     Tab { path: DISK, name: "Disk" },
 ];
 
-/// Every page, and what it needs.
+/// The rescue console's routes, each with the access that it requires.
 fn routes() -> Vec<Route<Rescue>> {
     vec![
         Route::get(asset::PATH, Need::Nothing, "Style and icons of the console", asset::show),
-        Route::get(OVERVIEW, Need::Observe, "What happened, and how to go on", pages::overview),
+        Route::get(OVERVIEW, Need::Observe, "The failure and the next steps", pages::overview),
         Route::post(AGAIN, Need::Operate, "Start the worker process now", pages::again),
         Route::post("/back", Need::Admin, "Go back to the previous release", pages::back),
-        Route::get(crashes::LIST, Need::Observe, "Crash reports that this machine keeps", pages::crashes),
-        Route::get(crashes::ONE, Need::Observe, "One crash report, to read", pages::crash),
-        Route::get(logs::LOGS, Need::Observe, "What this machine said", pages::logs),
-        Route::get(logs::DOWNLOAD, Need::Observe, "The same lines as a file", pages::download),
-        Route::get(DISK, Need::Observe, "What of the disk is wrong", pages::disk),
-        Route::post(DISK, Need::Operate, "Read and check everything stored", pages::examine),
-        Route::post(support::PATH, Need::Observe, "Take a file for support", pages::support),
-        Route::get("/sign-in", Need::Nothing, "The way in", login::ask),
+        Route::get(crashes::LIST, Need::Observe, "This machine's crash reports", pages::crashes),
+        Route::get(crashes::ONE, Need::Observe, "One crash report", pages::crash),
+        Route::get(logs::LOGS, Need::Observe, "This machine's log", pages::logs),
+        Route::get(logs::DOWNLOAD, Need::Observe, "Download the matching log lines", pages::download),
+        Route::get(DISK, Need::Observe, "Disk problems", pages::disk),
+        Route::post(DISK, Need::Operate, "Read and verify all stored data", pages::examine),
+        Route::post(support::PATH, Need::Observe, "Download a support bundle", pages::support),
+        Route::get("/sign-in", Need::Nothing, "Sign-in form", login::ask),
         Route::post("/sign-in", Need::Nothing, "Sign in with name and password", login::sign_in),
         Route::post("/sign-out", Need::SignedIn, "Sign out", login::sign_out),
-        Route::get(manual::WITHOUT_SLASH, Need::Nothing, "Leads to the manual", manual::add_slash),
+        Route::get(manual::WITHOUT_SLASH, Need::Nothing, "Redirect to the manual", manual::add_slash),
         Route::get(manual::HOME, Need::Nothing, "The manual's index and search", manual::show),
         Route::get(manual::PAGE, Need::Nothing, "A page of the manual", manual::show),
-        Route::post("/theme", Need::Nothing, "Keep the choice of a theme", login::choose_theme),
+        Route::post("/theme", Need::Nothing, "Save the chosen theme", login::choose_theme),
     ]
 }
 
-/// What is served to browsers.
+/// The rescue console's routes and middleware, for the HTTP server.
 #[must_use]
 pub fn route_set() -> RouteSet {
     static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
@@ -83,12 +84,12 @@ pub fn route_set() -> RouteSet {
 /// The frame around a page's content; every template has it as `page`.
 #[derive(Debug, Clone)]
 pub struct Frame {
-    /// Of the document and its main heading.
+    /// The page's title and main heading.
     pub title: String,
-    /// What is lit in the navigation; empty for nothing.
+    /// The path of the highlighted tab, or empty if none is highlighted.
     pub tab: &'static str,
     pub node: String,
-    /// Who is signed in; empty where nobody is.
+    /// The name of the signed-in user, or empty if nobody is signed in.
     pub user: String,
     pub theme: Theme,
     /// Path and query of this page.
@@ -99,12 +100,12 @@ impl Frame {
     /// The frame of one page.
     #[must_use]
     pub fn new(rescue: &Rescue, visit: &Visit, tab: &'static str, title: impl Into<String>) -> Self {
-        let known = visit.caller.may(Need::SignedIn);
+        let is_signed_in = visit.caller.may(Need::SignedIn);
         Self {
             title: title.into(),
             tab,
             node: rescue.name().to_owned(),
-            user: if known { visit.caller.name.to_string() } else { String::new() },
+            user: if is_signed_in { visit.caller.name.to_string() } else { String::new() },
             theme: visit.theme,
             here: visit.here.clone(),
         }
@@ -117,7 +118,7 @@ impl Frame {
     }
 }
 
-/// How a verdict is drawn.
+/// The CSS class for a verdict.
 #[must_use]
 pub fn kind(verdict: &Verdict) -> &'static str {
     match verdict {
@@ -136,7 +137,7 @@ struct RefusedPage<'p> {
     sentence: String,
 }
 
-/// Around every handler: the headers, and a page for each refusal.
+/// Middleware that renders a handler's error as a page, and adds the security headers.
 async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Next) -> Response {
     let visit = Visit::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
@@ -150,11 +151,11 @@ fn refuse(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
     let page = Frame::new(rescue, visit, "", page::title(problem));
     let heading = page::heading(problem.status);
     let sentence = show::sentence(&problem.detail);
-    let drawn = page::render_refused(problem, &RefusedPage { page, problem, heading, sentence });
-    drawn.unwrap_or_else(|Refused(problem)| problem.into_response())
+    let rendered = page::render_refused(problem, &RefusedPage { page, problem, heading, sentence });
+    rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// What a browser gets when the gate does not let it in, or nothing is served there.
+/// Builds the response for a request that the gate rejects, or whose path has no route.
 fn refuse_at_the_gate(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         return page::lock_down(problem.into_response());
@@ -163,6 +164,7 @@ fn refuse_at_the_gate(rescue: &Rescue, problem: Problem, request: &RefusedReques
         let next = show::escaped(&request.path_and_query);
         return page::lock_down(page::see_other(&format!("/sign-in?next={next}")));
     }
+
     let visit = Visit {
         caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),

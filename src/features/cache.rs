@@ -147,7 +147,7 @@ impl Cache {
     ) -> Result<(Question, Basis), NodeError> {
         let key = self.index_key(&bucket, &id).await?;
         let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &key) else {
-            let reason = "this cluster did not give it for this result; a GET that misses gives one".to_owned();
+            let reason = "invalid ticket for this key; GET the key for a new one".to_owned();
             return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
         };
         Ok((self.question(caller, (bucket, id), sources).await?, Basis { state, last_drop }))

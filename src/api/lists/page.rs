@@ -10,14 +10,14 @@ use ringfort_kv::list::Listed;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::object::{Content, Object};
 
-const ROW_BYTES_ABOUT: usize = 256;
+const ROW_BYTES_ESTIMATE: usize = 256;
 
 pub(super) fn write(
     rows: Vec<(Listed, Option<Arc<Object>>)>,
     (next, next_b64): (Option<String>, Option<String>),
     now_ms: u64,
 ) -> Vec<u8> {
-    let mut json = Vec::with_capacity((rows.len() + 1) * ROW_BYTES_ABOUT);
+    let mut json = Vec::with_capacity((rows.len() + 1) * ROW_BYTES_ESTIMATE);
     json.extend_from_slice(br#"{"keys":["#);
 
     for (listed, object) in rows {
@@ -36,7 +36,7 @@ pub(super) fn write(
     json
 }
 
-/// Writes nothing and returns `None` for any other row.
+/// Writes a row that has a UTF-8 key and one live JSON value. For any other row, writes nothing and returns `None`.
 fn write_common_row(json: &mut Vec<u8>, listed: &Listed, object: &Object, now_ms: u64) -> Option<()> {
     let [sibling] = object.siblings.as_slice() else { return None };
     let Content::Value { content_type, body } = &sibling.content else { return None };

@@ -13,7 +13,7 @@ const DONE: Answer = (204, "Done", Content::Nothing);
 
 const FENCE: Parameter = parameter::header(
     "Ringfort-Fence",
-    "The fence of the take",
+    "The fencing token returned when the id was taken",
     Form::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
     "1",
 )
@@ -29,25 +29,25 @@ fn reading(parameters: &[Parameter], responses: &[Answer]) -> Described {
         (404, "There is no such register, or no such state", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
         (422, "The bucket is not a register, or a parameter is out of range", Content::Problem),
-        (500, "What is stored for this id is damaged", Content::Problem),
+        (500, "The stored data for this id is corrupt", Content::Problem),
     ];
     describe::plain(&refusals).with(responses).taking(parameters)
 }
 
 fn writing(parameters: &[Parameter], responses: &[Answer]) -> Described {
     let failures = [
-        (504, "Whether it took effect is unknown; repeat the request", Content::Problem),
+        (504, "Whether the request took effect is unknown; retry it", Content::Problem),
         (507, "The disk is full; nothing was changed", Content::Problem),
     ];
     reading(parameters, &[&failures, responses].concat())
 }
 
 pub(super) fn look_up() -> Described {
-    reading(&[], &[(200, "An id that was never taken has fence 0", Content::json::<IdView>())])
+    reading(&[], &[(200, "The id's status; its fence is 0 if it was never taken", Content::json::<IdView>())])
 }
 
 pub(super) const TAKE_PARAMETERS: &[Parameter] =
-    &[parameter::query("as", "The `life` of the program", Form::Text, "3f9c0a1b2c3d4e5f.10000.gate-1").required()];
+    &[parameter::query("as", "The program's session (`life`)", Form::Text, "3f9c0a1b2c3d4e5f.10000.gate-1").required()];
 
 pub(super) fn take() -> Described {
     let responses = [
@@ -58,7 +58,8 @@ pub(super) fn take() -> Described {
         ),
         (
             409,
-            "`held`, with `holder`, `since`, `silent_ms` and the header `Ringfort-Holder`; or `life_over`: forget all ids and begin a new life",
+            "`held`, with `holder`, `since`, `silent_ms` and the header `Ringfort-Holder`; or `life_over`: the \
+             program's session has ended, so forget all ids and start a new session",
             Content::Problem,
         ),
     ];
@@ -67,12 +68,16 @@ pub(super) fn take() -> Described {
 
 pub(super) fn save() -> Described {
     let responses = [
-        (200, "On disk; the header `ETag` is for the next save", Content::json::<RegisterReceipt>()),
-        (408, "The body came too slowly", Content::Problem),
-        (409, "`fenced`: `fence` is the present one, and `kept` names the refused state", Content::Problem),
+        (200, "The state is on disk; send the `ETag` with the next save", Content::json::<RegisterReceipt>()),
+        (408, "Reading the request body timed out", Content::Problem),
+        (
+            409,
+            "`fenced`: the fence is stale. `fence` is the current one, and `kept` names the refused state",
+            Content::Problem,
+        ),
         (
             412,
-            "Another save under this fence came first; `etag` and the header `ETag` are the present ones",
+            "Another save with this fence came first; `etag` and the header `ETag` have the current ETag",
             Content::Problem,
         ),
         (413, "The state is larger than 1 MiB", Content::Problem),
@@ -82,16 +87,16 @@ pub(super) fn save() -> Described {
     writing(&[FENCE, etag.required()], &responses).value()
 }
 
-pub(super) const LET_GO_PARAMETERS: &[Parameter] =
+pub(super) const RELEASE_PARAMETERS: &[Parameter] =
     &[FENCE, parameter::query("state", "`drop` also removes the state", Form::OneOf(&["keep", "drop"]), "keep")];
 
-pub(super) fn let_go() -> Described {
+pub(super) fn release() -> Described {
     let responses = [
         DONE,
-        (409, "`fenced`: `fence` is the present one", Content::Problem),
+        (409, "`fenced`: the fence is stale, and `fence` is the current one", Content::Problem),
         (428, "`Ringfort-Fence` is missing", Content::Problem),
     ];
-    writing(LET_GO_PARAMETERS, &responses)
+    writing(RELEASE_PARAMETERS, &responses)
 }
 
 pub(super) fn state() -> Described {
@@ -103,7 +108,7 @@ pub(super) const LIST_PARAMETERS: &[Parameter] = &[
     kv::AFTER,
     kv::AFTER_B64,
     kv::LIMIT,
-    parameter::query("by", "Only ids that the program of this name holds", Form::TextUpTo(80), "gate-1"),
+    parameter::query("by", "Only ids held by the program with this name", Form::TextUpTo(80), "gate-1"),
 ];
 
 pub(super) fn list() -> Described {
@@ -118,14 +123,18 @@ pub(super) fn list() -> Described {
 }
 
 pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
-    parameter::query("after", "`next` of the page before", Form::Text, ""),
-    parameter::query("limit", "States of a page", Form::UpTo(REFUSED_PAGE_MAX), "20"),
+    parameter::query("after", "`next` from the previous page", Form::Text, ""),
+    parameter::query("limit", "Maximum states per page", Form::UpTo(REFUSED_PAGE_MAX), "20"),
 ];
 
 pub(super) fn refused() -> Described {
     reading(
         REFUSED_PARAMETERS,
-        &[(200, "A page; the states of one id come by rising fence", Content::json::<RefusedStates>())],
+        &[(
+            200,
+            "A page of refused states; those of one id are sorted by ascending fence",
+            Content::json::<RefusedStates>(),
+        )],
     )
 }
 

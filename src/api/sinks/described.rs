@@ -12,33 +12,33 @@ use ringfort_features::sinks::view::{Affected, BatchView, IdsView, SinkView};
 use ringfort_proto::log::sink::Document;
 
 const SINK: Answer = (200, "The sink", Content::json::<SinkView>());
-const AFFECTED: Answer = (200, "How many events it concerned", Content::json::<Affected>());
-const UNKNOWN: Answer = (504, "Whether it took effect is unknown; repeat it", Content::Problem);
+const AFFECTED: Answer = (200, "The number of affected events", Content::json::<Affected>());
+const OUTCOME_UNKNOWN: Answer = (504, "Whether the request took effect is unknown; retry it", Content::Problem);
 const DISK_FULL: Answer = (507, "The disk is full", Content::Problem);
 const ID: &str = "2026-12-01T14.1.11.1.3f9c.0.4b4";
 
-fn of_one(parameters: &[Parameter], answers: &[Answer]) -> Described {
+fn sink_route(parameters: &[Parameter], responses: &[Answer]) -> Described {
     let refusals = [
-        (400, "The request is not understood", Content::Problem),
+        (400, "The request is malformed", Content::Problem),
         (404, "There is no such sink", Content::Problem),
         (422, "The name, a parameter or a field is out of range", Content::Problem),
     ];
-    describe::plain(&refusals).with(answers).taking(parameters)
+    describe::plain(&refusals).with(responses).taking(parameters)
 }
 
-fn with_body<T: JsonSchema>(example: Value, answers: &[Answer]) -> Described {
+fn with_body<T: JsonSchema>(example: Value, responses: &[Answer]) -> Described {
     let too_large = (413, "The document is larger than 2 MiB", Content::Problem);
-    of_one(&[], answers).with(&[too_large, UNKNOWN, DISK_FULL]).document::<T>(example)
+    sink_route(&[], responses).with(&[too_large, OUTCOME_UNKNOWN, DISK_FULL]).document::<T>(example)
 }
 
 const fn limit(text: &'static str, max: usize) -> Parameter {
     parameter::query("limit", text, Form::UpTo(max), "100")
 }
 
-const AFTER: Parameter = parameter::query("after", "The `next` of the page before", Form::Text, ID);
+const AFTER: Parameter = parameter::query("after", "`next` from the previous page", Form::Text, ID);
 
 pub(super) fn show() -> Described {
-    of_one(&[], &[SINK])
+    sink_route(&[], &[SINK])
 }
 
 pub(super) fn define() -> Described {
@@ -46,16 +46,16 @@ pub(super) fn define() -> Described {
 }
 
 pub(super) const REMOVE_PARAMETERS: &[Parameter] =
-    &[parameter::query("accept_loss", "Remove it although changes wait or are parked", Form::Flag, "false")];
+    &[parameter::query("accept_loss", "Remove the sink even if changes are waiting or parked", Form::Flag, "false")];
 
 pub(super) fn remove() -> Described {
-    let waiting = (409, "Changes wait or are parked", Content::Problem);
-    let answers = [(204, "Removed", Content::Nothing), waiting, UNKNOWN, DISK_FULL];
-    of_one(REMOVE_PARAMETERS, &answers)
+    let waiting = (409, "Changes are waiting or parked", Content::Problem);
+    let responses = [(204, "Removed", Content::Nothing), waiting, OUTCOME_UNKNOWN, DISK_FULL];
+    sink_route(REMOVE_PARAMETERS, &responses)
 }
 
 pub(super) fn act() -> Described {
-    of_one(&[], &[SINK, UNKNOWN, DISK_FULL])
+    sink_route(&[], &[SINK, OUTCOME_UNKNOWN, DISK_FULL])
 }
 
 pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
@@ -63,7 +63,7 @@ pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
     limit("The most events in the batch; by default 500", BATCH_EVENTS_MAX),
     parameter::query(
         "lease",
-        "Unless they are confirmed, the events come again after this: 1s to 1h, by default 60s",
+        "Unacknowledged events are redelivered after this time: 1s to 1h, by default 60s",
         Form::DURATION,
         "60s",
     ),
@@ -71,37 +71,37 @@ pub(super) const NEXT_PARAMETERS: &[Parameter] = &[
 
 pub(super) fn next() -> Described {
     let batch = (200, "A batch of CloudEvents; `batch` is null if there are none", Content::json::<BatchView>());
-    of_one(NEXT_PARAMETERS, &[batch, (409, "The sink has a URL", Content::Problem)])
+    sink_route(NEXT_PARAMETERS, &[batch, (409, "The sink is not a pull sink", Content::Problem)])
 }
 
 pub(super) fn done() -> Described {
-    let forgotten = (409, "A machine is down or has restarted; its part of the batch comes again", Content::Problem);
-    let answers = [(204, "The confirmation is on disk", Content::Nothing), forgotten];
-    with_body::<SinkConfirmation>(json!({ "batch": "the batch of `next`" }), &answers)
+    let forgotten = (409, "A machine is down or has restarted; its events will be redelivered", Content::Problem);
+    let responses = [(204, "The confirmation is on disk", Content::Nothing), forgotten];
+    with_body::<SinkConfirmation>(json!({ "batch": "the batch of `next`" }), &responses)
 }
 
 pub(super) const BALANCE_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "from",
-        "A date or an hour in UTC, or an RFC 3339 time; by default 24 hours before `to`",
+        "Start: a date or an hour in UTC, or an RFC 3339 time; by default 24 hours before `to`",
         Form::Text,
         "2026-12-01",
     ),
-    parameter::query("to", "The same, and included; by default now", Form::Text, "2026-12-01T14"),
+    parameter::query("to", "Inclusive end, in the format of `from`; by default now", Form::Text, "2026-12-01T14"),
 ];
 
 pub(super) fn balance() -> Described {
-    of_one(BALANCE_PARAMETERS, &[(200, "The hours that have changes", Content::json::<SinkBalance>())])
+    sink_route(BALANCE_PARAMETERS, &[(200, "The hours that have changes", Content::json::<SinkBalance>())])
 }
 
 pub(super) const IDS_PARAMETERS: &[Parameter] = &[
-    parameter::query("hour", "As the balance names it", Form::Text, "2026-12-01T14").required(),
+    parameter::query("hour", "An hour from the sink's balance", Form::Text, "2026-12-01T14").required(),
     AFTER,
     limit("The most ids on the page; by default 10,000", IDS_PAGE_MAX),
 ];
 
 pub(super) fn ids() -> Described {
-    of_one(IDS_PARAMETERS, &[(200, "A page of ids", Content::json::<IdsView>())])
+    sink_route(IDS_PARAMETERS, &[(200, "A page of ids", Content::json::<IdsView>())])
 }
 
 pub(super) fn resend() -> Described {
@@ -112,17 +112,20 @@ pub(super) const PAGE_PARAMETERS: &[Parameter] =
     &[AFTER, limit("The most events on the page; by default 100", PARKED_PAGE_MAX)];
 
 pub(super) fn parked() -> Described {
-    of_one(PAGE_PARAMETERS, &[(200, "A page of parked events", Content::json::<SinkParked>())])
+    sink_route(PAGE_PARAMETERS, &[(200, "A page of parked events", Content::json::<SinkParked>())])
 }
 
 pub(super) fn waiting() -> Described {
-    of_one(PAGE_PARAMETERS, &[(200, "A page of waiting events; their `why` is empty", Content::json::<SinkWaiting>())])
+    sink_route(
+        PAGE_PARAMETERS,
+        &[(200, "A page of waiting events; their `why` is empty", Content::json::<SinkWaiting>())],
+    )
 }
 
 pub(super) fn park() -> Described {
     with_body::<SinkPark>(json!({ "ids": [ID] }), &[AFFECTED])
 }
 
-pub(super) fn settle() -> Described {
+pub(super) fn retry_or_drop() -> Described {
     with_body::<SinkParkedChoice>(json!({ "all": true }), &[AFFECTED])
 }
