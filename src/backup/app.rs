@@ -1,4 +1,4 @@
-//! The app in a backup is its package. What the app has set up is saved like anything else.
+//! Saves and restores the app's package. The buckets and tasks that the app has created are saved like any others.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,14 +13,16 @@ use ringfort_proto::app::{PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
+/// Bytes of the package per line of the backup, before base64.
 const LINE_BYTES: usize = 64 * 1024;
 
-/// What backups need of the layer `apps`, which is above this one.
+/// Access to app packages. This is a trait because the crate `apps`, which implements it, depends on this crate.
 pub trait AppPackages: Send + Sync {
     fn read(&self, id: PackageId) -> BoxFuture<'_, Result<Bytes, NodeError>>;
     /// Fails unless this machine may run the package.
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>>;
-    /// Puts it in force, and returns true. A cluster that has another package keeps that one.
+    /// Deploys the package and returns true. Returns false if the cluster already has a different package, which it
+    /// keeps.
     fn restore<'a>(
         &'a self,
         caller: &'a Caller,
@@ -30,12 +32,12 @@ pub trait AppPackages: Send + Sync {
 }
 
 pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {
-    package.chunks(LINE_BYTES).try_for_each(|piece| writer.part(&Part::App(codec::base64(piece))))?;
+    package.chunks(LINE_BYTES).try_for_each(|chunk| writer.part(&Part::App(codec::base64(chunk))))?;
     Ok(writer)
 }
 
 pub(super) fn append(package: &mut Vec<u8>, line: &str) -> Result<(), NodeError> {
-    let piece = codec::from_base64(line).filter(|piece| package.len() + piece.len() <= PACKAGE_BYTES_MAX);
-    package.extend(piece.ok_or_else(|| refused("the app in this backup is damaged"))?);
+    let chunk = codec::from_base64(line).filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
+    package.extend(chunk.ok_or_else(|| refused("the app in this backup is damaged"))?);
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Closes the buckets of a restore for one attempt, and opens them as they are filled. `proto::control::restore` has the rules.
+//! Closes the target buckets to clients during a restore attempt, and opens them as they are filled.
+//! `proto::control::restore` has the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
 
-/// How long a new attempt waits for the one before. Gossip reports an interruption or a dead node within this time.
+/// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or a dead node within
+/// this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
 const TAKEOVER_POLL: Duration = Duration::from_millis(100);
 
@@ -38,6 +40,7 @@ impl Backups {
         if node == self.cluster.who.node {
             return !self.attempts.0.lock().contains(&number);
         }
+
         let peer_status = self.cluster.peer_status();
         let runner = peer_status.get(&node).filter(|peer| matches!(peer.status, Status::Up | Status::Suspect));
         runner.is_none_or(|peer| {
@@ -46,12 +49,13 @@ impl Backups {
     }
 }
 
-/// The right to fill some buckets. If it is dropped before [`Claim::finish`], some stay closed and an alarm is raised.
+/// The right to fill the target buckets of a restore. If the claim is dropped before [`Claim::finish`], the unfinished
+/// buckets stay closed and an alarm is raised.
 pub(super) struct Claim {
     backups: Arc<Backups>,
     caller: Caller,
     attempt: Attempt,
-    /// `None` for [`Start::Unrecorded`].
+    /// The name of the marker bucket that records this restore in the control state. `None` for [`Start::Unrecorded`].
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,
@@ -66,17 +70,18 @@ impl Drop for Claim {
 }
 
 impl Claim {
-    /// Closes the buckets `targets` for the backup of the time `made`.
+    /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill them.
     pub(super) async fn take(
         backups: &Arc<Backups>,
         caller: &Caller,
-        made: &str,
+        backup_time: &str,
         marker: String,
         mut targets: BTreeSet<String>,
     ) -> Result<Self, NodeError> {
-        let what = format!("restores a backup of {made}");
-        let start = plan(backups, &marker, made, &targets).await?;
+        let audit_text = format!("restores a backup of {backup_time}");
+        let start = plan(backups, &marker, backup_time, &targets).await?;
         backups.control.recheck(caller)?;
+
         let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
         backups.attempts.0.lock().insert(attempt.number);
         let mut claim = Self {
@@ -90,7 +95,7 @@ impl Claim {
 
         let earlier = match start {
             Start::Unrecorded => {
-                return backups.control.note(caller, AuditAction::Restore, what).await.map(|_| claim);
+                return backups.control.note(caller, AuditAction::Restore, audit_text).await.map(|_| claim);
             }
             Start::Again(earlier) => earlier,
             Start::New => {
@@ -113,7 +118,10 @@ impl Claim {
         targets.extend(claim.leftovers.iter().cloned());
         let level = backups.control.state().level();
         let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
-        backups.control.order_as(caller, AuditAction::Restore, what, record.clone().replacing(&earlier, level)).await?;
+        backups
+            .control
+            .order_as(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier, level))
+            .await?;
 
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
         backups.control.group.catch_up().await?;
@@ -127,7 +135,7 @@ impl Claim {
         Ok(claim)
     }
 
-    /// False for a bucket that an earlier attempt has finished, or that was given up since.
+    /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or it was removed since.
     pub(super) fn includes(&self, bucket: &str) -> bool {
         !self.is_resumed || self.leftovers.contains(bucket)
     }
@@ -137,7 +145,7 @@ impl Claim {
         self.marker.is_some()
     }
 
-    /// Creates the buckets empty. Each gets a new number, so no late row of an earlier attempt reaches it.
+    /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt cannot reach it.
     pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
         let Self { backups, caller, .. } = self;
         for name in &self.leftovers {
@@ -146,6 +154,7 @@ impl Claim {
                 backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
             }
         }
+
         let mut buckets = Vec::new();
         for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
             self.check(Some(&name)).await?;
@@ -155,8 +164,9 @@ impl Claim {
                 ..BucketOptions::default()
             };
             backups.control.order(caller, options.command(&name, definition)).await?;
-            for (called, index) in indexes {
-                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: called, index };
+
+            for (index_name, index) in indexes {
+                let create = SchemaCommand::PutIndex { bucket: name.clone(), name: index_name, index };
                 backups.control.order(caller, Command::Schema(create)).await?;
             }
             if let Some(saved) = fence_floor {
@@ -171,24 +181,24 @@ impl Claim {
         Ok(buckets)
     }
 
-    /// Lets clients into some buckets. They are from the backup of the time `made`.
-    pub(super) async fn open(&self, made: &str, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
+    /// Opens the `filled` buckets to clients, and records which backup they came from.
+    pub(super) async fn open(&self, backup_time: &str, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
         self.check(None).await?;
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
 
         let old = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
         let old = old.filter(|old| old.attempt == Some(self.attempt)).ok_or_else(superseded)?;
-        let mut new = Unfinished { opened_from: Some(made.to_owned()), ..old.clone() };
+        let mut new = Unfinished { opened_from: Some(backup_time.to_owned()), ..old.clone() };
         new.closed.retain(|name| !filled.contains_key(name));
-        // The other buckets were given up.
+        // No closed bucket is left if an admin has removed the remaining ones.
         if new.closed.is_empty() {
             return self.finish(filled).await;
         }
 
-        let what = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
+        let audit_text = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
         self.backups
             .control
-            .order_as(&self.caller, AuditAction::Internal, what, new.replacing(&old, Level::THREE))
+            .order_as(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old, Level::THREE))
             .await
             .map(drop)
     }
@@ -198,10 +208,11 @@ impl Claim {
         self.check(None).await?;
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
-        let what = "finishes the restore".to_owned();
+
+        let audit_text = "finishes the restore".to_owned();
         self.backups
             .control
-            .order_as(&self.caller, AuditAction::Internal, what, Command::RemoveBucket { name })
+            .order_as(&self.caller, AuditAction::Internal, audit_text, Command::RemoveBucket { name })
             .await
             .map(drop)
     }
@@ -216,11 +227,12 @@ impl Claim {
     async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
         self.backups.control.recheck(&self.caller)?;
         let Some(marker) = &self.marker else { return Ok(()) };
+
         self.backups.control.group.catch_up().await?;
-        let holds = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
+        let is_current = self.backups.control.state().unfinished_restore(marker).is_some_and(|record| {
             record.attempt == Some(self.attempt) && bucket.is_none_or(|name| record.closed.contains(name))
         });
-        if holds { Ok(()) } else { Err(superseded()) }
+        if is_current { Ok(()) } else { Err(superseded()) }
     }
 }
 
@@ -228,12 +240,17 @@ fn superseded() -> NodeError {
     NodeError::Unsuitable("one of its buckets was removed, or another restore took over".to_owned())
 }
 
-/// Plans by the leader's state, once no earlier attempt runs.
-async fn plan(backups: &Backups, marker: &str, made: &str, targets: &BTreeSet<String>) -> Result<Start, NodeError> {
+/// Plans the restore on up-to-date control state. Waits up to [`TAKEOVER_WAIT`] for an earlier attempt to end.
+async fn plan(
+    backups: &Backups,
+    marker: &str,
+    backup_time: &str,
+    targets: &BTreeSet<String>,
+) -> Result<Start, NodeError> {
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
         backups.control.group.catch_up().await?;
-        let start = backups.control.state().plan_restore(marker, made, targets).map_err(refused)?;
+        let start = backups.control.state().plan_restore(marker, backup_time, targets).map_err(refused)?;
         let Start::Again(earlier) = &start else { return Ok(start) };
         if backups.is_interrupted(earlier) {
             return Ok(start);

@@ -10,11 +10,11 @@ use super::Pieces;
 use ringfort_config::age_key::{self, AgeKey};
 use ringfort_runtime::worker;
 
-/// What the encrypting writer has finished. That writer lends its output to nobody.
+/// Collects the ciphertext. The buffer is shared because age's writer gives no access to its output until it finishes.
 #[derive(Clone, Default)]
-struct Ready(Arc<Mutex<Vec<u8>>>);
+struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Ready {
+impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().write(bytes)
     }
@@ -24,27 +24,30 @@ impl Write for Ready {
     }
 }
 
-/// After an error the last chunk is missing, so no reader takes the file for whole.
+/// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the file for a complete
+/// one.
 pub(super) fn encrypted(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
-    let ready = Ready::default();
-    let mut writer = age_key::encrypt(keys, ready.clone())?;
-    let (to, pieces) = mpsc::channel(1);
-    worker::feed("encrypting a backup", to.clone(), async move {
-        let take = || std::mem::take(&mut *ready.0.lock()).into();
-        let last = async {
-            while let Some(piece) = plain.recv().await.transpose()? {
-                let write = move || Ok(writer.write_all(&piece).map(|()| writer));
+    let ciphertext = SharedBuffer::default();
+    let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
+    let (sender, chunks) = mpsc::channel(1);
+
+    worker::feed("encrypting a backup", sender.clone(), async move {
+        let take = || std::mem::take(&mut *ciphertext.0.lock()).into();
+        let last_chunk = async {
+            while let Some(chunk) = plain.recv().await.transpose()? {
+                let write = move || Ok(writer.write_all(&chunk).map(|()| writer));
                 writer = worker::block("encrypting a backup", write).await.map_err(io::Error::other)??;
-                to.send(Ok(take())).await.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
+                sender.send(Ok(take())).await.map_err(|_gone| io::ErrorKind::BrokenPipe)?;
             }
             writer.finish().map(|_| take())
         };
-        let _gone = to.send(last.await).await;
+        let _gone = sender.send(last_chunk.await).await;
     });
-    Ok(pieces)
+    Ok(chunks)
 }
 
-/// The backup inside a file. A file that is not encrypted needs no key, and ignores one. Blocks.
+/// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and `key_file` is ignored.
+/// Blocks.
 pub fn opened<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
@@ -54,6 +57,7 @@ pub fn opened<'r>(
     if head.starts_with(b"-----BEGIN AGE") {
         return Err("this file has age's text form; open it with `age --decrypt` first".to_owned());
     }
+
     let is_encrypted = head == age_key::MAGIC;
     let whole = Cursor::new(head).chain(file);
     match key_file {

@@ -1,5 +1,5 @@
-//! Saves and restores the files of a bucket. A backup follows each row to its chunks. Without a snapshot, it begins a
-//! file again if they are deleted meanwhile. A restore uploads each file like a client.
+//! Saves and restores the files of a bucket. A backup lists the files and reads their chunks. Without a snapshot, it
+//! starts a file over if its chunks are deleted meanwhile. A restore uploads each file as a client would.
 
 use std::collections::VecDeque;
 use std::io;
@@ -31,7 +31,7 @@ use ringfort_transfer::export::retries::PageRetries;
 /// Files that a restore stores at a time, so that small ones share syncs.
 const UPLOADS_AT_ONCE: usize = 16;
 
-/// A file; its bytes follow.
+/// The metadata of a file. Its content follows in [`Part::Bytes`] lines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileHead {
     #[serde(flatten)]
@@ -95,6 +95,7 @@ pub(super) async fn save(
 ) -> Result<Writer, NodeError> {
     let bucket = &files.bucket_by_id(name, id).ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?;
     writer.part(&head).map_err(failed)?;
+
     let mut next = Some(Vec::new());
     while let Some(after) = next {
         let range = Range { prefix: Vec::new(), after, way: Way::Forward };
@@ -132,6 +133,7 @@ async fn save_file(
         writer.part(&Part::File(FileHead::of(file.key(), &version))).map_err(failed)?;
         let mut download = files.download(file.clone(), version.clone(), 0..version.size).at(snapshot);
         let mut retries = PageRetries::default();
+
         loop {
             let began = time::mono();
             match download.next().await {
@@ -160,12 +162,15 @@ async fn save_file(
 pub(super) struct Verifier(Option<(UploadOptions, Running)>);
 
 impl Verifier {
-    pub(super) fn take(&mut self, part: &Part) -> Result<(), NodeError> {
+    pub(super) fn handle_part(&mut self, part: &Part) -> Result<(), NodeError> {
         if let Part::Bytes(text) = part {
             self.0.as_mut().ok_or_else(damaged)?.1.add(&decode(text)?);
             return Ok(());
         }
-        self.0.take_if(|_| matches!(part, Part::Abandoned {}));
+
+        if matches!(part, Part::Abandoned {}) {
+            self.0 = None;
+        }
         self.end_file()?;
         if let Part::File(head) = part {
             self.0 = Some((head.clone().parse()?.1, Running::default()));
@@ -174,15 +179,15 @@ impl Verifier {
     }
 
     pub(super) fn end_file(&mut self) -> Result<(), NodeError> {
-        let is_whole = self.0.take().is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
-        if is_whole { Ok(()) } else { Err(damaged()) }
+        let is_intact = self.0.take().is_none_or(|(options, digest)| options.sha256 == Some(digest.sum()));
+        if is_intact { Ok(()) } else { Err(damaged()) }
     }
 }
 
 /// Uploads the files of a backup. Its methods block.
 pub(super) struct Uploader {
     files: Arc<Files>,
-    /// The body of the last upload.
+    /// Feeds the body of the current upload.
     body: Option<mpsc::Sender<io::Result<Bytes>>>,
     uploads: VecDeque<JoinHandle<Result<Version, NodeError>>>,
     stored: u64,
@@ -193,29 +198,32 @@ impl Uploader {
         Self { files, body: None, uploads: VecDeque::new(), stored: 0 }
     }
 
-    pub(super) fn take(&mut self, bucket: &Arc<FileBucket>, part: &Part) -> Result<(), NodeError> {
+    pub(super) fn handle_part(&mut self, bucket: &Arc<FileBucket>, part: &Part) -> Result<(), NodeError> {
         if let Part::Bytes(text) = part {
             let sent = self.body.as_ref().ok_or_else(damaged)?.blocking_send(Ok(decode(text)?.into()));
-            // An upload that has ended early has an error.
-            return sent.or_else(|_ended| self.wait_until(0));
+            // The send fails only if the upload has ended early. Wait for the upload to get its error.
+            return sent.or_else(|_ended| self.drain_to(0));
         }
+
         self.body = None;
         if let Part::Abandoned {} = part {
-            // It fails for its missing bytes, and removes the others.
+            // The detached upload fails because its body is incomplete, and deletes the chunks that it has stored.
             self.uploads.pop_back();
         }
+
         if let Part::File(head) = part {
-            self.wait_until(UPLOADS_AT_ONCE - 1)?;
+            self.drain_to(UPLOADS_AT_ONCE - 1)?;
             let (key, options) = head.clone().parse()?;
-            let (body, pieces) = mpsc::channel(2);
+            let (body, chunks) = mpsc::channel(2);
             let files = Arc::clone(&self.files);
             let file = bucket.file(key);
             self.body = Some(body);
+
             self.uploads.push_back(worker::spawn("file-restore", async move {
                 let mut retries = Retries::default();
                 loop {
                     match files.begin_upload(&Caller::local(), file.clone(), options.clone()).await {
-                        Ok(upload) => return upload.receive(pieces).await,
+                        Ok(upload) => return upload.receive(chunks).await,
                         Err(error) => retries.after(error).await?,
                     }
                 }
@@ -227,11 +235,12 @@ impl Uploader {
     /// Waits for all uploads, and returns their number.
     pub(super) fn finish(mut self) -> Result<u64, NodeError> {
         self.body = None;
-        self.wait_until(0).map(|()| self.stored)
+        self.drain_to(0).map(|()| self.stored)
     }
 
-    fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
-        for upload in self.uploads.drain(..self.uploads.len().saturating_sub(left)) {
+    /// Waits for the oldest uploads until at most `pending_max` remain.
+    fn drain_to(&mut self, pending_max: usize) -> Result<(), NodeError> {
+        for upload in self.uploads.drain(..self.uploads.len().saturating_sub(pending_max)) {
             Handle::current().block_on(upload).unwrap_or(Err(NodeError::Unknown))?;
             self.stored += 1;
         }

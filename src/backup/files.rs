@@ -16,15 +16,16 @@ use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{Saved, Schedule};
 use ringfort_runtime::cluster::Who;
 
-/// What pruning must know of an encrypted backup. It stands in `NAME.json`, because the node has no private key.
+/// The metadata that pruning needs about an encrypted backup. It is stored in `NAME.json`, because the node has no
+/// private key to read the backup itself.
 #[derive(Serialize, Deserialize)]
-struct Label {
+struct Sidecar {
     cluster: String,
     has_values: bool,
 }
 
-impl Label {
-    /// `None` for a backup that is not encrypted.
+impl Sidecar {
+    /// The path of a backup's sidecar file. `None` for a backup that is not encrypted.
     fn path(backup: &Path) -> Option<PathBuf> {
         backup.to_string_lossy().ends_with(backup::ENCRYPTED).then(|| backup.with_added_extension("json"))
     }
@@ -41,6 +42,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
         entries => entries?,
     };
+
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -53,16 +55,18 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
             files.push((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }));
         }
     }
+
     sort::by(&mut files, |(a, _), (b, _)| b.cmp(a));
     Ok(files)
 }
 
 /// The times of the backups that this node made of this cluster.
-pub(super) fn own(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
+pub(super) fn own_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
     Ok(own_files(dir, who)?.into_iter().map(|(at_ms, _)| at_ms).collect())
 }
 
-/// A file's name does not tell its cluster.
+/// The times and paths of this node's backups of this cluster, the newest first. Each file or its sidecar is read,
+/// because the name does not include the cluster.
 fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
     let named =
         list(dir)?.into_iter().filter(|(at_ms, it)| backup::plain_name(&it.name) == backup::name_of(&who.name, *at_ms));
@@ -70,11 +74,11 @@ fn own_files(dir: &Path, who: &Who) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(paths.filter(|(_, path)| cluster_of(path) == Some(who.cluster.to_string())).collect())
 }
 
-/// Creates a file for a backup. Only the directory inside the data directory is made where it is missing: any other one
-/// may belong on a disk that is not mounted.
-pub(super) fn create(path: &Path, is_inside: bool) -> io::Result<File> {
+/// Creates a file for a backup. A missing parent directory is created only inside the data directory. Elsewhere it may
+/// belong on a disk that is not mounted.
+pub(super) fn create(path: &Path, is_in_data_dir: bool) -> io::Result<File> {
     match path.parent().filter(|dir| !dir.is_dir()) {
-        Some(dir) if is_inside => fs::create_dir(dir)?,
+        Some(dir) if is_in_data_dir => fs::create_dir(dir)?,
         Some(_) => {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -83,35 +87,38 @@ pub(super) fn create(path: &Path, is_inside: bool) -> io::Result<File> {
         }
         None => {}
     }
+
     // A backup contains password hashes.
     fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 /// Renames a complete backup to its final name, and removes those that the schedule no longer keeps.
-pub(super) fn publish(schedule: &Schedule, who: &Who, part: &Path, made: &NewBackup) -> io::Result<()> {
-    let path = schedule.dir.join(&made.name);
-    if let Some(beside) = Label::path(&path) {
-        let label = Label { cluster: who.cluster.to_string(), has_values: made.has_values.get().is_some() };
-        let mut file = create(&beside, false)?;
-        file.write_all(&serde_json::to_vec(&label)?)?;
+pub(super) fn publish(schedule: &Schedule, who: &Who, partial_path: &Path, new_backup: &NewBackup) -> io::Result<()> {
+    let path = schedule.dir.join(&new_backup.name);
+    if let Some(sidecar_path) = Sidecar::path(&path) {
+        let sidecar = Sidecar { cluster: who.cluster.to_string(), has_values: new_backup.has_values.get().is_some() };
+        let mut file = create(&sidecar_path, false)?;
+        file.write_all(&serde_json::to_vec(&sidecar)?)?;
         file.sync_all()?;
     }
-    fs::rename(part, &path)?;
-    // The new name must be durable before an old file goes. Some network file systems cannot sync a directory.
+
+    fs::rename(partial_path, &path)?;
+    // The rename must be durable before an old backup is deleted. Some network file systems cannot sync a directory.
     match File::open(&schedule.dir)?.sync_all() {
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {}
         synced => synced?,
     }
-    let new = backup::time_of(&made.name).and_then(|at_ms| saved(at_ms, &path));
+
+    let new = backup::time_of(&new_backup.name).and_then(|at_ms| read_summary(at_ms, &path));
     let new = new.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the new file cannot be read"))?;
-    prune_behind(schedule, who, new)
+    prune_superseded(schedule, who, new)
 }
 
-/// Applies a lower `backup_keep` without a new backup, which may need that room.
+/// Applies a lowered `backup_keep` before the next backup, which may need the freed space.
 pub(super) fn prune(schedule: &Schedule, who: &Who, now_ms: u64) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
-    let newest = own.iter().filter(|(at_ms, _)| *at_ms <= now_ms).find_map(|(at_ms, path)| saved(*at_ms, path));
-    newest.map_or(Ok(()), |newest| prune_behind(schedule, who, newest))
+    let newest = own.iter().filter(|(at_ms, _)| *at_ms <= now_ms).find_map(|(at_ms, path)| read_summary(*at_ms, path));
+    newest.map_or(Ok(()), |newest| prune_superseded(schedule, who, newest))
 }
 
 /// The size of this node's newest backup, or 0.
@@ -119,34 +126,38 @@ pub(super) fn newest_bytes(dir: &Path, who: &Who) -> io::Result<u64> {
     own_files(dir, who)?.first().map_or(Ok(0), |(_, path)| Ok(path.metadata()?.len()))
 }
 
-fn saved(at_ms: u64, path: &Path) -> Option<Saved> {
+fn read_summary(at_ms: u64, path: &Path) -> Option<Saved> {
     Some(Saved { at_ms, has_values: has_values(path)? })
 }
 
-fn prune_behind(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
+/// Deletes this node's backups that the schedule no longer keeps, now that `new` exists.
+fn prune_superseded(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()> {
     let own = own_files(&schedule.dir, who)?;
-    let pushed_out = schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| saved(*at_ms, path)).collect(), new);
+    let pushed_out =
+        schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| read_summary(*at_ms, path)).collect(), new);
     for (_, path) in own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)) {
         fs::remove_file(path)?;
-        Label::path(path).map_or(Ok(()), fs::remove_file)?;
+        Sidecar::path(path).map_or(Ok(()), fs::remove_file)?;
     }
     Ok(())
 }
 
 fn cluster_of(path: &Path) -> Option<String> {
-    if let Some(label) = Label::read(path) {
-        return Some(label.cluster);
+    if let Some(sidecar) = Sidecar::read(path) {
+        return Some(sidecar.cluster);
     }
+
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     let Line::Part(first) = reader.next_line().ok()?? else { return None };
     if let Part::Backup(head) = *first { Some(head.cluster) } else { None }
 }
 
-/// None for a file that cannot be read.
+/// Whether the backup contains any value or file content. `None` if it cannot be read.
 fn has_values(path: &Path) -> Option<bool> {
-    if let Some(label) = Label::read(path) {
-        return Some(label.has_values);
+    if let Some(sidecar) = Sidecar::read(path) {
+        return Some(sidecar.has_values);
     }
+
     let mut reader = Reader::open(File::open(path).ok()?).ok()?;
     while let Some(line) = reader.next_line().ok()? {
         match line {

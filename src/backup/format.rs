@@ -5,11 +5,10 @@
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
 //! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
-//! {"app":"…"}                                                       format 3; the next 64 KiB of the app's package, in base64
-//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as an export has them, in any
-//! order
+//! {"app":"…"}                                                       format 3; the package's next 64 KiB, in base64
+//! {"bucket":{"name":"devices","definition":{…},"columns":[…]}}      then its values as export lines, in any order
 //! {"key":"a","value":1}
-//! {"versions":{"highest_ms":1797768000000}}                         format 4; the time in that bucket's highest version
+//! {"versions":{"highest_ms":1797768000000}}                         format 4; the time of its highest version
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
 //! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
 //! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
@@ -65,10 +64,10 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 pub struct Head {
     /// See [`FORMAT`].
     pub format: u32,
-    /// The release that wrote it.
+    /// The release that wrote the backup.
     pub release: String,
     pub cluster: String,
-    /// The name of the node that wrote it.
+    /// The name of the node that wrote the backup.
     pub node: String,
     pub at: String,
 }
@@ -76,51 +75,52 @@ pub struct Head {
 /// Users, tokens and other cluster-wide configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Access {
-    /// By name, with hashes of their passwords.
+    /// The users by name, with their password hashes.
     pub users: BTreeMap<String, User>,
-    /// With hashes of their secrets.
+    /// The tokens, with the hashes of their secrets.
     pub tokens: Vec<Token>,
     pub layout_commit: LayoutCommit,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tasks: BTreeMap<String, SavedTask>,
-    /// Without their secrets. Their tasks are not among `tasks`.
+    /// Source definitions without their secrets. The tasks that run them are not in `tasks`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sources: BTreeMap<String, sources::definition::Document>,
-    /// Without their secrets.
+    /// Sink definitions without their secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sinks: BTreeMap<String, sink::Document>,
-    /// Without passwords, and without addresses that have a secret in them.
+    /// Cluster settings, except passwords and addresses that contain a secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// The buckets for which objects may hold puts of an earlier version of the app.
+    /// The buckets that any version of the app could write to. The app's objects may still hold pending writes for
+    /// them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub app_outputs: BTreeSet<String>,
 }
 
-/// A bucket; its values follow.
+/// The definition of a bucket. Its values follow this line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHead {
     pub name: String,
     pub definition: Definition,
     /// The order of its columns in a CSV export.
     pub columns: Vec<String>,
-    /// Only for a register: see `proto::register`.
+    /// The lower bound of a register's fencing tokens; see `proto::register`. `None` for other kinds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_floor: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub strong_fields: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "PartitionBy::is_key")]
     pub partition_by: PartitionBy,
-    /// A restore builds their rows again.
+    /// Only the index definitions are saved. A restore rebuilds the index rows.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<String, index::Definition>,
-    /// The backup has none of its values, because of `backup_without`.
+    /// The backup omits this bucket's values, because `backup_without` names it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub left_out: bool,
 }
 
 impl BucketHead {
-    /// Whether it holds jobs or an app's objects.
+    /// Whether the bucket holds a queue's jobs or an app's objects.
     pub(super) fn holds_work(&self) -> bool {
         let kind = self.definition.kind;
         kind == Kind::Queue || (kind == Kind::Strong && self.indexes.contains_key(ALARMS_INDEX))
@@ -142,28 +142,28 @@ pub enum Part {
     Backup(Head),
     /// The second line.
     Access(Access),
-    /// These follow the second line.
+    /// A fleet and its blocked devices. Fleets follow the second line.
     Fleet(SavedFleet),
     /// One version of a document. These come before the first bucket.
     Version(SavedVersion),
     /// The next bytes of the app's package, in base64. These come before the documents.
     App(String),
-    /// Before the values of a bucket.
+    /// Starts a bucket, whose values follow.
     Bucket(BucketHead),
-    /// After the values of a bucket.
+    /// The timestamp of a bucket's highest version. It follows the bucket's values.
     Versions {
         highest_ms: u64,
     },
-    /// After the rows of a register, before its refused states.
+    /// Separates the rows of a register from its refused states, which follow.
     Refused {
         register: String,
     },
     File(FileHead),
-    /// The next bytes of the last file, in base64.
+    /// The next bytes of the current file, in base64.
     Bytes(String),
-    /// The last file is incomplete. Its new version follows, if it has one.
+    /// The current file is incomplete and must be ignored. Its new version follows, if it has one.
     Abandoned {},
-    /// These follow the last bucket.
+    /// A change that a sink has not delivered yet. These lines follow the last bucket.
     Undelivered(SavedChange),
     End(End),
 }
@@ -222,7 +222,7 @@ pub enum Line<'l> {
 
 /// A position between two lines of the unpacked file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Mark {
+pub(super) struct Position {
     pub bytes: u64,
     pub lines: u64,
     /// A fast hash of all earlier lines, with which a later pass checks a part of the file.
@@ -233,14 +233,14 @@ pub(super) struct Mark {
 pub struct Reader<'r> {
     from: BufReader<Box<dyn Read + 'r>>,
     line: Vec<u8>,
-    mark: Mark,
-    /// `None` once lines were skipped.
+    position: Position,
+    /// The checksum of the lines so far. `None` once lines were skipped.
     sum: Option<Running>,
 }
 
 fn damaged(error: io::Error) -> String {
-    let is_cut = error.kind() == io::ErrorKind::UnexpectedEof;
-    if is_cut { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
+    let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
+    if is_truncated { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
 }
 
 impl<'r> Reader<'r> {
@@ -250,23 +250,24 @@ impl<'r> Reader<'r> {
             if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
         })?;
         let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
-        Ok(Self { from, line: Vec::new(), mark: Mark::default(), sum: Some(Running::default()) })
+        Ok(Self { from, line: Vec::new(), position: Position::default(), sum: Some(Running::default()) })
     }
 
     /// The number of the line that was read last, from 1.
     pub fn number(&self) -> u64 {
-        self.mark.lines
+        self.position.lines
     }
 
-    pub(super) fn mark(&self) -> Mark {
-        self.mark
+    pub(super) fn position(&self) -> Position {
+        self.position
     }
 
-    /// Moves ahead to a mark of an earlier pass. The last line can no longer be read.
-    pub(super) fn skip_to(&mut self, mark: Mark) -> Result<(), String> {
-        let skipped = mark.bytes.saturating_sub(self.mark.bytes);
+    /// Skips ahead to a position from an earlier pass. Reading the last line then fails, because the checksum cannot be
+    /// verified.
+    pub(super) fn skip_to(&mut self, position: Position) -> Result<(), String> {
+        let skipped = position.bytes.saturating_sub(self.position.bytes);
         io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(damaged)?;
-        self.mark = mark;
+        self.position = position;
         self.sum = None;
         Ok(())
     }
@@ -274,16 +275,16 @@ impl<'r> Reader<'r> {
     /// Returns `None` after the last line, once the checksum has matched.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
-        let most = LINE_BYTES_MAX;
-        (&mut self.from).take(most).read_until(b'\n', &mut self.line).map_err(damaged)?;
+        (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).map_err(damaged)?;
         if self.line.last() != Some(&b'\n') {
-            let is_long = self.line.len() as u64 == most;
-            let what = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
-            return Err(what.to_owned());
+            let is_long = self.line.len() as u64 == LINE_BYTES_MAX;
+            let message = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
+            return Err(message.to_owned());
         }
-        let Mark { bytes, lines, digest } = self.mark;
+
+        let Position { bytes, lines, digest } = self.position;
         let digest = xxhash_rust::xxh3::xxh3_64(&self.line).wrapping_add(digest.rotate_left(1));
-        self.mark = Mark { bytes: bytes + self.line.len() as u64, lines: lines + 1, digest };
+        self.position = Position { bytes: bytes + self.line.len() as u64, lines: lines + 1, digest };
 
         // An unpacked backup may have been copied as text on Windows. A CR or byte order mark here is never part of the
         // JSON.
@@ -295,13 +296,18 @@ impl<'r> Reader<'r> {
         }
 
         if self.line.starts_with(b"{\"key") {
-            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
+            if let Some(sum) = &mut self.sum {
+                sum.add(&self.line);
+            }
             return Ok(Some(Line::Value(self.line.trim_ascii_end())));
         }
+
         let part: Part = serde_json::from_slice(&self.line)
             .map_err(|error| format!("line {} is damaged, or of a newer release: {error}", lines + 1))?;
         let Part::End(end) = &part else {
-            self.sum.iter_mut().for_each(|sum| sum.add(&self.line));
+            if let Some(sum) = &mut self.sum {
+                sum.add(&self.line);
+            }
             return Ok(Some(Line::Part(Box::new(part))));
         };
 

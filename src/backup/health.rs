@@ -16,23 +16,25 @@ impl Backups {
     fn missing_backup(&self, me: Subject) -> Option<Finding> {
         let (dir, why) = self.overdue()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
-        let to_do = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
-        Some(Finding::new(Code::BackupFailed, me, cause, to_do))
+        let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
+        Some(Finding::new(Code::BackupFailed, me, cause, remedy))
     }
 
     fn interrupted_restore(&self) -> Option<Finding> {
         let state = self.control.state();
         let me = self.cluster.who.node;
-        let (node, closed, made) = state
+        let (node, closed, backup_time) = state
             .unfinished_restores()
             .filter(|restore| self.is_interrupted(restore))
             .filter_map(|restore| Some((restore.attempt?.node, restore.closed, restore.opened_from)))
             // Prefer this node's restore, because other nodes learn of its interruption only from this alarm.
             .min_by_key(|(node, ..)| *node != me)?;
-        let of = made.map(|made| format!(" of the backup of {made}")).unwrap_or_default();
-        let cause = format!("A restore{of} was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
-        let to_do = "Run the same `ringfort restore` command again, on any machine. To give up, remove the closed \
+
+        let of_backup = backup_time.map(|backup_time| format!(" of the backup of {backup_time}")).unwrap_or_default();
+        let cause =
+            format!("A restore{of_backup} was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
+        let remedy = "Run the same `ringfort restore` command again, on any machine. To give up, remove the closed \
             buckets, which `ringfort status -v` names.";
-        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, to_do))
+        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, remedy))
     }
 }

@@ -1,6 +1,7 @@
-//! Streams a backup of everything that users and devices have stored, from any node and while it serves. It asks as
-//! many owners of each key as a read does, so it contains every write that was acknowledged before it began. With an
-//! app or a queue it reads a snapshot, because work then moves between keys.
+//! Streams a backup of everything that users and devices have stored, from any node and while that node serves. Each
+//! key is read from a read quorum, so the backup contains every write that was acknowledged before it began. A cluster
+//! with an app or a queue is read from a snapshot, because pending work moves between keys and a plain scan could miss
+//! it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -65,10 +66,10 @@ pub mod s3;
 pub mod scheduler;
 pub mod view;
 
-const DOING: &str = "writing a backup";
+const ACTIVITY: &str = "writing a backup";
 
-/// Pieces waiting for a slow reader.
-const PIECES_AHEAD: usize = 2;
+/// The most chunks that are buffered for a slow reader.
+const CHUNKS_AHEAD: usize = 2;
 
 /// A backup that is being made.
 pub struct NewBackup {
@@ -79,7 +80,7 @@ pub struct NewBackup {
     has_values: Arc<OnceLock<()>>,
     /// Keeps the backup listed as running until it is stored.
     _job: Arc<Job>,
-    /// An estimate of the values before compression.
+    /// The estimated size of the values before compression.
     raw_bytes: u64,
 }
 
@@ -116,7 +117,7 @@ pub struct BackupFile {
 }
 
 fn failed(source: io::Error) -> NodeError {
-    NodeError::Io { doing: DOING, source }
+    NodeError::Io { doing: ACTIVITY, source }
 }
 
 fn refused(what: impl std::fmt::Display) -> NodeError {
@@ -155,7 +156,7 @@ impl Backups {
         }
     }
 
-    /// Writes what comes before the documents.
+    /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
     async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
         let head = Head {
             format: format::of_level(state.level()),
@@ -167,9 +168,10 @@ impl Backups {
         let mut writer = Writer::default();
         writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access_of(state)))).map_err(failed)?;
         manage::saved(state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+
         let Some(current) = state.sections.app.current() else { return Ok(writer) };
         let package = self.packages.read(current.package).await?;
-        worker::block(DOING, move || app::save(writer, &package).map_err(failed)).await
+        worker::block(ACTIVITY, move || app::save(writer, &package).map_err(failed)).await
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
@@ -181,12 +183,14 @@ impl Backups {
         self.make_without(&Caller::local(), self.left_out()).await
     }
 
-    /// The buckets whose values automatic backups lack. An older release would restore them empty without a word.
+    /// The buckets whose values automatic backups omit. Empty below format level 3, because an older release would
+    /// silently restore them as empty.
     pub fn left_out(&self) -> BTreeSet<String> {
         let state = self.control.state();
         let mut names = self.configuration.now().backup_without.clone();
 
-        // Objects that began anew would number their puts anew, and overwrite what they had put before.
+        // The app's objects are never omitted. Without their state they would restart their counters, and overwrite the
+        // values that they wrote earlier.
         let is_optional = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
         };
@@ -201,25 +205,25 @@ impl Backups {
     }
 
     async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
-        let mut made = Box::pin(self.stream(caller, without)).await?;
+        let mut backup = Box::pin(self.stream(caller, without)).await?;
 
-        // The key may have been set at another machine a moment ago.
+        // Refresh the settings, because an encryption key may have been set on another machine a moment ago.
         self.configuration.change_machine(|_| {});
         let keys = &self.configuration.now().backup_keys;
         if !keys.is_empty() {
-            made.pieces = encryption::encrypted(keys, made.pieces).map_err(failed)?;
-            made.name += ringfort_proto::kv::backup::ENCRYPTED;
+            backup.pieces = encryption::encrypted(keys, backup.pieces).map_err(failed)?;
+            backup.name += ringfort_proto::kv::backup::ENCRYPTED;
         }
-        Ok(made)
+        Ok(backup)
     }
 
-    /// Whether the cluster may be waiting for a restore.
+    /// Whether the cluster has no buckets and no tasks, and so may be waiting for a restore.
     fn is_cluster_empty(&self) -> bool {
         let state = self.control.state();
         state.visible_buckets().next().is_none() && state.tasks.all.is_empty()
     }
 
-    /// `None` if the cluster has no work that moves between keys.
+    /// Takes a snapshot if the cluster has an app or a queue. Other clusters need none.
     async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
         let state = self.control.state();
         let has_queue = state.visible_buckets().any(|(_, bucket)| bucket.definition.kind == Kind::Queue);
@@ -233,12 +237,13 @@ impl Backups {
 
     async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
         let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
-        let place = Arc::new(self.permits.long_job()?);
+        let permit = Arc::new(self.permits.long_job()?);
+
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still
         // runs.
         if self.control.group.catch_up().await.is_ok() {
-            let lacking: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
-            self.control.note(caller, AuditAction::Inspect, format!("makes a backup{lacking}")).await?;
+            let omissions: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
+            self.control.note(caller, AuditAction::Inspect, format!("makes a backup{omissions}")).await?;
         }
 
         let at_ms = self.cluster.time_ms();
@@ -257,8 +262,8 @@ impl Backups {
         let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(Planned::weight).sum());
         let has_values = Arc::new(OnceLock::new());
         let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
-        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let made = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
+        let (to, pieces) = mpsc::channel(CHUNKS_AHEAD);
+        let backup = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
 
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);
@@ -266,7 +271,7 @@ impl Backups {
         let pace = Pace::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&place));
+            let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit));
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
             for planned @ Planned { bucket, head: BucketHead { name, left_out, .. }, .. } in &buckets {
                 let Ok(mut writer) = saved else { break };
@@ -278,13 +283,13 @@ impl Backups {
 
                 let row_weight = planned.row_weight();
                 let output = Output { to: &to, pace: &pace, has_values: &has_values, job: &job, row_weight };
-                let versions_from =
+                let stamp_floor =
                     (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
                     Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
                         .await
                 } else {
-                    save(writer, head, rows_of(bucket), versions_from, &output).await
+                    save(writer, head, rows_of(bucket), stamp_floor, &output).await
                 };
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
@@ -292,6 +297,7 @@ impl Backups {
                     saved = save(writer, head, rows_of(refused), None, &output).await;
                 }
             }
+
             let walks = saved::walks(&state, snapshot.as_ref());
             let last = match async { save_undelivered(saved?, &sinks, walks, &to).await }.await {
                 Ok(writer) => writer.end().map(Into::into),
@@ -304,7 +310,7 @@ impl Backups {
             };
             let _gone = to.send(last).await;
         });
-        Ok(made)
+        Ok(backup)
     }
 }
 
@@ -318,21 +324,21 @@ struct Output<'o> {
 }
 
 impl Output<'_> {
-    /// Compresses and sends one piece.
+    /// Runs `write_chunk` on a blocking thread, sends the compressed output, and pauses if the node is busy.
     async fn write(
         &self,
         mut writer: Writer,
         began: Instant,
-        piece: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
+        write_chunk: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
-        writer = worker::block(DOING, move || piece(&mut writer).map(|()| writer).map_err(failed)).await?;
+        writer = worker::block(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer).map_err(failed)).await?;
         self.has_values.get_or_init(|| ());
         self.job.advance((writer.line_count() - lines_before) * self.row_weight);
 
-        let ready = writer.take();
+        let compressed = writer.take();
         let took = began.elapsed();
-        if !ready.is_empty() && self.to.send(Ok(ready.into())).await.is_err() {
+        if !compressed.is_empty() && self.to.send(Ok(compressed.into())).await.is_err() {
             return Err(NodeError::Unknown);
         }
         self.pace.yield_after(took).await;
@@ -340,26 +346,27 @@ impl Output<'_> {
     }
 }
 
-/// Writes a bucket of values. With `versions_from` it also records the highest stamp, which is at least that one.
+/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's highest stamp, or that
+/// floor if it is higher.
 async fn save(
     mut writer: Writer,
     head: Part,
     mut lines: Lines,
-    versions_from: Option<Stamp>,
+    stamp_floor: Option<Stamp>,
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
     writer.part(&head).map_err(failed)?;
     loop {
         let began = time::mono();
-        let (piece, rest) = lines.next().await?;
-        let Some(piece) = piece else {
-            if let Some(Stamp(highest)) = versions_from.and(versions_from.max(rest.highest_stamp())) {
+        let (chunk, rest) = lines.next().await?;
+        let Some(chunk) = chunk else {
+            if let Some(Stamp(highest)) = stamp_floor.and(stamp_floor.max(rest.highest_stamp())) {
                 writer.part(&Part::Versions { highest_ms: highest >> 16 }).map_err(failed)?;
             }
             return Ok(writer);
         };
         lines = rest;
-        writer = output.write(writer, began, move |writer| writer.lines(&piece)).await?;
+        writer = output.write(writer, began, move |writer| writer.lines(&chunk)).await?;
     }
 }
 
@@ -378,7 +385,8 @@ async fn save_undelivered(
                     .map(|()| writer)
                     .map_err(failed)
             };
-            writer = worker::block(DOING, write).await?;
+            writer = worker::block(ACTIVITY, write).await?;
+
             let ready = writer.take();
             if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
                 return Err(NodeError::Unknown);

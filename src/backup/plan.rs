@@ -1,4 +1,4 @@
-//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's Merkle sums.
+//! Chooses the buckets of a backup and their order, and estimates their sizes from this node's Merkle tree summaries.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +12,9 @@ use ringfort_proto::kv::bucket::{BucketSize, Kind, PartitionBy};
 use ringfort_runtime::cluster::view::View;
 use ringfort_store::partition::open::DiskStore;
 
-/// A row takes as long as so many further bytes.
+/// The fixed cost of saving or restoring a row, as the number of bytes that take the same time.
 pub(super) const ROW_WEIGHT: u64 = 500;
-/// Such a bucket is saved in about a second.
+/// A bucket up to this weight counts as small. It is saved in about a second.
 const SMALL_WEIGHT: u64 = 50_000_000;
 
 pub(super) struct Planned {
@@ -24,18 +24,19 @@ pub(super) struct Planned {
 }
 
 impl Planned {
+    /// The estimated cost of saving the bucket: its bytes, plus [`ROW_WEIGHT`] for each row.
     pub fn weight(&self) -> u64 {
         self.size.bytes + self.size.keys * ROW_WEIGHT
     }
 
-    /// Of an average value or chunk.
+    /// The weight of an average value or file chunk.
     pub fn row_weight(&self) -> u64 {
         self.weight() / self.size.keys.max(1)
     }
 }
 
-/// What a restore opens first comes first. Files precede large buckets, because one that is deleted before its turn is much
-/// slower to read from the snapshot.
+/// The buckets to save, ordered so that those which a restore opens first come first. File buckets precede other large
+/// buckets, because a file that is deleted before it is saved is much slower to read from the snapshot.
 pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<Planned> {
     let mut all = Vec::new();
 
@@ -64,8 +65,8 @@ fn estimate(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> Bu
         counted += 1;
     }
 
-    let of_all = |part: u64| part * PARTITIONS as u64 / counted.max(1);
-    BucketSize { keys: of_all(size.keys), bytes: of_all(size.bytes) }
+    let extrapolate = |part: u64| part * PARTITIONS as u64 / counted.max(1);
+    BucketSize { keys: extrapolate(size.keys), bytes: extrapolate(size.bytes) }
 }
 
 fn head_of(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHead {
@@ -77,7 +78,7 @@ fn head_of(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> Bucket
         fence_floor: state.sections.fences.floors.get(&bucket.id).copied(),
         strong_fields: strong,
         partition_by: PartitionBy::of(bucket.id),
-        // A queue gets its own when it is created.
+        // Creating a queue also creates its indexes, so they are not saved.
         indexes: if bucket.definition.kind == Kind::Queue { Default::default() } else { indexes },
         left_out,
     }

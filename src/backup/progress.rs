@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::{time, units};
 
-/// A shorter time says little about the rate.
+/// How long a step must run before its rate is reliable enough to estimate the remaining time.
 const ESTIMATE_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -29,7 +29,7 @@ pub struct Running {
     /// The file of a backup, or the bucket of a restore; empty for the restore of a whole backup.
     pub name: String,
     pub step: Step,
-    /// Of this step; null if its size is unknown.
+    /// The progress of this step; null if its size is unknown.
     pub percent: Option<u64>,
     pub seconds_left: Option<u64>,
     /// The buckets that a restore has opened.
@@ -52,7 +52,7 @@ impl Running {
     }
 }
 
-/// It is listed until its last handle is dropped.
+/// The progress of one backup or restore. [`Jobs`] lists the job until its last handle is dropped.
 pub(super) struct Job {
     name: String,
     position: Mutex<Position>,
@@ -64,7 +64,7 @@ struct Position {
     step: Step,
     since: Instant,
     done: u64,
-    /// An estimate; 0 if there is none.
+    /// The estimated work of the whole step, in the unit of `done`; 0 if unknown.
     total: u64,
 }
 
@@ -87,11 +87,16 @@ impl Job {
         self.open.lock().extend(buckets);
     }
 
-    /// What an amount that has grown with the step so far will be at its end.
+    /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or once the estimated
+    /// total is exceeded.
     fn extrapolate(&self, so_far: u64) -> Option<u64> {
         let Position { done, total, .. } = *self.position.lock();
+        if done > total {
+            return None;
+        }
+
         let whole = (u128::from(so_far) * u128::from(total)).checked_div(done.into())?;
-        whole.try_into().ok().filter(|_| done <= total)
+        whole.try_into().ok()
     }
 
     fn view(&self) -> Running {

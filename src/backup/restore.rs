@@ -44,7 +44,7 @@ pub struct RestoreOptions {
     /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
     pub without_app: bool,
-    /// These buckets come back empty.
+    /// The buckets to restore empty, without their values.
     pub without: BTreeSet<String>,
     /// The app waits until an admin starts it.
     pub hold_app: bool,
@@ -65,13 +65,14 @@ pub struct RestoreReport {
     pub tokens: u64,
     /// Users, tokens, tasks and documents whose names were already taken, and settings that kept their current values.
     pub kept: Vec<String>,
-    /// What the operator has to add.
+    /// What the operator still has to do after the restore, such as setting secrets.
     #[serde(default)]
     pub notes: Vec<String>,
 }
 
 impl RestoreReport {
-    fn note_removed(&mut self, what: &str, address: &str) {
+    /// Adds a note if the backup removed secret parameters from the address of a source or sink.
+    fn note_removed_secrets(&mut self, what: &str, address: &str) {
         let names = ringfort_base::redact::removed_parameters(address).join("`, `");
         if !names.is_empty() {
             self.notes
@@ -87,29 +88,31 @@ pub struct Restore {
     file: Upload,
     options: RestoreOptions,
     contents: Contents,
-    _place: Permit,
+    _permit: Permit,
     claim: Claim,
     job: Arc<Job>,
 }
 
 struct SavedApp {
     package: Vec<u8>,
-    /// Its jobs that the version in force lacked.
+    /// The app's jobs that were paused because the deployed version no longer defined them.
     paused: BTreeSet<String>,
     outputs: BTreeSet<String>,
 }
 
-/// A backup does not say which secrets it has left out, but its settings tell which there may have been.
+/// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
+/// from related settings.
 fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let signs = [
+    let secret_by_setting = [
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
         ("backup_s3_access_key", "`backup_s3_secret`"),
         (if settings.contains_key("may_call") { "may_call" } else { "backup_s3_url" }, "a `call_proxy` with a login"),
         ("may_call", "and the secrets of sinks and sources"),
     ];
+
     let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
-    let likely: Vec<_> = signs
+    let likely: Vec<_> = secret_by_setting
         .into_iter()
         .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
         .map(|(_, it)| it)
@@ -135,6 +138,7 @@ impl RestoreOptions {
         if self.bucket.is_some() && (self.hold_app || !self.without.is_empty()) {
             return Err(refused("only the restore of a whole backup can leave buckets out or hold the app"));
         }
+
         let Some(called) = &self.called else { return Ok(()) };
         if self.bucket.is_none() {
             return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
@@ -142,7 +146,7 @@ impl RestoreOptions {
         if restore::is_marker(called) {
             return Err(refused("this name is reserved for restores"));
         }
-        check_bucket_name(called).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))
+        check_bucket_name(called).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
     fn wants(&self, bucket: &str) -> bool {
@@ -177,13 +181,16 @@ impl Backups {
     ) -> Result<Restore, NodeError> {
         options.check()?;
         self.check_clock().await?;
+
+        // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         self.control.recheck(caller)?;
         let file = Upload { file: file?, key: options.key.clone() };
-        let place = self.permits.long_job()?;
-        let wanted = options.clone();
-        let read = move || Contents::of(&file, &wanted, &job).map(|contents| (file, contents, job));
+
+        let permit = self.permits.long_job()?;
+        let read_options = options.clone();
+        let read = move || Contents::of(&file, &read_options, &job).map(|contents| (file, contents, job));
         let (file, contents, job) = worker::block("reading a backup", read).await?;
 
         let wanted: Vec<_> = contents.wanted(&options).into_iter().map(|section| section.head).collect();
@@ -192,13 +199,16 @@ impl Backups {
             let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
             return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
-        if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.iter().any(|head| head.left_out)) {
+        if let Some(bucket) = &options.bucket
+            && wanted.iter().any(|head| head.left_out)
+        {
             return Err(refused(format!(
                 "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
             )));
         }
 
-        // Before the saved settings apply, so that a backup cannot vouch for its own app.
+        // Verify the app before the saved settings apply, so that a backup cannot supply the key that makes its own app
+        // trusted.
         let state = self.control.state();
         let has_definitions = state.is_being_restored() && !state.awaits_first_buckets();
         if !contents.app.is_empty() && !has_definitions {
@@ -209,6 +219,7 @@ impl Backups {
             fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
             self.control.require_level(caller, Level::TWO).await?;
         }
+
         let has_outputs = !contents.app.is_empty() && !contents.access.app_outputs.is_empty();
         let has_floors = !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty();
         if options.hold_app || has_outputs || has_floors || wanted.iter().any(|head| !head.partition_by.is_key()) {
@@ -223,13 +234,14 @@ impl Backups {
             file,
             options,
             contents,
-            _place: place,
+            _permit: permit,
             claim,
             job,
         })
     }
 
-    /// A restore drops the values that have expired by this node's clock, and takes fences and versions from it.
+    /// Fails if this node's clock disagrees with the cluster's. A restore uses the clock to drop expired values, and to
+    /// derive fencing tokens and versions.
     async fn check_clock(&self) -> Result<(), NodeError> {
         let agreed = self.cluster.wait_for_time().await?;
         if agreed.doubt_ms + agreed.now_ms.abs_diff(time::wall_ms()) > time::millis(CLOCK_SKEW_MAX) {
@@ -251,6 +263,7 @@ impl Restore {
         if rows.rejected == 0 {
             return Ok(report);
         }
+
         let named = rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}"));
         Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
     }
@@ -263,8 +276,8 @@ impl Restore {
         if self.restores_definitions() {
             self.backups.control.order(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
 
-            // Tokens come early, because devices retry after a 503 and give up after a 401. But they must not open
-            // buckets that are half full.
+            // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
+            // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
             if self.claim.is_exclusive() {
                 self.backups.restore_access(&self.caller, &self.contents, &mut report).await?;
             }
@@ -288,7 +301,8 @@ impl Restore {
         .await
     }
 
-    /// Once the site is in service, a second attempt must not bring back what an admin has removed since.
+    /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does not: the cluster is
+    /// already in service, and an admin may have removed some of them since.
     fn restores_definitions(&self) -> bool {
         self.options.bucket.is_none() && !self.claim.is_resumed
     }
@@ -307,7 +321,7 @@ impl Restore {
         Ok(sections.into_iter().zip(buckets).map(|(section, bucket)| Target { section, bucket }).collect())
     }
 
-    /// Blocks.
+    /// Stores the buckets stage by stage, and opens each stage to clients when it is complete. Blocks.
     fn store_and_open(
         &self,
         targets: Vec<Target>,
@@ -331,8 +345,8 @@ impl Restore {
             )
         });
 
-        let is_whole = self.options.bucket.is_none();
-        let opens_early = is_whole && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
+        let is_full_restore = self.options.bucket.is_none();
+        let opens_early = is_full_restore && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
         let stages = if opens_early { stages::in_stages(targets) } else { vec![targets] };
 
         for (number, stage) in stages.iter().enumerate() {
@@ -342,8 +356,8 @@ impl Restore {
             }
             let filled = stage.iter().map(|it| (it.section.head.name.clone(), it.bucket.clone())).collect();
 
-            // After the values, or each of them would be logged as a change.
-            if is_whole {
+            // Attach the sinks after the values are stored, or each value would be logged as a change.
+            if is_full_restore {
                 let feeds = runtime.block_on(backups.restore_sinks(caller, &contents.access.sinks, &filled, report))?;
                 if !feeds.is_disjoint(&contents.undelivered_feeds) {
                     cursor.store_undelivered(backups, &contents.undelivered, &feeds)?;
@@ -410,7 +424,9 @@ impl Restore {
             if head.left_out {
                 report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
             } else if !claim.includes(&name) {
-                report.kept.extend(self.backups.control.bucket_here(&name).ok().map(|_| format!("bucket {name}")));
+                if self.backups.control.bucket_here(&name).is_ok() {
+                    report.kept.push(format!("bucket {name}"));
+                }
             } else if options.without.contains(&name) {
                 report.notes.push(format!("bucket `{name}` was left out, and is empty"));
             } else {
@@ -427,7 +443,8 @@ impl Restore {
         }
     }
 
-    /// Only a whole restore brings a bucket's sinks back, and not for a bucket that was given up.
+    /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches sinks, and not to a
+    /// bucket that was removed during the restore.
     fn missing_sinks(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
@@ -444,8 +461,8 @@ impl Restore {
 
     /// Like [`Restore::run`], without progress events.
     pub async fn finish(self) -> Result<RestoreReport, NodeError> {
-        let (to, mut told) = mpsc::channel(1);
-        let listen = async { while told.recv().await.is_some() {} };
-        tokio::join!(self.run(to), listen).0
+        let (to, mut events) = mpsc::channel(1);
+        let discard = async { while events.recv().await.is_some() {} };
+        tokio::join!(self.run(to), discard).0
     }
 }

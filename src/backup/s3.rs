@@ -21,12 +21,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use self::client::{Client, Object, Upload, within};
+use self::client::{Client, Object, Upload, with_timeout};
 use self::error::S3Error;
 use self::scheduler::Announcement;
 use super::progress::Step;
 use super::restore::{RestoreOptions, RestoreReport};
-use super::room::Room;
+use super::room::SpaceBudget;
 use super::{Backups, encryption, refused};
 use ringfort_base::{sort, time, units};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -42,17 +42,19 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
 
-/// How long a request of a transfer is repeated, and one that is cheap to start again.
+/// How long a failed request of an upload or download is retried.
 const RETRY_FOR: Duration = Duration::from_secs(120);
+/// The retry period for operations that are cheap to start over, such as listing.
 const RETRY_BRIEFLY: Duration = Duration::from_secs(2);
-/// A page of the console waits for the list.
+/// Listing must end soon, because a console page waits for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Enough for the header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
-/// Proxies close a response that stays silent.
+/// How often a progress event is sent during the download, because proxies close an idle response.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
-const PIECES_AHEAD: usize = 16;
-const EMPTY: &str = ".empty";
+const CHUNKS_AHEAD: usize = 16;
+/// Marks the name of a backup that has no values.
+const EMPTY_SUFFIX: &str = ".empty";
 
 pub struct S3Backups {
     backups: Arc<Backups>,
@@ -64,7 +66,7 @@ pub struct S3Backups {
     failures: AtomicU64,
 }
 
-/// Since the settings last changed.
+/// The state of the scheduled uploads since the settings last changed.
 struct Status {
     announcement: Announcement,
     failure: Option<String>,
@@ -82,7 +84,7 @@ impl Status {
     }
 }
 
-/// The last restore that was started here without a client that waits for it.
+/// The state of the last restore that this node ran in the background, with no client waiting for it.
 #[derive(Clone)]
 pub enum DetachedRestore {
     Running,
@@ -100,26 +102,26 @@ pub struct S3Backup {
     pub encrypted: bool,
 }
 
-struct Name {
+struct BackupName {
     cluster: String,
     saved: Saved,
     is_encrypted: bool,
 }
 
-impl Name {
+impl BackupName {
     fn parse(name: &str) -> Option<Self> {
         let at_ms = backup::time_of(name)?;
-        let (maker, _) = name.split_once('-')?.1.rsplit_once('-')?;
-        let cluster = maker.strip_suffix(EMPTY).unwrap_or(maker);
-        let saved = Saved { at_ms, has_values: cluster == maker };
+        let (origin, _) = name.split_once('-')?.1.rsplit_once('-')?;
+        let cluster = origin.strip_suffix(EMPTY_SUFFIX).unwrap_or(origin);
+        let saved = Saved { at_ms, has_values: cluster == origin };
         Some(Self { cluster: cluster.to_owned(), saved, is_encrypted: name.ends_with(ENCRYPTED) })
     }
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for BackupName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let maker = format!("{}{}", self.cluster, if self.saved.has_values { "" } else { EMPTY });
-        write!(f, "{}{}", backup::name_of(&maker, self.saved.at_ms), if self.is_encrypted { ENCRYPTED } else { "" })
+        let origin = format!("{}{}", self.cluster, if self.saved.has_values { "" } else { EMPTY_SUFFIX });
+        write!(f, "{}{}", backup::name_of(&origin, self.saved.at_ms), if self.is_encrypted { ENCRYPTED } else { "" })
     }
 }
 
@@ -147,11 +149,11 @@ impl S3Backups {
     /// The backups of all clusters in the folder, the newest first. `None` if S3 is not set up.
     pub async fn list(&self) -> Result<Option<Vec<S3Backup>>, NodeError> {
         let Some(folder) = self.folder() else { return Ok(None) };
-        let mut listed = within(LIST_TIMEOUT, self.client(folder, RETRY_BRIEFLY).list()).await?;
+        let mut listed = with_timeout(LIST_TIMEOUT, self.client(folder, RETRY_BRIEFLY).list()).await?;
         sort::by_key(&mut listed, |object| Reverse(backup::time_of(&object.name)));
 
         let view = |Object { name, bytes }| {
-            let Name { cluster, saved, is_encrypted } = Name::parse(&name)?;
+            let BackupName { cluster, saved, is_encrypted } = BackupName::parse(&name)?;
             let of_this_cluster = cluster == self.backups.cluster.who.cluster.to_string();
             Some(S3Backup {
                 name,
@@ -188,14 +190,15 @@ impl S3Backups {
             return Err("S3 returns other bytes than were uploaded".to_owned());
         }
 
-        // A key without these permissions still makes good backups.
-        let limits = [
+        // Report these failures without failing the test, because an access key without these permissions can still
+        // upload backups.
+        let caveats = [
             read.err(),
             client.delete(&name).await.err().map(cannot("prune old backups")),
             client.uploads().await.err().map(cannot("find abandoned uploads")),
         ];
-        let limits: String = limits.into_iter().flatten().map(|limit| format!(". But {limit}")).collect();
-        Ok(format!("it can upload to S3; {}{limits}", self.backups.describe_contents()))
+        let caveats: String = caveats.into_iter().flatten().map(|caveat| format!(". But {caveat}")).collect();
+        Ok(format!("it can upload to S3; {}{caveats}", self.backups.describe_contents()))
     }
 
     /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.
@@ -213,18 +216,19 @@ impl S3Backups {
                 self.backups.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, object.bytes);
 
             let mut download = self.client(folder, RETRY_FOR).download(object);
-            let (pieces, body) = mpsc::channel::<io::Result<Bytes>>(PIECES_AHEAD);
+            let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_AHEAD);
             let feed = async {
-                while let Some(piece) = download.next().await? {
-                    job.advance(piece.len() as u64);
-                    if pieces.send(Ok(piece)).await.is_err() {
+                while let Some(chunk) = download.next().await? {
+                    job.advance(chunk.len() as u64);
+                    if chunks.send(Ok(chunk)).await.is_err() {
                         break;
                     }
                 }
-                drop(pieces);
+                drop(chunks);
                 Ok(())
             };
-            tokio::try_join!(biased; feed, Box::pin(self.backups.begin_restore_as(Arc::clone(&job), caller, options, body)))
+            let receive = Box::pin(self.backups.begin_restore_as(Arc::clone(&job), caller, options, body));
+            tokio::try_join!(biased; feed, receive)
         };
         let keep_alive = async {
             while to.send(ImportProgress::Progress { done: 0, rows: 0 }).await.is_ok() {
@@ -282,7 +286,7 @@ impl S3Backups {
         let targets = options.target().map(str::to_owned).into_iter().collect();
         control.group.catch_up().await?;
         match control.state().plan_restore(&restore::marker_of(options.target()), "", &targets) {
-            // Only the file says which backup it is.
+            // Whether this is the backup of an unfinished restore is known only once the file is read.
             Ok(_) | Err(Obstacle::OtherBackup(_)) => {}
             Err(obstacle) => return Err(refused(obstacle)),
         }
@@ -295,10 +299,10 @@ impl S3Backups {
 
         let header = read_start(client, object.clone()).await?;
         let key = options.key.clone();
-        let room = Room::new(disk.dir(), disk, store);
+        let budget = SpaceBudget::new(disk.dir(), disk, store);
         let available = worker::block("checking a backup", move || {
             encryption::opened(&*header, key.as_ref().map(|key| key.reveal().as_bytes())).map_err(refused)?;
-            room.available().map_err(refused)
+            budget.available().map_err(refused)
         })
         .await?;
 
@@ -327,9 +331,9 @@ async fn read_start(client: &Client, object: Object) -> Result<Vec<u8>, S3Error>
     let mut download = client.download(object);
     let mut bytes = Vec::new();
     while bytes.len() < HEADER_BYTES
-        && let Some(piece) = download.next().await?
+        && let Some(chunk) = download.next().await?
     {
-        bytes.extend_from_slice(&piece);
+        bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
 }
@@ -339,7 +343,7 @@ impl Subsystem for S3Backups {
         let total = |name, help, count: &AtomicU64| Gauge { name, help, value: count.load(Ordering::Relaxed) };
         vec![
             total("ringfort_s3_backups_total", "Backups that this machine has uploaded.", &self.uploads),
-            total("ringfort_s3_backup_failures_total", "Its attempts that have failed.", &self.failures),
+            total("ringfort_s3_backup_failures_total", "Failed backup uploads of this machine.", &self.failures),
             Gauge {
                 name: "ringfort_s3_backup_timestamp_seconds",
                 help: "When the cluster's newest backup in S3 began; 0 if this machine knows of none.",
@@ -349,15 +353,20 @@ impl Subsystem for S3Backups {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let to_do = "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
+        let remedy =
+            "`ringfort config test s3` checks every machine. Fix the cause; the cluster tries again by itself.";
         let finding =
-            |why| Finding::new(Code::BackupFailed, me, format!("It could not upload a backup: {why}."), to_do);
+            |why| Finding::new(Code::BackupFailed, me, format!("It could not upload a backup: {why}."), remedy);
         Vec::from_iter(self.failure().map(finding))
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let newest_ms = Some(self.announcement().newest_ms).filter(|ms| *ms > 0);
-        let document = serde_json::json!({ "uploads": self.uploads, "failed": self.failures, "newest": newest_ms.map(time::rfc3339) });
+        let document = serde_json::json!({
+            "uploads": self.uploads,
+            "failed": self.failures,
+            "newest": newest_ms.map(time::rfc3339),
+        });
         Some(BundlePart::new("s3", async { document }))
     }
 }

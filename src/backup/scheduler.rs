@@ -13,7 +13,7 @@ use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
-use super::room::{self, Room};
+use super::room::{self, SpaceBudget};
 use crate::{BackupFile, Backups, files};
 use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -28,20 +28,21 @@ use ringfort_runtime::worker;
 /// How often a node checks whether a backup is due.
 const BACKUP_TICK: Duration = Duration::from_secs(60);
 
-const KEEPING: &str = "keeping a backup";
-const PIECE_BYTES: u64 = 256 * 1024;
+const ACTIVITY: &str = "keeping a backup";
+const CHUNK_BYTES: u64 = 256 * 1024;
 
-/// What one attempt leaves to the next, while the settings stay the same.
-struct History {
+/// State that carries over between attempts. It is reset when the backup settings change.
+struct AttemptHistory {
     failures: u32,
-    /// The expected size of a backup; `None` for that of the last file.
+    /// The expected size of the next backup. `None` means the size of the newest backup file.
     expected_bytes: Option<u64>,
-    /// An estimate holds attempts off for one interval, or until the data is a tenth smaller than `data_bytes`.
+    /// When the estimate was made. An estimate that exceeds the free space blocks attempts for one interval, or until
+    /// the data is a tenth smaller than `data_bytes`.
     expected_since: Instant,
     data_bytes: u64,
 }
 
-fn is_of_the_disk(error: &NodeError) -> bool {
+fn is_disk_error(error: &NodeError) -> bool {
     // An error that aborted the backup's stream has the kind `Other`.
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
 }
@@ -60,40 +61,45 @@ impl Backups {
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
         let schedule = self.schedule().ok_or_else(missing)?;
+
         // Accept only backup names, so that no name can reach another file.
-        let known = backup::time_of(name).is_some() && !name.contains('/');
+        let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
         let path = schedule.dir.join(name);
-        let opened = worker::block("opening a backup", move || Ok(known.then(|| File::open(path).ok()).flatten()));
+        let opened =
+            worker::block("opening a backup", move || Ok(is_backup_name.then(|| File::open(path).ok()).flatten()));
         let mut file = opened.await?.ok_or_else(missing)?;
-        // Without a majority the audit takes no entry, but that is when a backup is needed most.
+
+        // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
+        // is needed most.
         if self.control.group.catch_up().await.is_ok() {
             self.control.note(caller, AuditAction::Inspect, format!("downloads the backup `{name}`")).await?;
         } else {
             tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
         }
-        let (to, pieces) = mpsc::channel(1);
+
+        let (to, chunks) = mpsc::channel(1);
         worker::feed("reading a backup", to.clone(), async move {
             loop {
                 let read = worker::block("reading a backup", move || {
-                    let mut piece = Vec::new();
-                    let read = (&mut file).take(PIECE_BYTES).read_to_end(&mut piece);
-                    read.map(|_| (file, piece)).map_err(|source| NodeError::Io { doing: "reading a backup", source })
+                    let mut chunk = Vec::new();
+                    let read = (&mut file).take(CHUNK_BYTES).read_to_end(&mut chunk);
+                    read.map(|_| (file, chunk)).map_err(|source| NodeError::Io { doing: "reading a backup", source })
                 });
-                let piece;
-                (file, piece) = match read.await {
-                    Ok((_, piece)) if piece.is_empty() => return,
+                let chunk;
+                (file, chunk) = match read.await {
+                    Ok((_, chunk)) if chunk.is_empty() => return,
                     Ok(read) => read,
                     Err(error) => {
                         let _gone = to.send(Err(io::Error::other(error))).await;
                         return;
                     }
                 };
-                if to.send(Ok(piece.into())).await.is_err() {
+                if to.send(Ok(chunk.into())).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(pieces)
+        Ok(chunks)
     }
 
     /// Makes backups when they are due, until the node stops.
@@ -103,24 +109,25 @@ impl Backups {
         while !self.stopping.has_begun() {
             let current = Arc::clone(&settings.borrow_and_update());
             let schedule = current.backups.clone();
-            let has_other_buckets = std::mem::replace(&mut without, current.backup_without.clone()) != without;
+            let exclusions_changed = std::mem::replace(&mut without, current.backup_without.clone()) != without;
             let differs = |next: &Arc<Settings>| next.backups != schedule || next.backup_without != without;
 
             *self.failed.lock() = None;
             [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
-            let mut history = History {
+            let mut history = AttemptHistory {
                 failures: 0,
-                expected_bytes: has_other_buckets.then_some(0),
+                expected_bytes: exclusions_changed.then_some(0),
                 expected_since: time::mono(),
                 data_bytes: 0,
             };
+
             loop {
                 if let Some(schedule) = &schedule {
                     self.take_turn(schedule, &mut history).await;
                 }
                 tokio::select! {
                  () = self.stopping.begun() => return,
-                 _other = async { settings.wait_for(differs).await.is_ok() } => break,
+                 _changed = async { settings.wait_for(differs).await.is_ok() } => break,
                  () = tokio::time::sleep(BACKUP_TICK), if schedule.is_some() => {}
                 }
             }
@@ -131,7 +138,7 @@ impl Backups {
         self.configuration.now().backups.clone()
     }
 
-    /// When this machine's next backup is due, given the times of those that it has.
+    /// When this machine's next backup is due. `own` has the times of its existing backups.
     pub(super) fn next_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
         let state = self.control.state();
         // The first node begins at once, and the others wait for their turns.
@@ -143,13 +150,13 @@ impl Backups {
         schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
     }
 
-    async fn take_turn(&self, schedule: &Schedule, history: &mut History) {
+    async fn take_turn(&self, schedule: &Schedule, history: &mut AttemptHistory) {
         let failed = self.back_up_if_due(schedule, history).await.err();
         history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
+
         // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
         // once.
-        let failed =
-            failed.filter(|error| history.failures > 1 || is_of_the_disk(error)).map(|error| error.to_string());
+        let failed = failed.filter(|error| history.failures > 1 || is_disk_error(error)).map(|error| error.to_string());
         if let Some(why) = &failed {
             tracing::error!(why, dir = %schedule.dir.display(), "no backup was made");
         }
@@ -163,26 +170,30 @@ impl Backups {
         let failed = failed.lock().clone();
         let good_ms = good_ms.load(Ordering::Relaxed);
         let now_ms = time::steady_ms().0;
+
         let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
         let why = failed.or_else(|| schedule.is_too_old(good_ms, now_ms).then(too_old))?;
         Some((schedule.dir.clone(), why))
     }
 
-    async fn back_up_if_due(&self, schedule: &Schedule, history: &mut History) -> Result<(), NodeError> {
-        let failed = |source| NodeError::Io { doing: KEEPING, source };
+    async fn back_up_if_due(&self, schedule: &Schedule, history: &mut AttemptHistory) -> Result<(), NodeError> {
+        let failed = |source| NodeError::Io { doing: ACTIVITY, source };
         let state = self.control.state();
         let who = self.cluster.who.clone();
         let dir = schedule.dir.clone();
         let owner = who.clone();
-        let look = move || Ok((files::list(&dir)?.len(), files::own(&dir, &owner)?));
-        let (count, own) = worker::block(KEEPING, move || look().map_err(failed)).await?;
+        let list_files = move || Ok((files::list(&dir)?.len(), files::own_times(&dir, &owner)?));
+        let (count, own) = worker::block(ACTIVITY, move || list_files().map_err(failed)).await?;
         let now_ms = time::wall_ms();
         let steady_ms = time::steady_ms().0;
-        // Skip the backup but let it become overdue, because other buckets may take writes meanwhile.
+
+        // Skip the backup during a restore. Let it become overdue, because the open buckets may accept writes
+        // meanwhile.
         if state.is_being_restored() {
             return Ok(());
         }
-        // An empty cluster may be waiting for a restore, so the newest file must remain the one to restore.
+        // An empty cluster may be waiting for a restore. Make no empty backup, which would then be the newest file in
+        // the directory.
         if self.is_cluster_empty() && count > own.len() {
             self.good_ms.store(steady_ms, Ordering::Relaxed);
             return Ok(());
@@ -190,28 +201,31 @@ impl Backups {
         if self.next_ms(schedule, own, now_ms) > now_ms {
             return Ok(());
         }
-        // A fixed name, so that failed attempts do not fill the disk.
-        let part = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
-        let (file, made) = match self.write_backup(schedule, &part, history).await {
+
+        // The partial file has a fixed name, so that failed attempts do not fill the disk.
+        let partial_path = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
+        let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
             Ok(written) => written,
             Err(error) => {
                 // Free the space. If that fails too, the next attempt overwrites the file.
-                let _left = worker::block(KEEPING, move || fs::remove_file(part).map_err(failed)).await;
+                let _best_effort = worker::block(ACTIVITY, move || fs::remove_file(partial_path).map_err(failed)).await;
                 return Err(error);
             }
         };
+
         let schedule = schedule.clone();
-        let name = made.name.clone();
-        worker::block(KEEPING, move || {
-            file.sync_all().and_then(|()| files::publish(&schedule, &who, &part, &made)).map_err(failed)
+        let name = new_backup.name.clone();
+        worker::block(ACTIVITY, move || {
+            file.sync_all().and_then(|()| files::publish(&schedule, &who, &partial_path, &new_backup)).map_err(failed)
         })
         .await?;
+
         self.good_ms.store(steady_ms, Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }
 
-    pub(super) fn is_inside(&self, dir: &Path) -> bool {
+    pub(super) fn is_in_data_dir(&self, dir: &Path) -> bool {
         dir == self.disk.dir().join(BACKUPS_INSIDE)
     }
 
@@ -219,15 +233,16 @@ impl Backups {
     async fn write_backup(
         &self,
         schedule: &Schedule,
-        part: &Path,
-        history: &mut History,
+        partial_path: &Path,
+        history: &mut AttemptHistory,
     ) -> Result<(File, NewBackup), NodeError> {
-        let failed = |source| NodeError::Io { doing: KEEPING, source };
-        let is_inside = self.is_inside(&schedule.dir);
-        let part = part.to_owned();
-        let mut file = worker::block(KEEPING, move || files::create(&part, is_inside).map_err(failed)).await?;
+        let failed = |source| NodeError::Io { doing: ACTIVITY, source };
+        let is_in_data_dir = self.is_in_data_dir(&schedule.dir);
+        let partial_path = partial_path.to_owned();
+        let mut file =
+            worker::block(ACTIVITY, move || files::create(&partial_path, is_in_data_dir).map_err(failed)).await?;
 
-        let room = Room::new(&schedule.dir, &self.disk, &self.store);
+        let budget = SpaceBudget::new(&schedule.dir, &self.disk, &self.store);
         let data_bytes = self.planned_bytes();
         let is_outdated = data_bytes < history.data_bytes / 10 * 9
             || (history.failures > 0 && history.expected_since.elapsed() >= schedule.every);
@@ -235,43 +250,50 @@ impl Backups {
             history.data_bytes = data_bytes;
             history.expected_since = time::mono();
         }
-        self.check_room(schedule, room.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
+        self.check_space(schedule, budget.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
 
-        let mut made = self.make_automatic().await?;
+        let mut new_backup = self.make_automatic().await?;
         let mut written = 0;
-        while let Some(piece) = made.pieces.recv().await {
-            let piece = piece.map_err(failed)?;
-            let bytes = piece.len() as u64;
-            let room = room.clone();
-            let write =
-                move || if room.available()? < bytes { Ok(None) } else { file.write_all(&piece).map(|()| Some(file)) };
+        while let Some(chunk) = new_backup.pieces.recv().await {
+            let chunk = chunk.map_err(failed)?;
+            let bytes = chunk.len() as u64;
+            let budget = budget.clone();
+            let write = move || {
+                if budget.available()? < bytes { Ok(None) } else { file.write_all(&chunk).map(|()| Some(file)) }
+            };
 
-            let Some(longer) = worker::block(KEEPING, move || write().map_err(failed)).await? else {
-                // No extrapolation: buckets compress differently, and a high guess would hold off a backup that fits.
+            let Some(extended_file) = worker::block(ACTIVITY, move || write().map_err(failed)).await? else {
+                // Do not extrapolate the full size: buckets compress differently, and an overestimate would block a
+                // backup that fits.
                 let needed = written + written / 10 + bytes;
                 history.expected_bytes = Some(needed);
-                return Err(failed(room::lacking(needed, written)));
+                return Err(failed(room::out_of_space(needed, written)));
             };
-            file = longer;
+            file = extended_file;
             written += bytes;
         }
 
         history.expected_bytes = None;
-        Ok((file, made))
+        Ok((file, new_backup))
     }
 
-    async fn check_room(&self, schedule: &Schedule, room: Room, expected_bytes: Option<u64>) -> Result<(), NodeError> {
+    async fn check_space(
+        &self,
+        schedule: &Schedule,
+        budget: SpaceBudget,
+        expected_bytes: Option<u64>,
+    ) -> Result<(), NodeError> {
         let schedule = schedule.clone();
         let who = self.cluster.who.clone();
         let check = move || {
             let needed = expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
-            if room.available()? <= needed {
+            if budget.available()? <= needed {
                 files::prune(&schedule, &who, time::wall_ms())?;
             }
 
-            let available = room.available()?;
-            if available > needed { Ok(()) } else { Err(room::lacking(needed, available)) }
+            let available = budget.available()?;
+            if available > needed { Ok(()) } else { Err(room::out_of_space(needed, available)) }
         };
-        worker::block(KEEPING, move || check().map_err(|source| NodeError::Io { doing: KEEPING, source })).await
+        worker::block(ACTIVITY, move || check().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await
     }
 }

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::progress::Running;
-use super::room::Room;
+use super::room::SpaceBudget;
 use super::{BackupFile, Backups, files};
 use ringfort_base::{sort, time};
 use ringfort_proto::control::restore::quoted;
@@ -16,7 +16,7 @@ use ringfort_proto::kv::backup::{self, Schedule};
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::worker;
 
-/// Files that one machine lists to the others.
+/// The most backups that a machine lists in one response.
 const LISTED_MAX: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -24,11 +24,11 @@ pub struct MachineBackups {
     pub machine: String,
     /// The URL of its console.
     pub url: Option<String>,
-    /// Null: it makes no backups.
+    /// The backup directory; null if the machine makes no scheduled backups.
     pub dir: Option<String>,
     pub next: Option<String>,
     pub failure: Option<String>,
-    /// Those that it made, the newest first.
+    /// The backups that this machine made, the newest first.
     pub backups: Vec<BackupFile>,
     /// Its backups and restores in progress.
     #[serde(default)]
@@ -56,10 +56,12 @@ impl Backups {
             ..MachineBackups::default()
         };
         let Some(schedule) = self.schedule() else { return view };
+
         let dir = schedule.dir.clone();
-        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own(&dir, &who)?, all))));
+        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own_times(&dir, &who)?, all))));
         view.dir = Some(schedule.dir.display().to_string());
         view.failure = self.overdue().map(|(_, why)| why);
+
         match worker::block("listing backups", list)
             .await
             .map_err(|error| error.to_string())
@@ -67,10 +69,10 @@ impl Backups {
         {
             Ok((own, all)) => {
                 // Several machines may share one directory.
-                let its = all
+                let own_files = all
                     .into_iter()
                     .filter(|(at_ms, file)| backup::plain_name(&file.name) == backup::name_of(&view.machine, *at_ms));
-                view.backups = its.map(|(_, file)| file).take(LISTED_MAX).collect();
+                view.backups = own_files.map(|(_, file)| file).take(LISTED_MAX).collect();
                 view.next = Some(time::rfc3339(self.next_ms(&schedule, own, time::wall_ms())));
             }
             Err(why) => view.failure = Some(why),
@@ -78,25 +80,26 @@ impl Backups {
         view
     }
 
-    /// Writes and removes a small file.
+    /// Tests a backup directory by creating and removing a file, and describes the result.
     pub async fn try_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
-        let is_inside = self.is_inside(&dir);
+        let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
-        let shown = dir.display().to_string();
-        let room = Room::new(&dir, &self.disk, &self.store);
+        let dir_text = dir.display().to_string();
+        let room = SpaceBudget::new(&dir, &self.disk, &self.store);
         let write = move || {
-            let synced = files::create(&path, is_inside).and_then(|file| file.sync_all());
+            let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
             Ok(synced.and_then(|()| fs::remove_file(&path)).and_then(|()| room.available()))
         };
+
         let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
-        let free_mib = space.map_err(|error| format!("it cannot write in {shown}: {error}"))? >> 20;
+        let free_mib = space.map_err(|error| format!("it cannot write in {dir_text}: {error}"))? >> 20;
         if free_mib == 0 {
-            return Err(super::room::lacking(0, 0).to_string());
+            return Err(super::room::out_of_space(0, 0).to_string());
         }
-        Ok(format!("it can write in {shown}, where {free_mib} MiB are free; {}", self.describe_contents()))
+        Ok(format!("it can write in {dir_text}, where {free_mib} MiB are free; {}", self.describe_contents()))
     }
 
-    /// For the result of a test.
+    /// Describes whether backups are encrypted and which buckets they omit, for the result of a settings test.
     pub(super) fn describe_contents(&self) -> String {
         let settings = self.configuration.now();
         let left_out = self.left_out();

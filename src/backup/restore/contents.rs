@@ -1,4 +1,4 @@
-//! The first pass of a restore verifies the whole file, and collects all but its values.
+//! The first pass of a restore verifies the whole file, and collects everything except the values.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use super::RestoreOptions;
 use crate::file_buckets::Verifier;
-use crate::format::{Access, BucketHead, FORMAT, Head, Line, Mark, Part, Reader};
+use crate::format::{Access, BucketHead, FORMAT, Head, Line, Part, Position, Reader};
 use crate::progress::{Job, Step};
 use crate::{app, encryption, refused};
 use ringfort_base::redact::Redacted;
@@ -19,9 +19,11 @@ use ringfort_proto::tasks::state::FENCE_JUMP;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// How often the lost cluster may have removed or restored a register after its backup. Each time its fences jump.
+/// The most times that the lost cluster is assumed to have removed or restored a register after the backup. Each of
+/// those raised its fencing tokens by [`FENCE_JUMP`].
 const LOST_JUMPS_MAX: u64 = 256;
-/// Rows of each bucket that this pass parses. The checksum covers the others, and parsing them would delay the first stage.
+/// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them all would delay
+/// opening the first buckets.
 const PARSED_ROWS: u64 = 10_000;
 /// Unpacked bytes between two updates of the progress.
 const PROGRESS_BYTES: u64 = 1024 * 1024;
@@ -30,11 +32,11 @@ const PROGRESS_BYTES: u64 = 1024 * 1024;
 #[derive(Debug, Clone)]
 pub(super) struct Section {
     pub(super) head: BucketHead,
-    /// Its values or files.
-    pub(super) lines: Range<Mark>,
+    /// The lines that hold the bucket's values or files.
+    pub(super) lines: Range<Position>,
 }
 
-/// A backup as it was uploaded. An encrypted one stays so on the disk.
+/// A backup as it was uploaded. An encrypted backup stays encrypted on disk, and each pass decrypts it.
 pub(super) struct Upload {
     pub(super) file: File,
     pub(super) key: Option<Redacted<String>>,
@@ -54,10 +56,11 @@ pub(super) struct Contents {
     pub(super) head: Option<Head>,
     pub(super) access: Access,
     pub(super) buckets: Vec<Section>,
-    pub(super) undelivered: Range<Mark>,
-    /// The pairs of sink and bucket in those lines.
+    /// The lines with changes that sinks had not delivered.
+    pub(super) undelivered: Range<Position>,
+    /// The (sink, bucket) pairs that have undelivered changes.
     pub(super) undelivered_feeds: BTreeSet<(String, String)>,
-    /// The time in the highest version of each bucket.
+    /// The timestamp of each bucket's highest version.
     pub(super) highest_ms: BTreeMap<String, u64>,
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
@@ -69,24 +72,26 @@ impl Contents {
         self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
     }
 
-    /// A jump puts fences ahead of the clock, so the clock alone cannot lift a restore above earlier ones. The saved
-    /// fences therefore advance by the time since the backup. A full restore also passes what the lost cluster may have
-    /// added since.
-    pub(super) fn advance_fences(&mut self, now_ms: u64, is_whole: bool) {
+    /// Raises the saved fencing tokens by the time since the backup. The clock alone is no safe floor, because each
+    /// restore makes tokens jump ahead of it. A full restore also adds a margin for the jumps that the lost cluster may
+    /// have made after the backup.
+    pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
         let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
         let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
         self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
-        // A register that is created again begins above the highest removed one.
+
+        // Use the highest floor of all registers, because a re-created register starts above every removed register.
         let highest = self.buckets.iter().filter_map(|section| section.head.fence_floor).max().unwrap_or(0);
         let above_all = floor_after_restore(advance(highest), now_ms).saturating_add(LOST_JUMPS_MAX * FENCE_JUMP);
         for floor in self.buckets.iter_mut().filter_map(|section| section.head.fence_floor.as_mut()) {
-            *floor = if is_whole { above_all } else { advance(*floor) };
+            *floor = if is_full_restore { above_all } else { advance(*floor) };
         }
     }
 
-    /// New floors for the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their next events.
+    /// New floors for the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their
+    /// next events.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
-        // The lost cluster went on counting after its backup, and so did each earlier restore.
+        // The lost cluster kept issuing versions after the backup, and so did each cluster restored from it.
         let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.made()).unwrap_or(now_ms));
 
         let raise = |Section { head, .. }: &Section| {
@@ -118,14 +123,14 @@ impl Contents {
         let mut reader = file.read()?;
         let mut contents = Self::default();
         let mut verifier = Verifier::default();
-        let mut position = 0;
+        let mut file_offset = 0;
 
         loop {
-            let before = reader.mark();
+            let before = reader.position();
             let number = before.lines + 1;
-            let line = reader.next_line().map_err(|wrong| match number {
-                1 => refused(format!("this is no backup of ringfort ({wrong}); choose a backup file")),
-                _ => refused(wrong),
+            let line = reader.next_line().map_err(|reason| match number {
+                1 => refused(format!("this is no backup of ringfort ({reason}); choose a backup file")),
+                _ => refused(reason),
             })?;
 
             match line {
@@ -133,30 +138,30 @@ impl Contents {
                 Some(Line::Value(text)) => {
                     if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS) {
                         exported::read(text, time::wall_ms())
-                            .map_err(|(_, wrong)| refused(format!("line {number}: {wrong}")))?;
+                            .map_err(|(_, reason)| refused(format!("line {number}: {reason}")))?;
                     }
-                    contents.extend_last_bucket(reader.mark());
+                    contents.extend_last_bucket(reader.position());
                 }
                 Some(Line::Part(part)) => {
-                    verifier.take(&part)?;
-                    contents.take(*part, before..reader.mark(), options)?;
+                    verifier.handle_part(&part)?;
+                    contents.add_part(*part, before..reader.position(), options)?;
                 }
             }
 
-            if before.bytes / PROGRESS_BYTES != reader.mark().bytes / PROGRESS_BYTES {
-                let earlier = std::mem::replace(&mut position, (&file.file).stream_position().map_err(refused)?);
-                job.advance(position - earlier);
+            if before.bytes / PROGRESS_BYTES != reader.position().bytes / PROGRESS_BYTES {
+                let earlier = std::mem::replace(&mut file_offset, (&file.file).stream_position().map_err(refused)?);
+                job.advance(file_offset - earlier);
             }
         }
     }
 
-    fn extend_last_bucket(&mut self, end: Mark) {
+    fn extend_last_bucket(&mut self, end: Position) {
         if let Some(last) = self.buckets.last_mut() {
             last.lines.end = end;
         }
     }
 
-    fn take(&mut self, part: Part, line: Range<Mark>, options: &RestoreOptions) -> Result<(), NodeError> {
+    fn add_part(&mut self, part: Part, line: Range<Position>, options: &RestoreOptions) -> Result<(), NodeError> {
         match part {
             Part::Backup(head) if head.format > FORMAT => {
                 let what = format!("release {} made this backup, and this one cannot read it", head.release);
@@ -166,7 +171,9 @@ impl Contents {
             Part::Access(access) => self.access = access,
             Part::Bucket(head) => self.buckets.push(Section { head, lines: line.end..line.end }),
             Part::Versions { highest_ms } => {
-                self.highest_ms.extend(self.buckets.last().map(|last| (last.head.name.clone(), highest_ms)));
+                if let Some(last) = self.buckets.last() {
+                    self.highest_ms.insert(last.head.name.clone(), highest_ms);
+                }
             }
             Part::Fleet(fleet) => self.fleets.push(fleet),
             Part::App(_) if options.without_app || options.bucket.is_some() => {}

@@ -46,7 +46,7 @@ impl Backups {
         Ok(())
     }
 
-    /// Reads the versions one by one, because all bodies together may be large.
+    /// Restores the documents one version at a time, because all bodies together may be too large for memory.
     pub(super) async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
@@ -56,6 +56,7 @@ impl Backups {
         let backups = Arc::clone(self);
         let caller = caller.clone();
         let runtime = tokio::runtime::Handle::current();
+
         let read = worker::block("restoring documents", move || {
             let mut reader = file.read()?;
             let mut kept = Vec::new();
@@ -65,17 +66,19 @@ impl Backups {
                     break;
                 }
                 let Part::Version(saved) = *part else { continue };
-                let named = format!("document {}", saved.document);
+
+                let label = format!("document {}", saved.document);
                 let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
                 backups.control.recheck(&caller)?;
                 let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
-                if !kept.contains(&named) && !runtime.block_on(restore)? {
-                    kept.push(named);
+                if !kept.contains(&label) && !runtime.block_on(restore)? {
+                    kept.push(label);
                 }
             }
             drop(reader);
             Ok((file, kept))
         });
+
         let (file, kept) = read.await?;
         report.kept.extend(kept);
         Ok(file)
@@ -94,15 +97,18 @@ impl Backups {
             report.kept.push(format!("source {name}"));
             return Ok(());
         }
-        report.note_removed(&format!("source {name}"), &saved.from);
+
+        report.note_removed_secrets(&format!("source {name}"), &saved.from);
         report.notes.push(format!("source `{name}` is paused until you run `ringfort source resume {name}`"));
+
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
         self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
     }
 
-    /// A sink gets each of its buckets just before that one opens. Returns the new pairs of sink and bucket.
+    /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns the new (sink,
+    /// bucket) pairs.
     pub(super) async fn restore_sinks(
         &self,
         caller: &Caller,
@@ -127,7 +133,7 @@ impl Backups {
                     continue;
                 }
                 Err(_) => {
-                    report.note_removed(&format!("sink {name}"), &saved.to);
+                    report.note_removed_secrets(&format!("sink {name}"), &saved.to);
                     self.sinks
                         .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
                         .await?;
@@ -147,10 +153,11 @@ impl Backups {
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
-        let here = self.control.state();
+
+        let current = self.control.state();
         for (name, user) in access.users.clone() {
             self.control.recheck(caller)?;
-            match here.users.get(&name) {
+            match current.users.get(&name) {
                 // An earlier attempt restored it.
                 Some(known) if *known == user => report.users += 1,
                 Some(_) => report.kept.push(format!("user {name}")),
@@ -160,9 +167,10 @@ impl Backups {
                 }
             }
         }
+
         for token in access.tokens.iter().cloned() {
             self.control.recheck(caller)?;
-            match here.tokens.values().find(|known| known.name == token.name) {
+            match current.tokens.values().find(|known| known.name == token.name) {
                 Some(known) if *known == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
                 None => {
@@ -171,7 +179,8 @@ impl Backups {
                 }
             }
         }
-        if here.layout_commit != access.layout_commit {
+
+        if current.layout_commit != access.layout_commit {
             self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use super::contents::{Section, Upload};
 use crate::claim::Claim;
 use crate::file_buckets::Uploader;
-use crate::format::{Line, Mark, Part, Reader};
+use crate::format::{Line, Part, Position, Reader};
 use crate::plan::ROW_WEIGHT;
 use crate::progress::Job;
 use crate::{Backups, refused};
@@ -23,7 +23,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::Storing;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this weight, or one part in so many of the whole.
+/// Small buckets join the first stage up to this total weight, or up to 1/[`SMALL_SHARE`] of the whole restore if that
+/// is more.
 const SMALL_WEIGHT: u64 = 10_000_000;
 const SMALL_SHARE: u64 = 200;
 const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
@@ -35,23 +36,27 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// The estimated cost of restoring the bucket: its bytes, plus [`ROW_WEIGHT`] for each line.
     pub fn weight(&self) -> u64 {
         let Range { start, end } = &self.section.lines;
         end.bytes - start.bytes + (end.lines - start.lines) * ROW_WEIGHT
     }
 }
 
-/// The first stage has objects, queues and small buckets. Each other bucket is a stage, the smaller ones first.
+/// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each other bucket is a
+/// stage of its own, the smaller ones first.
 pub(super) fn in_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
-    let mut room = SMALL_WEIGHT.max(targets.iter().map(Target::weight).sum::<u64>() / SMALL_SHARE);
+    let mut weight_left = SMALL_WEIGHT.max(targets.iter().map(Target::weight).sum::<u64>() / SMALL_SHARE);
     sort::by_key(&mut targets, Target::weight);
     let (mut first, mut later): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| {
-        target.section.head.holds_work() || room.checked_sub(target.weight()).map(|rest| room = rest).is_some()
+        target.section.head.holds_work()
+            || weight_left.checked_sub(target.weight()).map(|rest| weight_left = rest).is_some()
     });
 
-    // Going back in the file means unpacking it from its start, so buckets of one magnitude keep their order.
+    // Seeking backwards means decompressing the file from its start, so buckets of similar weight stay in file order.
     sort::by_key(&mut first, |target| target.section.lines.start.bytes);
     sort::by_key(&mut later, |target| (target.weight().checked_ilog10(), target.section.lines.start.bytes));
+
     let first = (!first.is_empty() || later.is_empty()).then_some(first);
     first.into_iter().chain(later.into_iter().map(|target| vec![target])).collect()
 }
@@ -67,28 +72,29 @@ impl<'f> Cursor<'f> {
         Self { file, reader: None }
     }
 
-    /// Visits each line with its number. Fails at the end if they differ from what the first pass has read.
+    /// Visits each line with its number. Fails at the end if the lines differ from what the first pass read.
     fn read(
         &mut self,
-        lines: &Range<Mark>,
+        lines: &Range<Position>,
         mut visit: impl FnMut(u64, Line<'_>) -> Result<(), NodeError>,
     ) -> Result<(), NodeError> {
         if lines.start == lines.end {
             return Ok(());
         }
 
-        let behind = self.reader.take().filter(|reader| reader.mark().bytes <= lines.start.bytes);
-        let reader = self.reader.insert(behind.map_or_else(|| self.file.read(), Ok)?);
+        let reusable = self.reader.take().filter(|reader| reader.position().bytes <= lines.start.bytes);
+        let reader = self.reader.insert(reusable.map_or_else(|| self.file.read(), Ok)?);
         reader.skip_to(lines.start).map_err(refused)?;
 
         let changed = || refused("this machine's copy of the file has changed since its check");
         for number in lines.start.lines + 1..=lines.end.lines {
             visit(number, reader.next_line().map_err(refused)?.ok_or_else(changed)?)?;
         }
-        if reader.mark() == lines.end { Ok(()) } else { Err(changed()) }
+        if reader.position() == lines.end { Ok(()) } else { Err(changed()) }
     }
 
-    /// Returns when the bucket is on disk, with the number of its files.
+    /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0 unless it is a file
+    /// bucket.
     pub fn store(
         &mut self,
         backups: &Backups,
@@ -101,10 +107,11 @@ impl<'f> Cursor<'f> {
         let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
-        // Each value has its own expiry. One written before its bucket got a `ttl` has none, and must not get one.
+        // Each saved value carries its own expiry. A value written before the bucket got a `ttl` has none, and must not
+        // get one now.
         let mut without_ttl = bucket.clone();
         without_ttl.definition.ttl_ms = None;
-        storing.turn_to(without_ttl)?;
+        storing.switch_bucket(without_ttl)?;
 
         self.read(lines, |number, line| {
             claim.check_writable(bucket)?;
@@ -113,13 +120,15 @@ impl<'f> Cursor<'f> {
             match line {
                 Line::Value(text) => store_value(storing, target, number, text),
                 Line::Part(part) if bucket.definition.kind == Kind::File => {
-                    uploader
-                        .take(&backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?, &part)?;
+                    uploader.handle_part(
+                        &backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?,
+                        &part,
+                    )?;
                     storing.count()
                 }
                 Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
                     let states = backups.control.state().buckets.get(&refused_bucket(bucket.id)).cloned();
-                    storing.turn_to(states.ok_or(NodeError::Unknown)?)
+                    storing.switch_bucket(states.ok_or(NodeError::Unknown)?)
                 }
                 Line::Part(_) => Ok(()),
             }
@@ -129,11 +138,11 @@ impl<'f> Cursor<'f> {
         uploader.finish()
     }
 
-    /// Logs the saved changes of these pairs of sink and bucket again.
+    /// Appends the undelivered changes of the given (sink, bucket) pairs to the sinks' logs.
     pub fn store_undelivered(
         &mut self,
         backups: &Backups,
-        lines: &Range<Mark>,
+        lines: &Range<Position>,
         feeds: &BTreeSet<(String, String)>,
     ) -> Result<(), NodeError> {
         let log = |page| Handle::current().block_on(backups.sinks.restore_changes(page));
@@ -167,7 +176,7 @@ fn store_value(storing: &mut Storing, target: &Target, line: u64, text: &[u8]) -
     if target.bucket.definition.kind == Kind::Queue {
         entry.values.iter_mut().for_each(release_running_job);
     }
-    storing.restored(line, &target.section.head.name, entry)
+    storing.restore_entry(line, &target.section.head.name, entry)
 }
 
 fn release_running_job(value: &mut Action) {

@@ -23,34 +23,34 @@ use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::settings::s3::S3Folder;
 use ringfort_runtime::worker;
 
-/// A signed URL is valid for as long as S3 lets clocks differ.
+/// How long a signed URL is valid. This equals the clock skew that S3 tolerates.
 const SIGNATURE_SECONDS: u64 = 900;
-/// How long a server may be silent.
+/// The timeout for a response, or for the next chunk of a download.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A slower upload counts as stalled.
 const BYTES_PER_S_MIN: u64 = 32 * 1024;
 /// Joining the parts of a large upload takes minutes.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
-/// A page of a list has 1,000 objects.
+/// The largest XML response. It must hold one page of a listing, which has 1,000 objects.
 const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LIST_PAGES_MAX: usize = 100;
-/// All our names begin so.
+/// The prefix of every object name that Ringfort writes.
 const NAME_PREFIX: &str = "ringfort-";
-/// An empty object with this ending hides a truncated backup that could not be deleted.
-const DAMAGED: &str = ".damaged";
+/// An empty marker object with this suffix hides a truncated backup that could not be deleted.
+const DAMAGED_SUFFIX: &str = ".damaged";
 
 #[derive(Clone)]
 pub(super) struct Client {
     pub folder: S3Folder,
     pub cluster: Arc<Cluster>,
     pub configuration: Arc<Configuration>,
-    /// How long a request is repeated after transient errors.
+    /// How long a request is retried after transient errors.
     pub retry_for: Duration,
 }
 
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Object {
-    /// Within the folder.
+    /// The object's key, relative to the backup folder.
     #[serde(rename = "Key")]
     pub name: String,
     #[serde(rename = "Size")]
@@ -60,7 +60,7 @@ pub(super) struct Object {
 /// A multipart upload.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Upload {
-    /// Within the folder.
+    /// The object's key, relative to the backup folder.
     #[serde(rename = "Key")]
     pub name: String,
     #[serde(rename = "UploadId")]
@@ -90,7 +90,7 @@ enum Document {
 
 struct Request<'r> {
     method: Method,
-    /// `None` for the bucket itself.
+    /// The object's name, or `None` for a request to the bucket itself.
     name: Option<&'r str>,
     /// Sorted by name, like `headers`.
     query: &'r [(&'r str, &'r str)],
@@ -105,7 +105,7 @@ impl<'r> Request<'r> {
     }
 }
 
-/// The pauses between the tries of one request.
+/// The backoff between the attempts of one request.
 struct Retries {
     backoff: Backoff,
     retry_for: Duration,
@@ -140,9 +140,11 @@ impl Client {
                 return Err(S3Error::unexpected());
             };
 
-            all.extend(contents.into_iter().filter_map(|it| Some(Object { name: self.name_in(&it.name)?, ..it })));
+            all.extend(
+                contents.into_iter().filter_map(|it| Some(Object { name: self.relative_name(&it.name)?, ..it })),
+            );
             if !is_truncated {
-                let damaged: Vec<_> = all.iter().filter_map(|it| it.name.strip_suffix(DAMAGED)).collect();
+                let damaged: Vec<_> = all.iter().filter_map(|it| it.name.strip_suffix(DAMAGED_SUFFIX)).collect();
                 return Ok(all.iter().filter(|it| !damaged.contains(&&*it.name)).cloned().collect());
             }
             token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
@@ -156,7 +158,7 @@ impl Client {
         let (_, document) =
             self.call(&Request::new(Method::Get, None, &[("prefix", &prefix), ("uploads", "")])).await?;
         let Some(Document::ListMultipartUploadsResult { upload }) = document else { return Err(S3Error::unexpected()) };
-        Ok(upload.into_iter().filter_map(|it| Some(Upload { name: self.name_in(&it.name)?, ..it })).collect())
+        Ok(upload.into_iter().filter_map(|it| Some(Upload { name: self.relative_name(&it.name)?, ..it })).collect())
     }
 
     pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
@@ -167,7 +169,7 @@ impl Client {
         Ok(Upload { name: name.to_owned(), id: upload_id })
     }
 
-    /// Parts count from 1. Returns the part's ETag.
+    /// Uploads one part and returns its ETag. Part numbers start at 1.
     pub async fn upload_part(&self, upload: &Upload, number: usize, body: Bytes) -> Result<String, S3Error> {
         // The signature does not cover the body, and a bucket with object lock requires this checksum.
         let hashed = worker::block("hashing a part", move || Ok((codec::base64(&Md5::digest(&body)), body))).await;
@@ -184,7 +186,7 @@ impl Client {
         headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned).ok_or_else(S3Error::unexpected)
     }
 
-    /// Returns once the folder lists the object with this size.
+    /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size is not `bytes`.
     pub async fn complete(&self, upload: &Upload, etags: &[String], bytes: u64) -> Result<(), S3Error> {
         let mut xml = r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#.to_owned();
         for (number, etag) in (1..).zip(etags) {
@@ -199,12 +201,12 @@ impl Client {
             timeout: COMPLETION_TIMEOUT,
             ..Request::new(Method::Post, Some(&upload.name), &query)
         };
-        let doubt = match self.call(&request).await {
+        let error_if_unlisted = match self.call(&request).await {
             Ok((_, Some(Document::CompleteMultipartUploadResult {}))) => {
                 S3Error { is_transient: true, ..S3Error::permanent("S3 has accepted the upload, but does not list it") }
             }
             Ok(_) => S3Error::unexpected(),
-            // An earlier try may have succeeded.
+            // The upload is also gone if an earlier attempt completed it, so check the listing.
             Err(error) if error.is_absent => error,
             Err(error) => return Err(error),
         };
@@ -214,27 +216,27 @@ impl Client {
             if let Some(object) = self.list().await?.into_iter().find(|object| object.name == upload.name) {
                 break object.bytes;
             }
-            retries.after(doubt.clone()).await?;
+            retries.after(error_if_unlisted.clone()).await?;
         };
         if listed_bytes == bytes {
             return Ok(());
         }
 
-        let rest = match self.discard(&upload.name).await {
+        let advice = match self.discard(&upload.name).await {
             Ok(()) => "it does not count as a backup",
             Err(_) => "delete it",
         };
-        Err(S3Error::permanent(format!("S3 has kept {listed_bytes} of {bytes} bytes of {}; {rest}", upload.name)))
+        Err(S3Error::permanent(format!("S3 has kept {listed_bytes} of {bytes} bytes of {}; {advice}", upload.name)))
     }
 
-    /// Keeps every node from taking this object for a backup, also where the key may not delete.
+    /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it for a backup.
     async fn discard(&self, name: &str) -> Result<(), S3Error> {
         let deleted = self.delete(name).await;
         if deleted.is_ok() || backup::time_of(name).is_none() {
             return deleted;
         }
 
-        let marker = format!("{name}{DAMAGED}");
+        let marker = format!("{name}{DAMAGED_SUFFIX}");
         let headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
         self.call(&Request { headers, ..Request::new(Method::Put, Some(&marker), &[]) }).await.map(drop)
     }
@@ -254,13 +256,13 @@ impl Client {
         }
     }
 
-    /// Sends no request yet.
+    /// Prepares a download. The first call of [`Download::next`] sends the request.
     pub fn download(&self, object: Object) -> Download {
         Download { client: self.clone(), object, offset: 0, response: None }
     }
 
-    /// `None` for a key in a subfolder, or one that we cannot have written.
-    fn name_in(&self, key: &str) -> Option<String> {
+    /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot have written.
+    fn relative_name(&self, key: &str) -> Option<String> {
         let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         key.strip_prefix(&self.folder.prefix).filter(is_plain).map(str::to_owned)
     }
@@ -270,11 +272,11 @@ impl Client {
         Retries { backoff, retry_for: self.retry_for, first_failure: None }
     }
 
-    /// Returns a successful response. Its document is `None` if it has none that we know.
+    /// Sends a request, retrying transient errors. The document is `None` if the body is empty or of an unknown type.
     async fn call(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<Document>), S3Error> {
         let mut retries = self.retries();
         loop {
-            match within(request.timeout, async { self.read(Box::pin(self.send(request)).await?).await }).await {
+            match with_timeout(request.timeout, async { self.read(Box::pin(self.send(request)).await?).await }).await {
                 Err(error) => retries.after(error).await?,
                 response => return response,
             }
@@ -283,14 +285,14 @@ impl Client {
 
     async fn read(&self, mut response: Response) -> Result<(HeaderMap, Option<Document>), S3Error> {
         let mut xml = Vec::new();
-        while let Some(piece) = response.piece().await.map_err(S3Error::connection)? {
-            xml.extend_from_slice(&piece);
+        while let Some(chunk) = response.piece().await.map_err(S3Error::connection)? {
+            xml.extend_from_slice(&chunk);
             if xml.len() > DOCUMENT_BYTES_MAX {
                 return Err(S3Error::unexpected());
             }
         }
 
-        // The completion of an upload can fail after its status 200.
+        // S3 can report that completing an upload failed in the body of a 200 response.
         let error = match quick_xml::de::from_reader(xml.trim_ascii()).ok() {
             Some(Document::Error(error)) => error,
             document if response.head.status.is_success() => return Ok((response.head.headers, document)),
@@ -337,9 +339,12 @@ impl Client {
     }
 }
 
-pub(super) async fn within<T>(limit: Duration, step: impl Future<Output = Result<T, S3Error>>) -> Result<T, S3Error> {
-    let late = |_| Err(S3Error::connection(format!("no response within {} s", limit.as_secs())));
-    timeout(limit, step).await.unwrap_or_else(late)
+pub(super) async fn with_timeout<T>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, S3Error>>,
+) -> Result<T, S3Error> {
+    let timed_out = |_| Err(S3Error::connection(format!("no response within {} s", limit.as_secs())));
+    timeout(limit, step).await.unwrap_or_else(timed_out)
 }
 
 /// Reads an object, and resumes after a broken connection. A backup's own checksum detects a replaced object.
@@ -351,29 +356,29 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// `None` at the end.
+    /// The next chunk, or `None` at the end of the object.
     pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         let mut retries = self.client.retries();
         while self.offset < self.object.bytes {
-            match within(TIMEOUT, self.read_piece()).await {
-                Ok(piece) => return Ok(Some(piece)),
+            match with_timeout(TIMEOUT, self.read_chunk()).await {
+                Ok(chunk) => return Ok(Some(chunk)),
                 Err(error) => retries.after(error).await?,
             }
         }
         Ok(None)
     }
 
-    async fn read_piece(&mut self) -> Result<Bytes, S3Error> {
+    async fn read_chunk(&mut self) -> Result<Bytes, S3Error> {
         let mut response = match self.response.take() {
             Some(response) => response,
             None => Box::pin(self.open()).await?,
         };
-        let piece = response.strict_piece().await.map_err(S3Error::connection)?;
-        let piece = piece.ok_or_else(|| S3Error::connection("the file ends too early"))?;
+        let chunk = response.strict_piece().await.map_err(S3Error::connection)?;
+        let chunk = chunk.ok_or_else(|| S3Error::connection("the file ends too early"))?;
 
-        self.offset += piece.len() as u64;
+        self.offset += chunk.len() as u64;
         self.response = Some(response);
-        Ok(piece)
+        Ok(chunk)
     }
 
     async fn open(&mut self) -> Result<Response, S3Error> {

@@ -1,5 +1,5 @@
-//! Turns a refusal of S3 into its cause. The server's own message is never quoted: it may repeat a signed request, and an
-//! admin must not read other servers through it.
+//! Turns an error response of S3 into a message with its cause. The server's own message is never quoted: it may repeat
+//! a signed request, and it would let an admin read the responses of arbitrary servers.
 
 use std::time::UNIX_EPOCH;
 
@@ -11,9 +11,10 @@ use ringfort_base::{time, units};
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::error::NodeError;
 
-/// Servers tolerate up to 15 minutes, and report more as an expired or denied request.
+/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes, and report more as an
+/// expired or denied request.
 const CLOCK_SKEW_MS: u64 = 5 * 60_000;
-const WORD_BYTES_MAX: usize = 64;
+const IDENTIFIER_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
 pub(super) struct S3Error {
@@ -37,9 +38,10 @@ impl From<S3Error> for NodeError {
     }
 }
 
-fn word(text: &str) -> Option<&str> {
+/// Returns `text` if it is a short identifier, and so safe to quote in a message.
+fn safe_identifier(text: &str) -> Option<&str> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    (is_plain && (1..=WORD_BYTES_MAX).contains(&text.len())).then_some(text)
+    (is_plain && (1..=IDENTIFIER_BYTES_MAX).contains(&text.len())).then_some(text)
 }
 
 impl S3Error {
@@ -61,15 +63,16 @@ impl S3Error {
         )
     }
 
-    /// `region` and `now_ms` are those of the signature.
+    /// Explains an error response. `region` and `now_ms` are the values that the request was signed with.
     pub fn of_response(head: &Parts, document: &ErrorDocument, region: &str, now_ms: u64) -> Self {
-        let text_of = |name: &str| head.headers.get(name)?.to_str().ok();
+        let header_text = |name: &str| head.headers.get(name)?.to_str().ok();
         let status = head.status;
-        let code = word(&document.code).unwrap_or_default();
-        let other_region =
-            word(&document.region).or_else(|| word(text_of("x-amz-bucket-region")?)).filter(|it| *it != region);
+        let code = safe_identifier(&document.code).unwrap_or_default();
+        let other_region = safe_identifier(&document.region)
+            .or_else(|| safe_identifier(header_text("x-amz-bucket-region")?))
+            .filter(|it| *it != region);
 
-        let date = text_of(header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
+        let date = header_text(header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
         let server_ms = date.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map_or(now_ms, time::millis);
         let skew_ms = server_ms.abs_diff(now_ms);
 

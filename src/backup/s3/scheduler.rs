@@ -1,7 +1,9 @@
-//! Uploads one backup of the cluster in each interval. The folder's list says whether one is due, so no state is shared.
+//! Uploads one backup of the cluster in each interval. Listing the folder shows whether a backup is due, so the nodes
+//! need no shared state.
 //!
-//! Any node may upload, so one that cannot reach S3 holds up nothing. A node first announces its attempt and then asks the
-//! others, and yields if one of them has announced too. If a split still leads to two uploads, one aborts the other.
+//! Any node may upload, so a node that cannot reach S3 blocks nothing. A node first announces its attempt, then queries
+//! its peers, and yields if one of them has announced too. If a network split still leads to two uploads, one aborts
+//! the other.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::client::{Client, Object, Upload};
-use super::{Name, RETRY_BRIEFLY, RETRY_FOR, S3Backups};
+use super::{BackupName, RETRY_BRIEFLY, RETRY_FOR, S3Backups};
 use crate::failed;
 use ringfort_base::time;
 use ringfort_proto::control::Refused;
@@ -27,44 +29,45 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
 
-/// A random time up to this one passes between two checks, so that nodes seldom announce together.
+/// The range of the random delay between two checks, so that nodes seldom announce at the same time.
 const TICK_MS: u64 = 4000;
-/// An uploader that stops responding keeps its turn for so long.
+/// How long the other nodes wait before they take over from an uploader that has stopped responding.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(30);
-/// A failed attempt is repeated after this time, or after so many times its duration.
+/// The shortest delay before a failed attempt is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// A slow attempt is retried after this multiple of its duration, up to a quarter of the interval.
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster is abandoned at this age.
 const ABANDONED_MS: u64 = 7 * 86_400_000;
 
-/// S3 takes 10,000 parts of at least 5 MiB, and some servers need them equal. So their size follows an estimate, and grows
-/// only if that was far too low.
+/// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part size is derived from
+/// the backup's estimated size, and grows only if that estimate was far too low.
 const PART_BYTES_MIN: u64 = 8 * 1024 * 1024;
 const PARTS_PLANNED: u64 = 5000;
 const PARTS_BEFORE_GROWTH: usize = 7000;
 const PARTS_PER_DOUBLING: usize = 600;
 
-/// What a node tells the others.
+/// The upload state that a node reports to its peers.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Announcement {
-    /// [`S3Folder::fingerprint`] of its settings.
+    /// The [`S3Folder::fingerprint`] of the node's settings.
     folder: u64,
     is_uploading: bool,
-    /// The newest backup of this cluster that it has seen in the folder.
+    /// The time of this cluster's newest backup in the folder, as far as the node knows.
     pub(super) newest_ms: u64,
 }
 
-/// What one check leaves to the next.
-struct History {
+/// State that carries over between checks.
+struct AttemptHistory {
     failures: u32,
     not_before: Instant,
     peer_uploaded_at: Option<Instant>,
 }
 
-/// Ends the announcement, also if the attempt is cancelled.
-struct Announced<'s>(&'s S3Backups);
+/// Clears `is_uploading` when dropped, so that a cancelled attempt withdraws its announcement too.
+struct AnnouncementGuard<'s>(&'s S3Backups);
 
-impl Drop for Announced<'_> {
+impl Drop for AnnouncementGuard<'_> {
     fn drop(&mut self) {
         self.0.status.lock().announcement.is_uploading = false;
     }
@@ -101,7 +104,7 @@ impl S3Backups {
 
     async fn keep_uploading(&self, schedule: &Schedule<S3Folder>) {
         self.status.lock().announcement.folder = schedule.dir.fingerprint();
-        let mut history = History { failures: 0, not_before: time::mono(), peer_uploaded_at: None };
+        let mut history = AttemptHistory { failures: 0, not_before: time::mono(), peer_uploaded_at: None };
 
         loop {
             sleep(Duration::from_millis(TICK_MS / 8 + draw() % TICK_MS)).await;
@@ -114,7 +117,8 @@ impl S3Backups {
             history.not_before =
                 time::mono() + (began.elapsed() * RETRY_FACTOR).min(schedule.every / 4).max(RETRY_AFTER);
 
-            // Ignore a first failure of the cluster, whose nodes may be starting, and of settings that are still being entered.
+            // Report a first failure only if it comes from S3 and the keys are set. Otherwise the nodes may still be
+            // starting, or an admin may still be entering the settings.
             if history.failures > 1 || (matches!(error, NodeError::S3(_)) && schedule.dir.has_keys()) {
                 tracing::error!(%error, "no backup was uploaded");
                 self.status.lock().failure = Some(error.to_string());
@@ -122,7 +126,7 @@ impl S3Backups {
         }
     }
 
-    /// Takes the time of a backup that exists, and returns whether another one is due.
+    /// Records the newest of `times`, which are those of existing backups, and returns whether another backup is due.
     fn is_due_after(&self, schedule: &Schedule<S3Folder>, times: impl IntoIterator<Item = u64>) -> bool {
         let now_ms = self.backups.cluster.time_ms();
         let mut status = self.status.lock();
@@ -137,55 +141,59 @@ impl S3Backups {
         is_due
     }
 
-    async fn upload_if_due(&self, schedule: &Schedule<S3Folder>, history: &mut History) -> Result<(), NodeError> {
+    async fn upload_if_due(
+        &self,
+        schedule: &Schedule<S3Folder>,
+        history: &mut AttemptHistory,
+    ) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
         if !self.is_due_after(schedule, None) {
             history.failures = 0;
             return Ok(());
         }
 
-        // A restore lets the backup become overdue, because its open buckets take writes.
+        // Skip the backup during a restore. Let it become overdue, because the open buckets accept writes meanwhile.
         let is_ready = history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
         let wants_turn = is_ready && history.peer_uploaded_at.is_none();
         self.status.lock().announcement.is_uploading = wants_turn;
-        let _announced = Announced(self);
+        let _announced = AnnouncementGuard(self);
 
         let own = Announcement { is_uploading: false, ..self.announcement() };
-        let (all, silent) = cluster.ask_all(Question::S3Upload, ASK_WITHIN, async { own }).await;
-        history.peer_uploaded_at.take_if(|at| silent.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
+        let (all, unreachable) = cluster.ask_all(Question::S3Upload, ASK_WITHIN, async { own }).await;
+        history.peer_uploaded_at.take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
         if all.iter().any(|node| node.is_uploading) {
             history.peer_uploaded_at = Some(time::mono());
         }
 
-        let of_peers = all.iter().filter(|node| node.folder == own.folder).map(|node| node.newest_ms);
-        if !self.is_due_after(schedule, of_peers) || !wants_turn || history.peer_uploaded_at.is_some() {
+        let peer_times = all.iter().filter(|node| node.folder == own.folder).map(|node| node.newest_ms);
+        if !self.is_due_after(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some() {
             return Ok(());
         }
         if self.backups.control.state().level() < Level::THREE {
             return Err(Refused::Level("backups to S3 need format level 3; run `ringfort update finish`".into()).into());
         }
-        if all.len() <= silent.len() {
+        if all.len() <= unreachable.len() {
             return Err(NodeError::TooFewOwners {
                 answered: all.len(),
-                need: usize::midpoint(all.len(), silent.len()) + 1,
+                need: usize::midpoint(all.len(), unreachable.len()) + 1,
             });
         }
 
         self.take_turn(schedule, history).await
     }
 
-    async fn take_turn(&self, schedule: &Schedule<S3Folder>, history: &mut History) -> Result<(), NodeError> {
-        let quick = self.client(schedule.dir.clone(), RETRY_BRIEFLY);
-        let listed = quick.list().await?;
-        let own = self.own_among(&listed);
-        let aborted = self.abort_abandoned(&quick).await;
+    async fn take_turn(&self, schedule: &Schedule<S3Folder>, history: &mut AttemptHistory) -> Result<(), NodeError> {
+        let client = self.client(schedule.dir.clone(), RETRY_BRIEFLY);
+        let listed = client.list().await?;
+        let own = self.own_backups(&listed);
+        let aborted = self.abort_abandoned(&client).await;
         if !self.is_due_after(schedule, own.iter().map(|(saved, _)| saved.at_ms)) {
             return Ok(());
         }
 
-        // An empty cluster may be waiting for a restore, so the newest file must remain the one to restore.
-        // Its folder may still be the wrong one, so only documents are a reason to begin.
-        let has_others = listed.iter().filter_map(|it| Name::parse(&it.name)).count() > own.len();
+        // An empty cluster may be waiting for a restore, so it must not upload a backup that would then be the newest.
+        // Even an empty folder may only be misconfigured, so upload there only if there are documents to save.
+        let has_others = listed.iter().filter_map(|it| BackupName::parse(&it.name)).count() > own.len();
         if self.backups.is_cluster_empty()
             && (has_others || self.backups.control.state().sections.documents.all.is_empty())
         {
@@ -199,11 +207,12 @@ impl S3Backups {
         self.is_due_after(schedule, Some(new.at_ms));
         self.status.lock().succeed();
 
-        // Object lock or a narrow policy refuses deletions. The backup is safe all the same.
-        let mut cleaned = self.abort_abandoned(&quick).await.and(aborted);
+        // Object lock or a restrictive policy may refuse deletions. That is only a warning, because the new backup is
+        // stored.
+        let mut cleaned = self.abort_abandoned(&client).await.and(aborted);
         let pushed_out = schedule.pushed_out(own.iter().map(|(saved, _)| *saved).collect(), new);
         for (_, name) in own.iter().filter(|(saved, _)| pushed_out.contains(&saved.at_ms)) {
-            cleaned = cleaned.and(quick.delete(name).await.map_err(NodeError::from));
+            cleaned = cleaned.and(client.delete(name).await.map_err(NodeError::from));
         }
         if let Err(error) = cleaned {
             tracing::warn!(%error, "old backups or uploads stay in S3");
@@ -211,23 +220,25 @@ impl S3Backups {
         Ok(())
     }
 
-    fn own_among<'l>(&self, listed: &'l [Object]) -> Vec<(Saved, &'l str)> {
+    fn own_backups<'l>(&self, listed: &'l [Object]) -> Vec<(Saved, &'l str)> {
         let cluster = self.backups.cluster.who.cluster.to_string();
-        let own =
-            |it: &'l Object| Some((Name::parse(&it.name).filter(|name| name.cluster == cluster)?.saved, &*it.name));
+        let own = |it: &'l Object| {
+            Some((BackupName::parse(&it.name).filter(|name| name.cluster == cluster)?.saved, &*it.name))
+        };
         listed.iter().filter_map(own).collect()
     }
 
-    /// Only the node that has the turn may call this.
+    /// Aborts this cluster's unfinished uploads, and old ones of other clusters. Only the node whose turn it is may
+    /// call this, or it could abort a running upload.
     async fn abort_abandoned(&self, client: &Client) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
-        let is_abandoned = |name: Name| {
+        let is_abandoned = |name: BackupName| {
             name.cluster == cluster.who.cluster.to_string()
                 || cluster.time_ms().saturating_sub(name.saved.at_ms) > ABANDONED_MS
         };
 
         for upload in client.uploads().await? {
-            if Name::parse(&upload.name).is_some_and(is_abandoned) {
+            if BackupName::parse(&upload.name).is_some_and(is_abandoned) {
                 client.abort(&upload).await?;
             }
         }
@@ -244,15 +255,19 @@ impl S3Backups {
     async fn upload(&self, client: &Client) -> Result<Saved, NodeError> {
         let cluster = &self.backups.cluster;
         let at_ms = cluster.time_ms();
-        let made = self.backups.make_automatic().await?;
-        let part_bytes = usize::try_from(PART_BYTES_MIN.max(made.raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX);
-        let mut parts = Parts { pieces: made.pieces, rest: Bytes::new(), part_bytes, count: 0 };
+        let backup = self.backups.make_automatic().await?;
+        let part_bytes = usize::try_from(PART_BYTES_MIN.max(backup.raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX);
+        let mut parts = Parts { pieces: backup.pieces, rest: Bytes::new(), part_bytes, count: 0 };
 
-        // The name says whether there are values, and a backup that exceeds one part counts as having some.
+        // Read the first part before choosing the name, which records whether there are values. A backup that fills a
+        // whole part is assumed to have some.
         let mut part = parts.next().await?;
-        let saved = Saved { at_ms, has_values: made.has_values.get().is_some() || part.len() == part_bytes };
-        let name =
-            Name { cluster: cluster.who.cluster.to_string(), saved, is_encrypted: made.name.ends_with(ENCRYPTED) };
+        let saved = Saved { at_ms, has_values: backup.has_values.get().is_some() || part.len() == part_bytes };
+        let name = BackupName {
+            cluster: cluster.who.cluster.to_string(),
+            saved,
+            is_encrypted: backup.name.ends_with(ENCRYPTED),
+        };
         let upload: Upload = client.create_upload(&name.to_string()).await?;
         *self.unfinished.lock() = Some((client.folder.clone(), upload.clone()));
 
@@ -282,7 +297,7 @@ struct Parts {
 }
 
 impl Parts {
-    /// An empty part is the end.
+    /// The next part, which is empty at the end of the backup.
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let size = self.part_bytes << self.count.saturating_sub(PARTS_BEFORE_GROWTH).div_ceil(PARTS_PER_DOUBLING);
         self.count += 1;
@@ -290,8 +305,8 @@ impl Parts {
         let mut part = BytesMut::with_capacity(size);
         while part.len() < size {
             if self.rest.is_empty() {
-                let Some(piece) = self.pieces.recv().await else { break };
-                self.rest = piece.map_err(failed)?;
+                let Some(chunk) = self.pieces.recv().await else { break };
+                self.rest = chunk.map_err(failed)?;
             }
             part.extend_from_slice(&self.rest.split_to(self.rest.len().min(size - part.len())));
         }
