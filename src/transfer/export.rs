@@ -1,4 +1,4 @@
-//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of owners. Each piece is written on a blocking
+//! Streams a bucket in key order as NDJSON or CSV, read from a quorum of replicas. Each chunk is written on a blocking
 //! thread, and no thread is held while the client reads. An export that cannot be complete aborts instead of skipping a
 //! row. A CSV export reads the bucket twice, because its header lists the columns of all rows.
 
@@ -36,14 +36,15 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// Entries that this node reads ahead: enough to enter each partition seldom, and few enough to take only some MiB.
+/// How many entries this node reads ahead: enough that each partition is seldom sought again, and few enough to take
+/// only a few MiB.
 const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
 
-const PIECE_BYTES: usize = 64 * 1024;
-/// Pieces waiting for a slow reader.
-const PIECES_AHEAD: usize = 1;
+const CHUNK_BYTES: usize = 64 * 1024;
+/// The most chunks that are buffered for a slow reader.
+const CHUNKS_AHEAD: usize = 1;
 /// Entries to scan before releasing the thread.
-const LOOK_AT: usize = 1000;
+const SCAN_BATCH: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
@@ -65,13 +66,14 @@ impl Exports {
         Self { control: runtime.control.clone(), keys, permits: runtime.permits.clone() }
     }
 
-    /// Starts an export of the keys that begin with `prefix`. An error in the first piece is returned; a later one
+    /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is returned; a later one
     /// aborts the stream.
     pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
-        let place = Arc::new(self.permits.long_job()?);
-        let (to, pieces) = mpsc::channel(PIECES_AHEAD);
-        let text = match form {
+        let permit = Arc::new(self.permits.long_job()?);
+        let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
+
+        let format = match form {
             Form::Ndjson => {
                 let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
                 let origin = Origin {
@@ -79,66 +81,68 @@ impl Exports {
                     strong_fields,
                     partition_by: PartitionBy::of(bucket.id),
                 };
-                Text::Lines {
+                OutputFormat::Lines {
                     definition: Some(origin).filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
                     spacing: Spacing::Flattened,
                 }
             }
             Form::Csv(style) => {
-                let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&place)).await?;
-                Text::Table { columns: found, style }
+                let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&permit)).await?;
+                OutputFormat::Table { columns: found, style }
             }
         };
-        let job = Job::new(text, walk_all(&self.keys, &bucket, prefix, place));
-        let (mut piece, mut job) = gather(job).await?;
+
+        let job = Job::new(format, walk_all(&self.keys, &bucket, prefix, permit));
+        let (mut chunk, mut job) = next_chunk(job).await?;
         let name = name.to_owned();
         worker::feed("export", to.clone(), async move {
-            while let Some(bytes) = piece {
+            while let Some(bytes) = chunk {
                 drill::meet_feed();
                 if to.send(Ok(bytes)).await.is_err() {
                     return;
                 }
-                match gather(job).await {
-                    Ok(next) => (piece, job) = next,
+                match next_chunk(job).await {
+                    Ok(next) => (chunk, job) = next,
                     Err(error) => {
                         tracing::error!(%error, bucket = name, "an export broke off");
-                        // Every client notices the missing final chunk.
+                        // The error aborts the response, and HTTP clients detect the missing final chunk.
                         let _gone = to.send(Err(io::Error::other(error))).await;
                         return;
                     }
                 }
             }
         });
-        Ok(pieces)
+        Ok(chunks)
     }
 
     /// Collects the columns of all values. Imported columns come first, in their order.
-    async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Result<Columns, NodeError> {
-        let mut walk = walk_all(&self.keys, bucket, prefix, place);
+    async fn find_columns(&self, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Result<Columns, NodeError> {
+        let mut walk = walk_all(&self.keys, bucket, prefix, permit);
         let mut columns = Columns::default();
         loop {
-            let looked = worker::block("exporting", move || {
-                for _ in 0..LOOK_AT {
+            let scanned = worker::block("exporting", move || {
+                for _ in 0..SCAN_BATCH {
                     match walk.ready() {
                         Ready::Entry(entry) => {
                             let key = Key::new(entry.key().to_vec())?;
                             let now_ms = time::wall_ms();
                             if let Some(body) = only_value(&key, &entry.object, now_ms)? {
-                                columns.note(&key, body)?;
+                                columns.add_fields(&key, body)?;
                             }
                         }
-                        Ready::Wanting => return Ok((Wants::More, walk, columns)),
-                        Ready::End => return Ok((Wants::Nothing, walk, columns)),
+                        Ready::Wanting => return Ok((NextStep::Fetch, walk, columns)),
+                        Ready::End => return Ok((NextStep::Done, walk, columns)),
                     }
                 }
-                Ok((Wants::Thread, walk, columns))
+                Ok((NextStep::Yield, walk, columns))
             });
-            let wants;
-            (wants, walk, columns) = looked.await?;
-            match wants {
-                Wants::More => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
-                Wants::Thread => {}
-                Wants::Nothing => return Ok(columns.in_order(&bucket.columns)),
+
+            let next_step;
+            (next_step, walk, columns) = scanned.await?;
+            match next_step {
+                NextStep::Fetch => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                NextStep::Yield => {}
+                NextStep::Done => return Ok(columns.in_order(&bucket.columns)),
             }
         }
     }
@@ -150,65 +154,65 @@ pub fn rows_of(
     snapshot: Option<&Arc<Snapshot>>,
     bucket: &Bucket,
     at_ms: u64,
-    place: Arc<Permit>,
+    permit: Arc<Permit>,
 ) -> Lines {
     let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place).in_any_order();
+    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, permit).in_any_order();
     Lines(Job {
         at_ms: Some(at_ms),
         retries_pages: true,
-        ..Job::new(Text::Lines { definition: None, spacing: Spacing::Exact }, walk)
+        ..Job::new(OutputFormat::Lines { definition: None, spacing: Spacing::Exact }, walk)
     })
 }
 
-fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, place: Arc<Permit>) -> Joined {
+fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Joined {
     let range = Range { prefix, after: Vec::new(), way: Way::Forward };
-    Joined::new(keys, bucket.id, range, Depth::Whole, EXPORT_AHEAD, place)
+    Joined::new(keys, bucket.id, range, Depth::Whole, EXPORT_AHEAD, permit)
 }
 
 /// The lines of a bucket, for a backup.
 pub struct Lines(Job);
 
 impl Lines {
-    /// Of the keys so far, including deleted ones.
+    /// The highest stamp of the keys read so far, including deleted ones.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.0.highest_stamp
     }
 
-    /// The next piece, or `None` at the end, and the remaining lines.
+    /// The next chunk, or `None` at the end, and the remaining lines.
     pub async fn next(self) -> Result<(Option<Bytes>, Self), NodeError> {
-        gather(self.0).await.map(|(piece, job)| (piece, Self(job)))
+        next_chunk(self.0).await.map(|(chunk, job)| (chunk, Self(job)))
     }
 }
 
-/// The next piece of a job, or `None` at the end. It holds no thread while it waits for other nodes.
-async fn gather(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
-    let mut piece = Vec::new();
+/// The next chunk of a job, or `None` at the end. It holds no thread while it waits for other nodes.
+async fn next_chunk(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
+    let mut chunk = Vec::new();
     loop {
-        let written = worker::block("exporting", move || Ok((job.write(&mut piece)?, job, piece)));
-        let wants;
-        (wants, job, piece) = written.await?;
-        match wants {
-            Wants::More => job.fill().await?,
-            Wants::Thread => {}
-            Wants::Nothing => return Ok(((!piece.is_empty()).then(|| piece.into()), job)),
+        let written = worker::block("exporting", move || Ok((job.write(&mut chunk)?, job, chunk)));
+        let next_step;
+        (next_step, job, chunk) = written.await?;
+        match next_step {
+            NextStep::Fetch => job.fill().await?,
+            NextStep::Yield => {}
+            NextStep::Done => return Ok(((!chunk.is_empty()).then(|| chunk.into()), job)),
         }
     }
 }
 
-/// The state of an export between pieces.
+/// The state of an export between chunks.
 struct Job {
-    text: Text,
+    format: OutputFormat,
     walk: Joined,
-    has_begun: bool,
+    wrote_header: bool,
     retries_pages: bool,
-    /// Decides which values have expired, in place of this node's clock.
+    /// The time against which values expire. `None` uses this node's clock.
     at_ms: Option<u64>,
     highest_stamp: Option<Stamp>,
 }
 
-enum Text {
-    /// The definition goes into the first line.
+enum OutputFormat {
+    /// NDJSON. The bucket's definition, if given, goes into the first line.
     Lines {
         definition: Option<Origin>,
         spacing: Spacing,
@@ -219,20 +223,21 @@ enum Text {
     },
 }
 
-enum Wants {
-    More,
+enum NextStep {
+    /// Fetch more entries from the replicas.
+    Fetch,
     /// Continue on a new blocking task.
-    Thread,
-    /// The piece is full, or all is done.
-    Nothing,
+    Yield,
+    /// The chunk is full, or the scan has ended.
+    Done,
 }
 
 impl Job {
-    fn new(text: Text, walk: Joined) -> Self {
-        Self { text, walk, has_begun: false, retries_pages: false, at_ms: None, highest_stamp: None }
+    fn new(format: OutputFormat, walk: Joined) -> Self {
+        Self { format, walk, wrote_header: false, retries_pages: false, at_ms: None, highest_stamp: None }
     }
 
-    /// A failed walk stays behind its last complete key.
+    /// Fetches the next page. A retry is safe, because a failed walk resumes after its last complete key.
     async fn fill(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
@@ -243,37 +248,38 @@ impl Job {
         }
     }
 
-    /// Appends the entries that are already fetched to a piece.
-    fn write(&mut self, piece: &mut Vec<u8>) -> Result<Wants, NodeError> {
-        if let Text::Table { columns, style } = &self.text
-            && !std::mem::replace(&mut self.has_begun, true)
+    /// Appends the entries that are already fetched to a chunk.
+    fn write(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
+        if let OutputFormat::Table { columns, style } = &self.format
+            && !std::mem::replace(&mut self.wrote_header, true)
         {
-            style.header(columns, piece)?;
+            style.header(columns, chunk)?;
         }
-        while piece.len() < PIECE_BYTES {
+
+        while chunk.len() < CHUNK_BYTES {
             match self.walk.ready() {
                 Ready::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
                     let now_ms = self.at_ms.unwrap_or_else(time::wall_ms);
                     self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
-                    self.line(&key, &entry.object, now_ms, piece)?;
+                    self.line(&key, &entry.object, now_ms, chunk)?;
                 }
-                Ready::Wanting => return Ok(Wants::More),
+                Ready::Wanting => return Ok(NextStep::Fetch),
                 Ready::End => break,
             }
         }
-        Ok(Wants::Nothing)
+        Ok(NextStep::Done)
     }
 
     fn line(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
-        match &mut self.text {
-            Text::Lines { definition, spacing } => {
+        match &mut self.format {
+            OutputFormat::Lines { definition, spacing } => {
                 let live: Vec<&Sibling> = object.live(now_ms).collect();
                 let definition = if live.is_empty() { None } else { definition.take() };
                 exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
                     .map_err(|source| NodeError::Io { doing: "writing an export", source })
             }
-            Text::Table { columns, style } => match only_value(key, object, now_ms)? {
+            OutputFormat::Table { columns, style } => match only_value(key, object, now_ms)? {
                 Some(body) => style.row(columns, key, body, to),
                 None => Ok(()),
             },

@@ -66,7 +66,7 @@ pub struct ImportOptions {
 /// A row that was not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RowError {
-    /// From 1, the header included.
+    /// The line number, from 1 and counting the header.
     pub line: u64,
     /// CSV: the field, from 1. NDJSON: the character, from 1.
     pub column: u64,
@@ -83,7 +83,7 @@ pub struct ImportReport {
     pub rows: u64,
     /// Rows written durably.
     pub stored: u64,
-    /// Of those, the rows that replaced another value.
+    /// How many of the `stored` rows replaced another value.
     #[serde(skip)]
     pub changed: u64,
     /// Rows whose value was already stored.
@@ -124,7 +124,7 @@ pub enum ImportProgress {
 /// An import whose file passed the first pass.
 pub struct Import {
     imports: Imports,
-    /// The lease of the task that runs it.
+    /// The lease of the task that runs this import, if a task does.
     lease: Option<LeaseWatch>,
     caller: Caller,
     bucket: Bucket,
@@ -132,7 +132,7 @@ pub struct Import {
     file: File,
     survey: Survey,
     report: ImportReport,
-    place: Permit,
+    permit: Permit,
 }
 
 /// Imports files, for requests and for sources.
@@ -149,7 +149,7 @@ pub struct Surveyed {
     options: ImportOptions,
     file: File,
     survey: Survey,
-    place: Permit,
+    permit: Permit,
 }
 
 /// The digests of a file's keys.
@@ -186,18 +186,20 @@ impl Imports {
         options: ImportOptions,
         body: Pieces,
     ) -> Result<Import, NodeError> {
-        check_bucket_name(name).map_err(|wrong| NodeError::Control(Refused::BadName(wrong.to_string())))?;
+        check_bucket_name(name).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
         self.control.view().check_writable(name)?;
         self.control.state().check_no_files(name)?;
+
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
-        // First, because lost access is also a reason why an upload breaks off.
+        // Check access before the upload's result, because revoked access may be why the upload was aborted.
         self.control.recheck(caller)?;
         let mut surveyed = self.survey(file?, options).await?;
-        // Only a mirror needs them, and they take memory.
+        // Free the key digests. Only a source that mirrors a file needs them.
         drop(surveyed.take_keys());
-        // A mirror may have taken the bucket during the upload.
+
+        // Check again, because a source may have begun to mirror into the bucket during the upload.
         self.control.view().check_writable(name)?;
         let import = self.prepare(caller, name, surveyed, None).await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
@@ -211,9 +213,9 @@ impl Imports {
         Ok(import)
     }
 
-    /// The first pass.
+    /// The first pass: unpacks and validates the file without changing anything.
     pub async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
-        let place = self.permits.long_job()?;
+        let permit = self.permits.long_job()?;
         let shape = options.shape;
         let disk = Arc::clone(&self.disk);
         let read = worker::block("reading a file", move || {
@@ -223,12 +225,13 @@ impl Imports {
             Ok((file, shape, survey))
         });
         let (file, shape, survey) = read.await?;
+
         let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
-        Ok(Surveyed { options, file, survey, place })
+        Ok(Surveyed { options, file, survey, permit })
     }
 
-    /// Creates the bucket if it is missing. With a lease, the import writes only while that lasts.
+    /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is valid.
     pub async fn prepare(
         &self,
         caller: &Caller,
@@ -236,16 +239,16 @@ impl Imports {
         surveyed: Surveyed,
         lease: Option<LeaseWatch>,
     ) -> Result<Import, NodeError> {
-        let Surveyed { options, file, survey, place } = surveyed;
-        let made = match self.control.view_with(name).await {
+        let Surveyed { options, file, survey, permit } = surveyed;
+        let created = match self.control.view_with(name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }
             Err(_missing) if survey.options().kind == Some(Kind::Register) => {
-                let why = "this is the export of a register, and an import could make its fences repeat; nothing was stored; \
-                    restore a backup instead, or first create a bucket of another kind";
+                let why = "this is the export of a register, and an import could make its fences repeat; nothing was \
+                    stored; restore a backup instead, or first create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
             Err(_missing) if survey.options().kind == Some(Kind::Queue) => {
@@ -255,11 +258,12 @@ impl Imports {
             }
             Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
         };
+
         self.control.view().check_takes_values(name)?;
         let bucket = self.control.view_with(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),
-            bucket_made: made,
+            bucket_made: created,
             notes: survey.notes(),
             ..ImportReport::default()
         };
@@ -272,7 +276,7 @@ impl Imports {
             file,
             survey,
             report,
-            place,
+            permit,
         })
     }
 }
@@ -281,8 +285,8 @@ impl Import {
     /// Stores the rows and waits until they are durable. Dropping the receiver of `to` ends the import. After an error
     /// the earlier rows are stored, and repeating the import resumes it.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<ImportReport, NodeError> {
-        let Self { imports, lease, caller, bucket, options, file, survey, mut report, place } = self;
-        let columns = merged(&bucket.columns, &survey.columns);
+        let Self { imports, lease, caller, bucket, options, file, survey, mut report, permit } = self;
+        let columns = merge_columns(&bucket.columns, &survey.columns);
         let name = report.bucket.clone();
         let existing = options.existing;
         if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
@@ -291,13 +295,15 @@ impl Import {
                 Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
             }
         }
+
         let shape = options.shape;
         let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
         let stored = worker::block("importing", move || {
-            let _place = place;
+            let _permit = permit;
             store_all(storing, &survey, &file, &shape)
         });
         let report = stored.await?;
+
         if let Some(columns) = &report.columns {
             imports
                 .control
@@ -308,7 +314,9 @@ impl Import {
                 )
                 .await?;
         }
-        if let Some(columns) = columns.filter(|_| report.stored + report.unchanged > 0) {
+        if let Some(columns) = columns
+            && report.stored + report.unchanged > 0
+        {
             imports.control.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
         }
         Ok(report)
@@ -316,20 +324,21 @@ impl Import {
 
     /// Like [`Import::run`], without progress events.
     pub async fn finish(self) -> Result<ImportReport, NodeError> {
-        let (to, mut told) = mpsc::channel(1);
-        let listen = async { while told.recv().await.is_some() {} };
-        tokio::join!(self.run(to), listen).0
+        let (to, mut events) = mpsc::channel(1);
+        let discard = async { while events.recv().await.is_some() {} };
+        tokio::join!(self.run(to), discard).0
     }
 }
 
 /// Appends a file's new columns to those of the bucket. Returns `None` if there are none.
-fn merged(known: &[String], new: &[String]) -> Option<Vec<String>> {
+fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
     let more: Vec<_> = new.iter().filter(|column| !known.contains(column)).cloned().collect();
     if more.is_empty() {
         return None;
     }
+
     let all = [known, &more].concat();
-    // An export discovers columns that are not recorded.
+    // If the union exceeds the header limits, record only this file's columns. An export discovers the others itself.
     let fits = rows::check_header(&all).is_ok();
     Some(if fits { all } else { new.to_vec() })
 }
@@ -352,9 +361,9 @@ struct Survey {
     columns: Vec<String>,
     /// The definition of the bucket that an export came from.
     definition: Option<exported::Origin>,
-    has_concurrent: bool,
+    has_siblings: bool,
     sample: drift::Sample,
-    /// Random, so that a digest collision does not recur in the next import.
+    /// The seed of the key digests. It is random, so that a collision does not recur in the next import.
     seed: u64,
     /// The digests of all keys.
     digests: HashSet<u64>,
@@ -363,13 +372,14 @@ struct Survey {
     /// The first line that repeats a key, and that key.
     first_repeated: Option<(u64, String)>,
     /// The number of keys with surrounding spaces, and the line of the first.
-    spaced: Option<(u64, u64)>,
+    padded_keys: Option<(u64, u64)>,
     /// Which sheet was read, and where its header is.
     layout_notes: Vec<String>,
 }
 
 impl Survey {
-    /// Looks for rows inside a file that is one JSON object, and no row itself. The shape that it returns reads them.
+    /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it for an array of rows.
+    /// Returns the shape with which the second pass must read the file.
     fn of_any_layout(file: &File, shape: Shape) -> Result<(Shape, Self), NodeError> {
         let plain = Self::of(file, &shape);
         let key = shape.key.as_deref();
@@ -380,6 +390,7 @@ impl Survey {
         if shape.format != Format::Ndjson || !is_one_object || key.is_some_and(|key| key.contains(wrapper::INSIDE)) {
             return Ok((shape, plain?));
         }
+
         let open = || {
             let mut file = file;
             file.rewind()?;
@@ -388,6 +399,7 @@ impl Survey {
         let Some(key) = wrapper::key_inside(open, key).map_err(|error| unreadable(&error))? else {
             return Ok((shape, plain?));
         };
+
         let note = format!("the file is one object, so the rows inside it were read, as with `--key '{key}'`");
         let shape = Shape { key: Some(key), ..shape };
         let mut survey = Self::of(file, &shape)?;
@@ -400,17 +412,19 @@ impl Survey {
         let mut rows = open(file, shape).map_err(failed)?;
         let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
         let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
+
         let mut seen = HashSet::new();
         while let Some(Row { line, entry }) = rows.next_row().map_err(failed)? {
             survey.rows += 1;
             match entry {
-                Ok(entry) => survey.note(line, &entry, &mut seen),
+                Ok(entry) => survey.add_entry(line, &entry, &mut seen),
                 Err((column, reason)) => {
                     survey.rejected += 1;
                     survey.first_error.get_or_insert(RowError { line, column, reason });
                 }
             }
         }
+
         survey.digests = seen;
         survey.layout_notes = rows.notes();
         if let ([first, _, ..], None) = (survey.columns.as_slice(), &shape.key) {
@@ -420,17 +434,18 @@ impl Survey {
         Ok(survey)
     }
 
-    fn note(&mut self, line: u64, entry: &Entry, seen: &mut HashSet<u64>) {
-        self.has_concurrent |= entry.values.len() > 1;
+    fn add_entry(&mut self, line: u64, entry: &Entry, seen: &mut HashSet<u64>) {
+        self.has_siblings |= entry.values.len() > 1;
         let key = entry.key.as_bytes();
         let digest = self.digest(key);
         self.sample.offer(digest, entry);
+
         if !seen.insert(digest) {
             self.repeated.insert(digest, (self.rows, line));
             self.first_repeated.get_or_insert_with(|| (line, key.escape_ascii().to_string()));
         }
         if key.trim_ascii() != key {
-            self.spaced.get_or_insert((0, line)).0 += 1;
+            self.padded_keys.get_or_insert((0, line)).0 += 1;
         }
     }
 
@@ -443,16 +458,17 @@ impl Survey {
         if let Some(RowError { line, column, reason }) = &self.first_error
             && let Some(others) = rows::too_few_fit(self.rows, self.rejected, shape.format)
         {
-            let what = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
-            return Err(NodeError::Unsuitable(what));
+            let message = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
+            return Err(NodeError::Unsuitable(message));
         }
+
         match (&self.first_repeated, self.columns.split_first()) {
             (Some((line, key)), Some((first, others))) if shape.key.is_none() => {
                 let others = others.join(", ");
                 Err(NodeError::Unsuitable(format!(
-                    "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. Choose the column \
-                     with the keys (`--key`): {others}. `--key A,B` joins several columns, and `--key :row` numbers the rows. \
-                     If you choose `{first}`, the last row of each key is stored"
+                    "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. \
+                     Choose the column with the keys (`--key`): {others}. `--key A,B` joins several columns, and \
+                     `--key :row` numbers the rows. If you choose `{first}`, the last row of each key is stored"
                 )))
             }
             _ => Ok(()),
@@ -461,7 +477,7 @@ impl Survey {
 
     /// The options for creating a missing bucket.
     fn options(&self) -> BucketOptions {
-        let kind = if self.has_concurrent { Kind::Siblings } else { Kind::Lww };
+        let kind = if self.has_siblings { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
             None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
             Some(exported::Origin {
@@ -482,14 +498,14 @@ impl Survey {
     }
 
     fn notes(&self) -> Vec<String> {
-        let spaced = self.spaced.map(|(count, line)| {
+        let padded_keys = self.padded_keys.map(|(count, line)| {
             format!("{count} keys begin or end with a space and are stored so; the first is in line {line}")
         });
-        self.layout_notes.iter().cloned().chain(spaced).collect()
+        self.layout_notes.iter().cloned().chain(padded_keys).collect()
     }
 }
 
-/// The second pass.
+/// The second pass: stores the rows, and reports those that are invalid or replaced by a later row.
 fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) -> Result<ImportReport, NodeError> {
     let mut rows = open(file, shape).map_err(|error| unreadable(&error))?;
     let mut number = 0;
@@ -515,13 +531,14 @@ pub fn needs_no_encoding(mut file: &File) -> io::Result<bool> {
     Ok(text::Text::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
 }
 
-/// Parses a file without a node. Panics if a row's value is not valid JSON.
+/// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
     let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
     if format == Format::Ndjson {
         let _refused = wrapper::key_inside(|| Ok(bytes), key);
     }
+
     let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
     while let Ok(Some(row)) = rows.next_row() {
         for value in row.entry.into_iter().flat_map(|entry| entry.values) {
@@ -535,7 +552,7 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     }
 }
 
-/// Reads bytes as each part of a workbook, and as a number format.
+/// For the fuzzer: parses `bytes` as each kind of workbook part, and as a number format.
 pub fn read_as_workbook(bytes: &[u8]) {
     archive::measure_in_all_roles(bytes);
     let _code = digits::as_code("2035", &String::from_utf8_lossy(bytes));

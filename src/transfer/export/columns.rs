@@ -1,4 +1,4 @@
-//! The columns of a CSV export: the fields of all values, and the key where no field has it.
+//! The columns of a CSV export: the fields of all values, plus a key column unless a field already holds the key.
 
 use std::collections::BTreeMap;
 
@@ -25,21 +25,22 @@ pub struct Columns {
 
 impl Columns {
     /// Records the fields of a value. Fails if it is not a JSON object or there are too many columns.
-    pub fn note(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
+    pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         let object = object_of(key, body)?;
         for (name, is_key) in &mut self.known {
-            *is_key &= object.get(name).is_some_and(|value| is_text_of(key, value));
+            *is_key &= object.get(name).is_some_and(|value| equals_key(key, value));
         }
         for (name, value) in object {
             if !self.known.contains_key(&name) {
                 self.names.push(name.clone());
-                self.known.insert(name, self.rows == 0 && is_text_of(key, &value));
+                self.known.insert(name, self.rows == 0 && equals_key(key, &value));
             }
         }
+
         self.rows += 1;
         if self.names.len() > EXPORT_COLUMNS_MAX {
-            let most = format!("the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON");
-            return Err(NodeError::Unsuitable(most));
+            let message = format!("the values have more than {EXPORT_COLUMNS_MAX} different fields; export as NDJSON");
+            return Err(NodeError::Unsuitable(message));
         }
         Ok(())
     }
@@ -51,8 +52,10 @@ impl Columns {
             self.names = imported.to_vec();
             return self;
         }
-        let place = |name: &String| imported.iter().position(|column| column == name).unwrap_or(usize::MAX);
-        sort::by_key(&mut self.names, place);
+
+        let import_order = |name: &String| imported.iter().position(|column| column == name).unwrap_or(usize::MAX);
+        sort::by_key(&mut self.names, import_order);
+
         if !self.known.values().any(|is_key| *is_key) {
             let mut name = KEY.to_owned();
             while self.known.contains_key(&name) {
@@ -67,17 +70,20 @@ impl Columns {
         self.key.iter().chain(&self.names).map(String::as_str)
     }
 
-    /// Strings are written as they are, other values as JSON, and missing fields as empty. Fails if the value is not a
-    /// JSON object or has a field that is not a column.
+    /// The cells of one row. Strings are written as they are, other values as JSON, and missing fields as empty. Fails
+    /// if the value is not a JSON object or has a field that is not a column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
         let mut object = object_of(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
-        row.extend(self.key.as_ref().map(|_| String::from_utf8_lossy(key.as_bytes()).into_owned()));
+        if self.key.is_some() {
+            row.push(String::from_utf8_lossy(key.as_bytes()).into_owned());
+        }
         row.extend(self.names.iter().map(|name| match object.remove(name) {
             None => String::new(),
             Some(Value::String(text)) => text,
             Some(other) => other.to_string(),
         }));
+
         match object.keys().next() {
             None => Ok(row),
             Some(new) => {
@@ -89,7 +95,7 @@ impl Columns {
     }
 }
 
-fn is_text_of(key: &Key, value: &Value) -> bool {
+fn equals_key(key: &Key, value: &Value) -> bool {
     match value {
         Value::String(text) => text.as_bytes() == key.as_bytes(),
         Value::Number(number) => number.to_string().as_bytes() == key.as_bytes(),

@@ -1,4 +1,4 @@
-//! Lets the export of a backup outlast a busy or restarting machine.
+//! Retries the page reads of a backup, so that it survives a busy or restarting machine.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,10 @@ use ringfort_base::time;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// Long enough for a restart of another machine.
+/// How long a page is retried. This is long enough for another machine to restart.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 
-/// The pauses between the tries of one page.
+/// The backoff between the attempts to read one page.
 pub struct PageRetries {
     backoff: Backoff,
     deadline: Instant,
@@ -26,7 +26,7 @@ impl Default for PageRetries {
 }
 
 impl PageRetries {
-    /// Waits for the next try. Returns the error if it is permanent, or the time is over.
+    /// Waits before the next attempt. Returns the error if it is permanent, or the deadline has passed.
     pub async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
         let is_transient = matches!(
             error,

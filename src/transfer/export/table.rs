@@ -12,7 +12,7 @@ const DIGITS_MAX: usize = 15;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// Adds a byte order mark, and writes each text that a spreadsheet would convert as a formula that shows it.
+    /// Adds a byte order mark, and writes text that a spreadsheet would convert as a formula, such as `="007"`.
     pub for_spreadsheet: bool,
 }
 
@@ -39,6 +39,7 @@ impl CsvStyle {
         if self.for_spreadsheet {
             fields.iter_mut().filter(|field| would_change(field)).for_each(|field| *field = as_formula(field));
         }
+
         let failed = |error: csv::Error| NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"));
         let mut writer = csv::WriterBuilder::new().delimiter(self.separator).from_writer(to);
         writer.write_record(&fields).map_err(failed)?;
@@ -46,8 +47,8 @@ impl CsvStyle {
     }
 }
 
-/// Whether a spreadsheet could take a text for a number, a date, a formula or a truth value. Which ones are dates depends on
-/// the language, so only what is certain stays plain: short whole numbers, and words without digits.
+/// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date formats depend on
+/// the locale, so only short integers and words without digits count as safe.
 fn would_change(text: &str) -> bool {
     let is_number = text.len() <= DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())
@@ -58,7 +59,7 @@ fn would_change(text: &str) -> bool {
     !(text.is_empty() || is_number || is_word)
 }
 
-/// One quoted cell of a table for a spreadsheet, which shows exactly this text.
+/// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
 #[must_use]
 pub fn cell(text: &str) -> String {
     let text = if would_change(text) { as_formula(text) } else { text.to_owned() };

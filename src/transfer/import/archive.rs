@@ -1,5 +1,6 @@
-//! Checks the zip archive of a workbook before calamine opens it. calamine trusts a file: it holds whole parts in memory,
-//! and copies some texts once for each use. So every part that it will read is measured first, with the same XML parser.
+//! Checks the zip archive of a workbook before calamine opens it. calamine trusts its input: it holds whole parts in
+//! memory, and copies some strings once for each use. So every part that it will read is measured first, with the same
+//! XML parser.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,16 +24,16 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 const PATH_BYTES_MAX: usize = 1024;
 const SHEETS_MAX: usize = 10_000;
 const SHARED_TEXTS_MAX: usize = 3_000_000;
-/// The parser holds the names of all open tags.
+/// Limits nesting, because the parser holds the names of all open tags in memory.
 const DEPTH_MAX: usize = 64;
 const TAG_NAME_BYTES_MAX: usize = 256;
 const STYLE_TAGS_MAX: usize = 500_000;
 /// Limits all styles together. calamine copies a font's name and a number format into each style that uses it.
 const STYLE_BYTES_MAX: usize = 96 << 20;
-/// What calamine needs for a style besides those texts, rounded up.
+/// calamine's memory for one style without its font name and number format, rounded up.
 const STYLE_BYTES: usize = 512;
 
-/// What calamine reads a part as.
+/// The role of a part (a file in the archive), which decides how calamine reads it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Names the workbook part.
@@ -47,7 +48,7 @@ enum Role {
 }
 
 impl Role {
-    /// None for a part that calamine does not hold in memory.
+    /// The size limit of such a part. `None` for a part that calamine streams instead of holding in memory.
     fn mib_max(self) -> Option<u64> {
         match self {
             Self::SharedTexts => Some(64),
@@ -59,7 +60,7 @@ impl Role {
 }
 
 struct Part {
-    /// In lower case, as calamine compares it.
+    /// The part's path in lower case, because calamine ignores case.
     name: String,
     /// The declared size, which may be false.
     bytes: u64,
@@ -71,7 +72,8 @@ struct Archive<'f> {
     parts: Vec<Part>,
 }
 
-/// Refuses a zip archive that is no workbook, or too large to give to calamine. It may change times in the file.
+/// Refuses a zip archive that is not a workbook, or too large for calamine. May rewrite timestamps in the file; see
+/// [`copy_time`].
 pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
     let has = |end: &str| archive.parts.iter().any(|part| part.name.ends_with(end));
@@ -79,14 +81,16 @@ pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
         let is_spreadsheet = has("workbook.bin") || has("mimetype") && has("content.xml");
         return Err(refused(if is_spreadsheet { OTHER_SPREADSHEET } else { ZIP_ARCHIVE }.to_owned()));
     }
+
     limit.check(archive.parts.iter().fold(0, |sum, part| part.bytes.saturating_add(sum)), AS_CSV)?;
     for (role, name) in
         [(Role::SharedTexts, "sharedstrings.xml"), (Role::Styles, "styles.xml"), (Role::Theme, "theme1.xml")]
     {
         archive.check_parts(role, &[name.to_owned()].into())?;
     }
+
     let mut workbooks = archive.check_parts(Role::PackageLinks, &[".rels".to_owned()].into())?;
-    // calamine takes this name if the link ends with a slash.
+    // calamine falls back to this name if the link ends with a slash.
     workbooks.insert("workbook.xml".to_owned());
     archive.check_parts(Role::Workbook, &workbooks)?;
     let links = workbooks.iter().map(|name| format!("{name}.rels")).collect();
@@ -98,17 +102,19 @@ fn file_name(path: &str) -> &str {
     path.rsplit(['/', '\\']).next().unwrap_or(path)
 }
 
-fn no_archive(error: ZipError) -> io::Error {
+fn invalid_archive(error: ZipError) -> io::Error {
     refused(format!("{ZIP_ARCHIVE}; if it is a workbook, it is damaged or cut off ({error})"))
 }
 
 impl<'f> Archive<'f> {
     fn open(file: &'f File) -> io::Result<Self> {
-        ZipArchive::new(Directory { from: BufReader::new(file), left: DIRECTORY_BYTES_MAX }).map_err(no_archive)?;
-        let mut zip = ZipArchive::new(BufReader::new(file)).map_err(no_archive)?;
+        ZipArchive::new(LimitedReader { from: BufReader::new(file), left: DIRECTORY_BYTES_MAX })
+            .map_err(invalid_archive)?;
+        let mut zip = ZipArchive::new(BufReader::new(file)).map_err(invalid_archive)?;
+
         let mut parts = Vec::new();
-        for at in 0..zip.len() {
-            let part = zip.by_index_raw(at).map_err(no_archive)?;
+        for index in 0..zip.len() {
+            let part = zip.by_index_raw(index).map_err(invalid_archive)?;
             parts
                 .push(Part { name: String::from_utf8_lossy(part.name_raw()).to_ascii_lowercase(), bytes: part.size() });
         }
@@ -118,26 +124,29 @@ impl<'f> Archive<'f> {
     /// Checks the parts with these file names, in any directory. Returns the file names that they link to.
     fn check_parts(&mut self, role: Role, names: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
         let mut linked = BTreeSet::new();
-        for (at, Part { name, bytes }) in self.parts.iter().enumerate() {
+        for (index, Part { name, bytes }) in self.parts.iter().enumerate() {
             if !names.contains(file_name(name)) {
                 continue;
             }
+
             let too_large = |what: String| refused(format!("the workbook's part {name} {what}; {AS_CSV}"));
             if let Some(mib) = role.mib_max().filter(|mib| *bytes > mib << 20) {
                 return Err(too_large(format!("has more than {mib} MiB")));
             }
-            let part = self.zip.by_index(at).map_err(no_archive)?;
+
+            let part = self.zip.by_index(index).map_err(invalid_archive)?;
             copy_time(self.file, part.central_header_start(), part.header_start())?;
             let mut content = part.take(bytes.saturating_add(1));
-            // calamine goes on without a theme that it cannot parse, and a theme is small.
+            // Do not parse the theme: it is small, and calamine ignores a theme that it cannot parse.
             let measured = if role == Role::Theme { Ok(()) } else { measure(&mut content, role, &mut linked) };
             if measured.is_ok() {
                 io::copy(&mut content, &mut io::sink()).map_err(damaged)?;
             }
+
             match measured {
                 _ if content.limit() == 0 => return Err(damaged(format!("{name} is larger than declared"))),
-                Err(Unfit::TooLarge(what)) => return Err(too_large(what)),
-                Err(Unfit::Damaged(cause)) => return Err(damaged(format!("{name}: {cause}"))),
+                Err(PartError::TooLarge(what)) => return Err(too_large(what)),
+                Err(PartError::Damaged(cause)) => return Err(damaged(format!("{name}: {cause}"))),
                 Ok(()) => {}
             }
         }
@@ -145,20 +154,21 @@ impl<'f> Archive<'f> {
     }
 }
 
-/// A part has its time in two headers. Some report generators write two different ones, and calamine refuses that.
+/// Copies a part's timestamp from the central directory to its local header. Some report generators write two different
+/// timestamps, and calamine refuses that.
 fn copy_time(file: &File, central_header: u64, local_header: u64) -> io::Result<()> {
     let mut time_and_date = [0; 4];
     file.read_exact_at(&mut time_and_date, central_header + 12)?;
     file.write_all_at(&time_and_date, local_header + 10)
 }
 
-/// Lets the zip library read only so many bytes while it lists the parts.
-struct Directory<R> {
+/// A reader that fails after `left` bytes. It bounds what the zip library reads while it lists the parts.
+struct LimitedReader<R> {
     from: R,
     left: u64,
 }
 
-impl<R: Read> Read for Directory<R> {
+impl<R: Read> Read for LimitedReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(to)?;
         let missing = || io::Error::other(format!("no list of parts ends within {} MiB", DIRECTORY_BYTES_MAX >> 20));
@@ -167,7 +177,7 @@ impl<R: Read> Read for Directory<R> {
     }
 }
 
-impl<R: Seek> Seek for Directory<R> {
+impl<R: Seek> Seek for LimitedReader<R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.from.seek(to)
     }
@@ -177,7 +187,7 @@ impl<R: Seek> Seek for Directory<R> {
     }
 }
 
-enum Unfit {
+enum PartError {
     TooLarge(String),
     Damaged(String),
 }
@@ -187,14 +197,14 @@ struct Sizes {
     tags: usize,
     /// The longest tag whose text a style can copy.
     longest_tag: usize,
-    /// Sheets of a workbook, shared texts, or styles.
+    /// The number of sheets, shared strings or styles, depending on the part's role.
     items: usize,
     depth: usize,
     /// The depth of the cell or shared text that is open. calamine joins all text in it.
     cell_depth: Option<usize>,
 }
 
-fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), Unfit> {
+fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
     let mut sizes = Sizes::default();
     let mut buffer = Vec::new();
@@ -205,9 +215,10 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
         }
         let event = xml.read_event_into(&mut buffer);
         if xml.get_ref().limit() == 0 {
-            return Err(Unfit::TooLarge(format!("has a text of more than {} MiB", TEXT_BYTES_MAX >> 20)));
+            return Err(PartError::TooLarge(format!("has a text of more than {} MiB", TEXT_BYTES_MAX >> 20)));
         }
-        match event.map_err(|error| Unfit::Damaged(error.to_string()))? {
+
+        match event.map_err(|error| PartError::Damaged(error.to_string()))? {
             Event::Start(tag) => {
                 sizes.count(&tag, role, linked)?;
                 sizes.open(&tag)?;
@@ -229,18 +240,18 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
     }
 }
 
-/// For the fuzzer.
+/// For the fuzzer: measures `part` in each role that is parsed.
 pub fn measure_in_all_roles(part: &[u8]) {
     for role in [Role::PackageLinks, Role::WorkbookLinks, Role::Workbook, Role::SharedTexts, Role::Styles, Role::Sheet]
     {
-        let _unfit = measure(part, role, &mut BTreeSet::new());
+        let _ignored = measure(part, role, &mut BTreeSet::new());
     }
 }
 
 impl Sizes {
-    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Unfit> {
+    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), PartError> {
         if self.depth >= DEPTH_MAX || tag.name().as_ref().len() > TAG_NAME_BYTES_MAX {
-            return Err(Unfit::Damaged("its tags are nested too deeply, or a name is too long".to_owned()));
+            return Err(PartError::Damaged("its tags are nested too deeply, or a name is too long".to_owned()));
         }
         if matches!(tag.local_name().as_ref(), "c" | "si") {
             self.cell_depth.get_or_insert(self.depth);
@@ -249,53 +260,58 @@ impl Sizes {
         Ok(())
     }
 
-    fn count(&mut self, tag: &BytesStart<'_>, role: Role, linked: &mut BTreeSet<String>) -> Result<(), Unfit> {
+    fn count(&mut self, tag: &BytesStart<'_>, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
         self.tags += 1;
         match (role, tag.local_name().as_ref()) {
             (Role::Styles, name) => self.count_style(name, tag.attributes_raw().len()),
             (Role::Workbook, "sheet") => self.count_item(SHEETS_MAX, "sheets"),
             (Role::SharedTexts, "si") => self.count_item(SHARED_TEXTS_MAX, "texts"),
-            (Role::PackageLinks, "Relationship") => note_link(tag, "officeDocument", linked),
-            (Role::WorkbookLinks, "Relationship") => note_link(tag, "sheet", linked),
+            (Role::PackageLinks, "Relationship") => record_link(tag, "officeDocument", linked),
+            (Role::WorkbookLinks, "Relationship") => record_link(tag, "sheet", linked),
             _ => Ok(()),
         }
     }
 
-    fn count_style(&mut self, tag: &str, bytes: usize) -> Result<(), Unfit> {
+    fn count_style(&mut self, tag: &str, bytes: usize) -> Result<(), PartError> {
         match tag {
             "xf" => self.items += 1,
-            // These have long lists of namespaces.
+            // These tags have long lists of namespaces, which no style copies.
             "styleSheet" | "ext" => {}
             _ => self.longest_tag = self.longest_tag.max(bytes),
         }
+
         let bytes = self.items.saturating_mul(2 * self.longest_tag + STYLE_BYTES);
         let fits = self.tags <= STYLE_TAGS_MAX && bytes <= STYLE_BYTES_MAX;
-        if fits { Ok(()) } else { Err(Unfit::TooLarge("has too many styles".to_owned())) }
+        if fits { Ok(()) } else { Err(PartError::TooLarge("has too many styles".to_owned())) }
     }
 
-    fn count_item(&mut self, most: usize, what: &str) -> Result<(), Unfit> {
+    fn count_item(&mut self, limit: usize, what: &str) -> Result<(), PartError> {
         self.items += 1;
-        if self.items > most { Err(Unfit::TooLarge(format!("has more than {most} {what}"))) } else { Ok(()) }
+        if self.items > limit { Err(PartError::TooLarge(format!("has more than {limit} {what}"))) } else { Ok(()) }
     }
 }
 
-/// Notes the file name that a link leads to, if its type ends so. A chart sheet counts, because calamine opens sheets by name.
-fn note_link(tag: &BytesStart<'_>, of_type: &str, linked: &mut BTreeSet<String>) -> Result<(), Unfit> {
+/// Records the file name of a link's target, if the link's type ends with `type_suffix`. Chart sheets are included,
+/// because calamine opens sheets by name.
+fn record_link(tag: &BytesStart<'_>, type_suffix: &str, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
     let attributes: Result<Vec<_>, _> = tag.attributes().collect();
-    let attributes = attributes.map_err(|error| Unfit::Damaged(error.to_string()))?;
+    let attributes = attributes.map_err(|error| PartError::Damaged(error.to_string()))?;
     let values = |name: &'static str| {
         attributes.iter().filter(move |it| it.key.local_name().as_ref() == name).map(|it| it.value.as_ref())
     };
-    let is_wanted = values("Type").any(|value: &str| value.ends_with(of_type));
+
+    let is_wanted = values("Type").any(|value: &str| value.ends_with(type_suffix));
     for target in values("Target") {
         if target.len() > PATH_BYTES_MAX {
-            return Err(Unfit::TooLarge(format!("has a path of more than {PATH_BYTES_MAX} bytes")));
+            return Err(PartError::TooLarge(format!("has a path of more than {PATH_BYTES_MAX} bytes")));
         }
         // calamine would replace an entity or a line break, and open another part than the one that is checked here.
         if is_wanted && target.contains(|letter: char| letter == '&' || letter.is_control()) {
-            return Err(Unfit::Damaged("the path of a part has an entity or a control character".to_owned()));
+            return Err(PartError::Damaged("the path of a part has an entity or a control character".to_owned()));
         }
-        linked.extend(is_wanted.then(|| file_name(target).to_ascii_lowercase()));
+        if is_wanted {
+            linked.insert(file_name(target).to_ascii_lowercase());
+        }
     }
     Ok(())
 }

@@ -6,15 +6,15 @@ use std::io;
 use crate::import::layout;
 use crate::import::text::refused;
 
-/// In `--key`, the number of the row.
+/// The pseudo-column that stands for the row's number in `--key`.
 pub const ROW_NUMBER: &str = ":row";
 /// Separates the parts of a key.
-const JOINT: &str = "/";
+const KEY_SEPARATOR: &str = "/";
 /// The most renamed columns that a note lists.
 const RENAMED_SHOWN: usize = 5;
 
-/// Gives each repeated name the column's number, and returns a note on it. It leaves a row alone that does not look like a
-/// header, so that the file is refused.
+/// Appends the column's number to each repeated name, and returns a note for the report. A row that does not look like
+/// a header is left unchanged, so that the file is refused later.
 pub fn make_distinct(columns: &mut [String]) -> Option<String> {
     let named = columns.iter().filter(|name| !name.is_empty()).count();
     let mut taken: BTreeSet<String> = columns.iter().cloned().collect();
@@ -23,20 +23,23 @@ pub fn make_distinct(columns: &mut [String]) -> Option<String> {
     if repeats_number || named * 2 <= columns.len() {
         return None;
     }
+
     let mut seen = BTreeSet::new();
     let mut renamed = Vec::new();
     for (number, name) in (1..).zip(columns.iter_mut()) {
         if seen.insert(name.clone()) {
             continue;
         }
+
         let mut new = format!("{}_{number}", if name.is_empty() { "column" } else { name.as_str() });
         while !taken.insert(new.clone()) {
             new.push('_');
         }
-        let what = if name.is_empty() { "has no name".to_owned() } else { format!("repeats the name `{name}`") };
-        renamed.push(format!("column {number} {what}, so it is stored as `{new}`"));
+        let problem = if name.is_empty() { "has no name".to_owned() } else { format!("repeats the name `{name}`") };
+        renamed.push(format!("column {number} {problem}, so it is stored as `{new}`"));
         *name = new;
     }
+
     let more = renamed.len().checked_sub(RENAMED_SHOWN).filter(|more| *more > 0);
     renamed.truncate(RENAMED_SHOWN);
     renamed.extend(more.map(|more| format!("{more} more columns are renamed in the same way")));
@@ -53,11 +56,12 @@ pub enum KeyPart {
 pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPart>> {
     let Some(key) = key else { return Ok(vec![KeyPart::Column(0)]) };
     let part = |name: &str| {
-        // No spreadsheet shows a space around a name.
+        // Also match trimmed names, because a user cannot see surrounding spaces in a spreadsheet.
         let exact = columns.iter().position(|column| column == name);
         let column = exact.or_else(|| columns.iter().position(|column| column.trim() == name)).map(KeyPart::Column);
         column.or((name == ROW_NUMBER).then_some(KeyPart::RowNumber))
     };
+
     if let Some(whole) = part(key) {
         return Ok(vec![whole]);
     }
@@ -66,7 +70,7 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
     key.split(',').map(|name| part(name).or_else(|| part(name.trim())).ok_or_else(|| missing(name.trim()))).collect()
 }
 
-/// The key of a row. It is empty, and so refused, if all parts are.
+/// Joins the parts of a row's key. If all parts are empty, the key is empty too, so that the row is rejected.
 pub fn join(parts: &[String]) -> Vec<u8> {
-    if parts.iter().all(String::is_empty) { Vec::new() } else { parts.join(JOINT).into_bytes() }
+    if parts.iter().all(String::is_empty) { Vec::new() } else { parts.join(KEY_SEPARATOR).into_bytes() }
 }

@@ -1,7 +1,7 @@
-//! Number formats of a workbook that make a code of a whole number, such as `00000` or `00000\-0000`. They hold the leading
-//! zeros of postal codes and article numbers.
+//! Applies the number formats that display an integer as a code, such as `00000` or `00000\-0000`. In a workbook, only
+//! the format holds the leading zeros of postal codes and article numbers.
 
-/// Spreadsheets allow no longer format.
+/// The longest number format that spreadsheets allow.
 const FORMAT_BYTES_MAX: usize = 255;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -14,29 +14,33 @@ enum Token {
 }
 
 impl Token {
-    fn is_place(self) -> bool {
+    fn is_placeholder(self) -> bool {
         matches!(self, Self::Zero | Self::Digit)
     }
 }
 
-/// What the cell shows. None if the number is not whole and positive, or the format is that of an amount.
+/// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or the format is meant
+/// for amounts.
 pub fn as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX || !format.contains('0') || !number.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let tokens = tokens(section(format, number)?)?;
-    let first = tokens.iter().position(|token| token.is_place())?;
-    let last = tokens.iter().rposition(|token| token.is_place())?;
-    let places = tokens.get(first..=last)?;
+    let first = tokens.iter().position(|token| token.is_placeholder())?;
+    let last = tokens.iter().rposition(|token| token.is_placeholder())?;
+    let digit_span = tokens.get(first..=last)?;
     // `# ##0` groups the thousands of an amount.
-    if places.first() != Some(&Token::Zero) {
+    if digit_span.first() != Some(&Token::Zero) {
         return None;
     }
-    // Text around an unbroken number is a unit or a currency, but letters before several digits belong to a code.
+
+    // Text around contiguous digits is a unit or a currency, and is dropped. Text between digits, or letters before
+    // several digits (`ART-00012`), belong to the code.
     let has_letters =
         tokens.iter().take(first).any(|token| matches!(token, Token::Literal(letter) if letter.is_alphanumeric()));
-    let is_broken = !places.iter().all(|token| token.is_place()) || has_letters && places.len() > 1;
-    Some(fill(if is_broken { &tokens } else { places }, number).trim().to_owned())
+    let keeps_literals = !digit_span.iter().all(|token| token.is_placeholder()) || has_letters && digit_span.len() > 1;
+    Some(fill(if keeps_literals { &tokens } else { digit_span }, number).trim().to_owned())
 }
 
 /// The section of a format that applies: the first, unless the number fails its condition `[<=LIMIT]`.
@@ -47,7 +51,7 @@ fn section<'f>(format: &'f str, number: &str) -> Option<&'f str> {
     if number.parse::<u64>().ok()? <= limit.parse::<u64>().ok()? { Some(first) } else { sections.next() }
 }
 
-/// None for a format with decimals, grouping, per cent, an exponent or a fraction.
+/// Parses a section of a format. `None` if it has decimals, grouping, a percentage, an exponent or a fraction.
 fn tokens(section: &str) -> Option<Vec<Token>> {
     let mut tokens = Vec::new();
     let mut letters = section.chars();
@@ -68,9 +72,9 @@ fn tokens(section: &str) -> Option<Vec<Token>> {
     Some(tokens)
 }
 
-/// Fills the places from the right. The first place takes all digits that are left.
+/// Fills the placeholders with digits from the right. The leftmost placeholder takes all remaining digits.
 fn fill(tokens: &[Token], number: &str) -> String {
-    let mut places_left = tokens.iter().filter(|token| token.is_place()).count();
+    let mut placeholders_left = tokens.iter().filter(|token| token.is_placeholder()).count();
     let mut digits = number.chars().rev();
     let mut reversed = Vec::new();
     for token in tokens.iter().rev() {
@@ -78,10 +82,10 @@ fn fill(tokens: &[Token], number: &str) -> String {
             reversed.push(*letter);
             continue;
         }
-        // A zero further left makes every place show a digit.
+        // Pad `#` with a zero too, because the leftmost placeholder is always `0`.
         reversed.push(digits.next().unwrap_or('0'));
-        places_left -= 1;
-        if places_left == 0 {
+        placeholders_left -= 1;
+        if placeholders_left == 0 {
             reversed.extend(digits.by_ref());
         }
     }

@@ -1,6 +1,6 @@
-//! Finds what an import does to the columns, by comparing a sample of its rows with what the bucket holds for their keys.
-//! A file with a renamed or emptied column imports without an error, and breaks its readers. The result names columns and
-//! never a value.
+//! Detects how an import changes the columns, by comparing a sample of its rows with the stored values of their keys. A
+//! file with a renamed or emptied column imports without an error, but breaks the clients that read it. The result
+//! names columns and never a value.
 
 use std::collections::BTreeMap;
 
@@ -15,18 +15,18 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_runtime::error::NodeError;
 
-/// Enough to tell nine rows in ten from a few.
+/// The sample size. It is enough to distinguish a change in most rows from a change in a few.
 const ROWS_MAX: usize = 40;
-/// With fewer, one edited row would look like a changed column.
+/// The fewest rows that must show a change, so that one edited row does not look like a changed column.
 const ROWS_MIN: usize = 3;
-/// Larger rows are no table.
+/// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-const TOLD_MAX: usize = 5;
+const CHANGES_SHOWN: usize = 5;
 const NAME_BYTES_MAX: usize = 40;
 
 type Row = Map<String, Value>;
 
-/// The rows with the smallest digests of their keys, which are a random choice.
+/// A random sample of a file's rows: those with the smallest key digests.
 #[derive(Default)]
 pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 
@@ -67,10 +67,13 @@ impl Sample {
 }
 
 fn parse(body: &[u8]) -> Option<Row> {
-    (body.len() <= ROW_BYTES_MAX).then(|| serde_json::from_slice(body).ok())?
+    if body.len() > ROW_BYTES_MAX {
+        return None;
+    }
+    serde_json::from_slice(body).ok()
 }
 
-/// What a cell holds.
+/// The kind of a cell's content, as the report names it.
 fn kind_of(cell: &Value) -> &'static str {
     let is_number = |text: &str| text.parse::<f64>().is_ok_and(f64::is_finite);
     match cell {
@@ -88,7 +91,8 @@ fn kind_of(cell: &Value) -> &'static str {
     }
 }
 
-/// `known` are the columns of earlier files. A device may have chosen the name of any other stored field.
+/// Describes how the columns of `new` differ from those of `old`. A removed field is named only if it is in `known`,
+/// the columns of earlier files, because any other name may be a device's data.
 fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
     let is_most = |count: usize| count >= ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
@@ -98,31 +102,44 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
             .for_each(|(name, cell)| *kinds.entry(name).or_default().entry(kind_of(cell)).or_default() += 1);
         kinds
     });
-    let usual = |kinds: &BTreeMap<&'static str, usize>| {
+
+    let commonest_kind = |kinds: &BTreeMap<&'static str, usize>| {
         kinds.iter().max_by_key(|(_, count)| **count).map_or("nothing", |(kind, _)| *kind)
     };
-    let shown = |name: &str| private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0);
-    let mut told = Vec::new();
-    for (name, had) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
+    let display_name = |name: &str| private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0);
+
+    let mut changes = Vec::new();
+    for (name, old_kinds) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
         match after.get(name) {
-            None if known.iter().any(|column| column == name) => told.push(format!("{} is gone", shown(name))),
-            None => told.push("a field is gone".to_owned()),
-            Some(has)
-                if is_most(has.iter().filter(|(kind, _)| !had.contains_key(*kind)).map(|(_, count)| count).sum()) =>
+            None if known.iter().any(|column| column == name) => {
+                changes.push(format!("{} is gone", display_name(name)))
+            }
+            None => changes.push("a field is gone".to_owned()),
+            Some(new_kinds)
+                if is_most(
+                    new_kinds.iter().filter(|(kind, _)| !old_kinds.contains_key(*kind)).map(|(_, count)| count).sum(),
+                ) =>
             {
-                told.push(format!("{} holds {} instead of {}", shown(name), usual(has), usual(had)));
+                changes.push(format!(
+                    "{} holds {} instead of {}",
+                    display_name(name),
+                    commonest_kind(new_kinds),
+                    commonest_kind(old_kinds)
+                ));
             }
             Some(_) => {}
         }
     }
     let added = after.iter().filter(|(name, kinds)| is_most(kinds.values().sum()) && !before.contains_key(*name));
-    told.extend(added.map(|(name, _)| format!("{} is new", shown(name))));
-    // A file that has lost its header has values as the names of its columns.
-    if !told.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
+    changes.extend(added.map(|(name, _)| format!("{} is new", display_name(name))));
+
+    // Name no column if all of them differ: the file may have lost its header, and the names would then be values.
+    if !changes.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
         return Some("all columns have other names".to_owned());
     }
-    let more = (told.len() > TOLD_MAX).then(|| format!("{} more differ", told.len() - TOLD_MAX));
-    told.into_iter().take(TOLD_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))
+
+    let more = (changes.len() > CHANGES_SHOWN).then(|| format!("{} more differ", changes.len() - CHANGES_SHOWN));
+    changes.into_iter().take(CHANGES_SHOWN).chain(more).reduce(|one, next| format!("{one}, {next}"))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::import::rows::{Entry, Wrong, fields_of, key_candidates};
+use crate::import::rows::{Entry, Rejection, fields_of, key_candidates};
 use crate::import::text::refused;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, time};
@@ -32,7 +32,7 @@ struct Line<'a> {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_b64: Option<String>,
-    #[serde(borrow, default, deserialize_with = "also_null", skip_serializing_if = "Option::is_none")]
+    #[serde(borrow, default, deserialize_with = "keep_null", skip_serializing_if = "Option::is_none")]
     value: Option<&'a RawValue>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_b64: Option<String>,
@@ -60,16 +60,17 @@ pub struct Origin {
 }
 
 /// Keeps `null` as a value, distinct from a missing field.
-fn also_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
+fn keep_null<'a, D: Deserializer<'a>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
 
 /// How to write a JSON value that has line breaks or surrounding spaces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Spacing {
-    /// It stays JSON, for the programs that read an export.
+    /// Write the value as JSON on one line, for the programs that read an export.
     Flattened,
-    /// It is written as bytes. A device may check a signature or a hash of a restored value.
+    /// Write the value in base64 to keep its exact bytes, because a device may check a signature or a hash of a
+    /// restored value.
     Exact,
 }
 
@@ -87,6 +88,7 @@ pub fn write(
             .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
     };
     let texts: Vec<_> = values.iter().map(as_json).collect();
+
     let mut lines = values.iter().zip(&texts).map(|((sibling, (kind, body)), text)| {
         let bytes = text.is_none().then(|| codec::base64(&body.0));
         Line {
@@ -98,6 +100,7 @@ pub fn write(
             ..Line::default()
         }
     });
+
     let Some(first) = lines.next() else { return Ok(()) };
     let (key, key_b64) = match key.as_text() {
         Some(text) => (Some(text.to_owned()), None),
@@ -110,6 +113,7 @@ pub fn write(
         siblings.insert(0, first);
         Line { key, key_b64, siblings, bucket: bucket.cloned(), ..Line::default() }
     };
+
     serde_json::to_writer(&mut *to, &line)?;
     to.push(b'\n');
     Ok(())
@@ -117,8 +121,11 @@ pub fn write(
 
 /// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with spaces is safe.
 fn one_line(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
-    let json = Some(body).filter(|_| content_type == JSON && sibling.coding().is_empty());
-    let json: &RawValue = serde_json::from_slice(json?).ok()?;
+    if content_type != JSON || !sibling.coding().is_empty() {
+        return None;
+    }
+
+    let json: &RawValue = serde_json::from_slice(body).ok()?;
     RawValue::from_string(json.get().replace(['\n', '\r'], " ")).ok()
 }
 
@@ -134,16 +141,18 @@ pub fn check_first(text: &[u8]) -> io::Result<()> {
 }
 
 /// Parses a line, and the bucket's definition if the line has one.
-pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> {
-    let wrong = |reason: &str| (1, reason.to_owned());
+pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Rejection> {
+    let reject = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text)
         .map_err(|error| ((error.column() as u64).max(1), format!("not a line of an export: {error}")))?;
+
     let key = match (line.key.take(), line.key_b64.take()) {
         (Some(key), None) => key.into_bytes(),
-        (None, Some(key)) => codec::from_base64(&key).ok_or_else(|| wrong("`key_b64` is not base64"))?,
-        (Some(_), Some(_)) | (None, None) => return Err(wrong("one of `key` and `key_b64` is needed")),
+        (None, Some(key)) => codec::from_base64(&key).ok_or_else(|| reject("`key_b64` is not base64"))?,
+        (Some(_), Some(_)) | (None, None) => return Err(reject("one of `key` and `key_b64` is needed")),
     };
     let key = Key::new(key).map_err(|error| (1, error.to_string()))?;
+
     let definition = line.bucket.take();
     let siblings = std::mem::take(&mut line.siblings);
     let values = if siblings.is_empty() { vec![line] } else { siblings };
@@ -151,12 +160,12 @@ pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Wrong> 
     Ok((Entry { key, values }, definition))
 }
 
-/// Returns `None` for an expired value.
-fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
-    let wrong = |reason: String| (1, reason);
+/// The write that stores a line's value. `None` for an expired value.
+fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection> {
+    let reject = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {
-            let expires = Period::parse(text).ok_or_else(|| wrong(format!("`expires` is not {FORMS}")))?;
+            let expires = Period::parse(text).ok_or_else(|| reject(format!("`expires` is not {FORMS}")))?;
             match expires.first_ms.checked_sub(now_ms) {
                 Some(0) | None => return Ok(None),
                 left => left,
@@ -164,19 +173,21 @@ fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Wrong> {
         }
         None => None,
     };
+
     let (content_type, body) = match (line.value, line.value_b64) {
         (Some(value), None) => (JSON.to_owned(), Blob(value.get().as_bytes().to_vec().into())),
         (None, Some(value)) => {
             let kind = line.content_type.unwrap_or_default();
             let coding = line.content_encoding.unwrap_or_default();
-            // Checked separately, because text after a line feed in it would be read as the encoding.
-            check_content_type(&kind).map_err(|bad| wrong(bad.to_string()))?;
-            let content_type = coding::join(&kind, &coding).map_err(|bad| wrong(bad.to_string()))?;
-            let body = codec::from_base64(&value).ok_or_else(|| wrong("`value_b64` is not base64".to_owned()))?;
+            // Check the content type before joining, because text after a line feed in it would be read as the
+            // encoding.
+            check_content_type(&kind).map_err(|error| reject(error.to_string()))?;
+            let content_type = coding::join(&kind, &coding).map_err(|error| reject(error.to_string()))?;
+            let body = codec::from_base64(&value).ok_or_else(|| reject("`value_b64` is not base64".to_owned()))?;
             (content_type, Blob(body.into()))
         }
         (Some(_), Some(_)) | (None, None) => {
-            return Err(wrong("one of `value` and `value_b64` is needed".to_owned()));
+            return Err(reject("one of `value` and `value_b64` is needed".to_owned()));
         }
     };
     Ok(Some(Action::Put { content_type, body, ttl_ms }))

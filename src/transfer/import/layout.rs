@@ -1,4 +1,5 @@
-//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with an unnamed first column.
+//! Finds where the table in a CSV file begins: below title lines, right of empty columns, or with an unnamed first
+//! column.
 //!
 //! A first row that fits the rows below it is the header. Any other layout is taken only if the sample leaves no doubt,
 //! because a wrong guess stores wrong data without an error.
@@ -15,11 +16,12 @@ use crate::import::table::{SAMPLE_ROWS, SEPARATORS, Table};
 use crate::import::text::refused;
 use subheads::Subheads;
 
-/// Title lines that are found without `skip_lines`.
+/// The most title lines that are skipped automatically, without `skip_lines`.
 const TITLE_LINES_MAX: u32 = 30;
 /// How programs write a missing value.
 const MISSING: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
-/// A column with one of these names is a counter, so rising numbers in the first column belong to it.
+/// Names of counter columns. If a header starts with one, rising numbers in the first column are its values, not
+/// unnamed row labels.
 const COUNTERS: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
@@ -59,7 +61,7 @@ struct Record {
 }
 
 impl Record {
-    /// Fields up to the last one with text.
+    /// The number of fields up to the last non-empty one.
     fn width(&self) -> usize {
         self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
     }
@@ -68,8 +70,8 @@ impl Record {
         self.fields.iter().filter(|field| !field.is_empty()).count()
     }
 
-    fn field(&self, at: usize) -> &str {
-        self.fields.get(at).map_or("", |field| field.trim())
+    fn field(&self, index: usize) -> &str {
+        self.fields.get(index).map_or("", |field| field.trim())
     }
 
     fn fits(&self, columns: usize) -> bool {
@@ -81,18 +83,19 @@ impl Record {
         self.is_spaced || self.fields.iter().skip(1).any(|field| field.starts_with(' '))
     }
 
-    /// Whether it holds two or more distinct names and no value. Only its first columns may be unnamed.
-    fn is_names(&self) -> bool {
-        let mut names = (0..self.width()).map(|at| self.field(at)).skip_while(|name| name.is_empty());
+    /// Whether the row could be a header: it has two or more distinct names, and no number or missing value. Only its
+    /// first columns may be unnamed.
+    fn could_be_header(&self) -> bool {
+        let mut names = (0..self.width()).map(|index| self.field(index)).skip_while(|name| name.is_empty());
         let mut seen = BTreeSet::new();
         names.all(|name| !is_missing(name) && !is_number(name) && seen.insert(name)) && seen.len() > 1
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
-    fn heads_numbers(&self, below: &[Record]) -> bool {
+    fn has_numeric_column(&self, below: &[Record]) -> bool {
         let width = self.width();
-        (0..width).filter(|at| !self.field(*at).is_empty()).any(|at| {
-            let column = below.iter().filter(|row| row.fits(width)).map(|row| row.field(at));
+        (0..width).filter(|index| !self.field(*index).is_empty()).any(|index| {
+            let column = below.iter().filter(|row| row.fits(width)).map(|row| row.field(index));
             let mut values = column.filter(|value| !is_missing(value)).peekable();
             values.peek().is_some() && values.all(is_number)
         })
@@ -103,7 +106,7 @@ fn is_missing(field: &str) -> bool {
     MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing))
 }
 
-/// A number, date or time in any usual spelling.
+/// Whether a field is a number, date or time in a common notation.
 pub fn is_number(field: &str) -> bool {
     field.trim_start_matches(['+', '-', '.']).starts_with(|first: char| first.is_ascii_digit())
         && field.bytes().all(|byte| byte.is_ascii_digit() || b"+-.,:/ %eETZ".contains(&byte))
@@ -117,7 +120,7 @@ impl Sample<'_> {
         while records.len() <= SAMPLE_ROWS
             && let Ok(Some(row)) = table.next_row()
         {
-            // Any row above may be the header.
+            // The header is not known yet, so a field of any earlier row may be a column name.
             let is_column = |name: &str| records.iter().any(|row| row.fields.iter().any(|field| field == name));
             if table.is_legend(records.last().map_or(0, Record::width), is_column) {
                 continue;
@@ -133,6 +136,7 @@ impl Sample<'_> {
                 is_spaced,
             });
         }
+
         if !self.is_whole && records.len() > 1 {
             records.pop();
         }
@@ -169,19 +173,23 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Res
     let first = separator.map_or_else(|| table::separator_of(sample.text, sample.line), Ok);
     let records = first.as_ref().map(|separator| sample.records(*separator)).unwrap_or_default();
     let first_fits = first_fits(&records);
-    let is_list = first_fits && records.first().is_some_and(|header| header.width() == 1);
+    let is_single_column = first_fits && records.first().is_some_and(|header| header.width() == 1);
+
     let separators = separator.as_ref().map_or(SEPARATORS.as_slice(), std::slice::from_ref);
-    let other = if first_fits && !is_list { None } else { other_layout(sample, separators, is_list, shape)? };
+    let other =
+        if first_fits && !is_single_column { None } else { other_layout(sample, separators, is_single_column, shape)? };
     let mut layout = match other {
         Some(layout) => layout,
         None => Layout { separator: first?, ..Layout::default() },
     };
+
     let records = sample.below(layout.title_lines, shape)?.records(layout.separator);
     let margins = records.iter().map(|row| row.fields.iter().take_while(|field| field.is_empty()).count());
     let margin = margins.min().unwrap_or(0);
-    // Earlier releases stored one empty column under the name "" if another column was the key.
-    let is_kept = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && other.is_none();
-    layout.margin = if is_kept { 0 } else { margin };
+    // Earlier releases stored a single empty column under the name "" if another column was the key. Keep doing so, for
+    // compatibility.
+    let keeps_margin = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && other.is_none();
+    layout.margin = if keeps_margin { 0 } else { margin };
     if other.is_none() && !first_fits {
         layout.unnamed_columns = unnamed_columns(&records, shape);
     }
@@ -190,17 +198,17 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Res
     Ok(layout)
 }
 
-/// How many columns right of the last name have values. The header of a CSV file must have empty fields for them, because
-/// a row that is longer than its header may have an unquoted separator.
+/// How many columns right of the last name have values. The header of a CSV file must have empty fields for them,
+/// because a row that is longer than its header may have an unquoted separator.
 fn unnamed_columns(records: &[Record], shape: &Shape) -> usize {
     let Some((header, rows)) = records.split_first() else { return 0 };
     let widest = rows.iter().map(Record::width).max().unwrap_or(0);
     let is_aligned = shape.sheet.is_some() || rows.iter().all(|row| row.fields.len() == header.fields.len());
-    let is_mostly_named = header.is_names() && header.filled() * 2 > widest;
+    let is_mostly_named = header.could_be_header() && header.filled() * 2 > widest;
     if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
 }
 
-/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last of them and
+/// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last such line and
 /// the line below it could be the header.
 pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<u32> {
     let mut rest = sample;
@@ -218,10 +226,15 @@ pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -
         rest = next;
         lines += 1;
     }
-    let Some((above_last, last)) = comments.last().copied().filter(|_| !rest.text.is_empty()) else { return Ok(0) };
+
+    let Some((above_last, last)) = comments.last().copied() else { return Ok(0) };
+    if rest.text.is_empty() {
+        return Ok(0);
+    }
     let Some(separator) = separator.or_else(|| table::separator_of(rest.text, rest.line).ok()) else { return Ok(0) };
     let records = rest.records(separator);
     let Some((first, rows)) = records.split_first() else { return Ok(0) };
+
     let comments: Vec<_> = comments.iter().filter_map(|(_, line)| line.records(separator).into_iter().next()).collect();
     match header_among(&comments, first, rows, shape.key.as_deref()) {
         Some(HeaderAt::Top) => Ok(0),
@@ -245,24 +258,27 @@ enum HeaderAt {
     Below,
 }
 
-/// `marked` are the lines that begin with `#`, and `first` is the row below them. None if it is uncertain.
+/// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin with `#`, and `first`
+/// is the row below them.
 fn header_among(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderAt> {
     let Some((last, earlier)) = marked.split_last() else { return Some(HeaderAt::Below) };
     let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
     let is_as_wide = |line: &Record| first.fits(line.width());
     let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
     let is_sentence = |line: &Record| begins_as_text(line) && line.is_prose() && !first.is_prose();
+
     if has_key(first) && !marked.iter().any(has_key) {
         return Some(HeaderAt::Below);
     }
-    // Such as `#rgb,name` above `#f00,red`: the mark belongs to a name and to keys.
+    // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
     let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
     if are_rows && marked.first().is_some_and(|top| !begins_as_text(top) || !earlier.is_empty()) {
         return Some(HeaderAt::Top);
     }
-    if !is_as_wide(last) || is_sentence(last) && first.is_names() {
+    if !is_as_wide(last) || is_sentence(last) && first.could_be_header() {
         return Some(HeaderAt::Below);
     }
+
     if first.width() == 1 {
         return match (is_number(first.field(0)) || has_key(last), earlier.is_empty()) {
             (true, _) => Some(HeaderAt::LastComment),
@@ -270,7 +286,8 @@ fn header_among(marked: &[Record], first: &Record, rows: &[Record], key: Option<
             (false, true) => None,
         };
     }
-    let is_header = has_key(last) || !first.is_names() || earlier.is_empty() && !first.heads_numbers(rows);
+
+    let is_header = has_key(last) || !first.could_be_header() || earlier.is_empty() && !first.has_numeric_column(rows);
     is_header.then_some(HeaderAt::LastComment)
 }
 
@@ -282,13 +299,20 @@ fn first_fits(records: &[Record]) -> bool {
     gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
 }
 
-/// The layout of a file whose first row does not fit, or has one column (`is_list`).
-fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Shape) -> io::Result<Option<Layout>> {
-    let header = if shape.skip_lines.is_none() { header_below(sample, separators, is_list, shape)? } else { None };
+/// The layout of a file whose first row does not fit, or has one column (`is_single_column`).
+fn other_layout(
+    sample: Sample<'_>,
+    separators: &[u8],
+    is_single_column: bool,
+    shape: &Shape,
+) -> io::Result<Option<Layout>> {
+    let header =
+        if shape.skip_lines.is_none() { header_below(sample, separators, is_single_column, shape)? } else { None };
     if let Some(Candidate { layout, is_certain: true }) = header {
         return Ok(Some(layout));
     }
-    // In a sheet every name stands above its own column.
+
+    // Check for a header that lacks its first name. A sheet cannot have one, because each name is above its own column.
     for separator in separators.iter().copied().filter(|_| shape.sheet.is_none()) {
         let records = sample.records(separator);
         let Some((names, rows)) = records.split_first() else { continue };
@@ -296,6 +320,7 @@ fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
         if rows.len() < 2 || !rows.iter().all(|row| row.fields.len() == count + 1) {
             continue;
         }
+
         if has_row_names(names, rows, separator) {
             return Ok(Some(Layout { separator, lacks_first_name: true, ..Layout::default() }));
         }
@@ -303,12 +328,13 @@ fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
             let line = sample.line;
             let fields = count + 1;
             return Err(refused(format!(
-                "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or put \
-                 quotes around values that contain {}; {SKIP_ADVICE}",
+                "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or \
+                 put quotes around values that contain {}; {SKIP_ADVICE}",
                 table::shown(separator)
             )));
         }
     }
+
     let Some(Candidate { layout, .. }) = header else { return Ok(None) };
     let first = sample.line;
     let line = sample.line + u64::from(layout.title_lines);
@@ -319,15 +345,20 @@ fn other_layout(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
     )))
 }
 
-/// A row of names that the rows below it fit.
+/// A possible header: a row of names whose width matches the rows below it.
 #[derive(Clone, Copy)]
 struct Candidate {
     layout: Layout,
     is_certain: bool,
 }
 
-/// The first candidate below the first row.
-fn header_below(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Shape) -> io::Result<Option<Candidate>> {
+/// Finds the first possible header below the first row.
+fn header_below(
+    sample: Sample<'_>,
+    separators: &[u8],
+    is_single_column: bool,
+    shape: &Shape,
+) -> io::Result<Option<Candidate>> {
     let mut above = Vec::new();
     let mut rest = sample;
     for title_lines in 1..=TITLE_LINES_MAX {
@@ -335,13 +366,15 @@ fn header_below(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
         let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
         above.push(Sample { text, is_whole: true, ..rest });
         rest = next;
+
         let first = rest.text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
         if first.iter().all(|byte| byte.is_ascii_whitespace() || separators.contains(byte)) {
             continue;
         }
+
         let mut found = separators.iter().filter_map(|separator| {
             let widths: Vec<_> = above.iter().map(|line| filled(*line, *separator)).collect();
-            let is_certain = judge(&widths, &rest.records(*separator), is_list)?;
+            let is_certain = header_certainty(&widths, &rest.records(*separator), is_single_column)?;
             Some(Candidate { layout: Layout { separator: *separator, title_lines, ..Layout::default() }, is_certain })
         });
         if let Some(candidate) = found.next() {
@@ -351,40 +384,43 @@ fn header_below(sample: Sample<'_>, separators: &[u8], is_list: bool, shape: &Sh
     Ok(None)
 }
 
-/// The fields with text in one line. A line with stray quotes is one text.
+/// Counts the non-empty fields of one line. A line with stray quotes counts as one field.
 fn filled(line: Sample<'_>, separator: u8) -> usize {
     line.records(separator).first().map_or_else(|| usize::from(line.text.contains(&b'"')), Record::filled)
 }
 
-/// None if the first record is no candidate, else whether it is certainly the header. `above` has the filled fields of each
-/// line above it.
-fn judge(above: &[usize], records: &[Record], is_list: bool) -> Option<bool> {
+/// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly, and `None` if not.
+/// `above` has the number of non-empty fields of each line above it.
+fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
     let names = header.filled();
     let fitting = rows.iter().filter(|row| row.fits(width)).count();
     let titles = above.iter().filter(|filled| **filled > 0).count();
-    if !header.is_names() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {
+    if !header.could_be_header() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {
         return None;
     }
-    let is_most = records.len() >= titles;
-    let has_numbers = header.heads_numbers(rows);
-    if is_list && (!is_most || header.is_prose() && !has_numbers) {
+
+    let outnumbers_titles = records.len() >= titles;
+    let has_numbers = header.has_numeric_column(rows);
+    if is_single_column && (!outnumbers_titles || header.is_prose() && !has_numbers) {
         return None;
     }
     // A line of the same width above it may be the real header.
     if above.contains(&names) {
-        return is_most.then_some(false);
+        return outnumbers_titles.then_some(false);
     }
+
     let is_narrower = above.iter().all(|filled| filled * 2 <= names && filled + 2 <= names);
-    let is_set_off = above.last() == Some(&0) && above.iter().all(|filled| *filled < names);
-    let is_named = |at: &usize| !header.field(*at).is_empty();
-    let repeats = rows.iter().any(|row| (0..width).filter(is_named).any(|at| row.field(at) == header.field(at)));
+    let follows_blank_line = above.last() == Some(&0) && above.iter().all(|filled| *filled < names);
+    let is_named = |index: &usize| !header.field(*index).is_empty();
+    let repeats =
+        rows.iter().any(|row| (0..width).filter(is_named).any(|index| row.field(index) == header.field(index)));
     let has_rival = (0..rows.len())
-        .filter_map(|at| rows.get(at..)?.split_first())
-        .any(|(row, below)| below.len() > 2 && row.is_names() && row.heads_numbers(below));
-    let is_certain = has_numbers || (is_narrower || is_set_off) && !header.is_prose() && !repeats && !has_rival;
-    (is_certain || is_most).then_some(is_certain)
+        .filter_map(|index| rows.get(index..)?.split_first())
+        .any(|(row, below)| below.len() > 2 && row.could_be_header() && row.has_numeric_column(below));
+    let is_certain = has_numbers || (is_narrower || follows_blank_line) && !header.is_prose() && !repeats && !has_rival;
+    (is_certain || outnumbers_titles).then_some(is_certain)
 }
 
 /// Whether the extra field of each row is certainly a row name in front, and not the result of an unquoted separator.
@@ -393,12 +429,14 @@ fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
     let is_rising = numbers.is_some_and(|numbers| numbers.is_sorted_by(|a, b| a < b));
     let is_distinct = rows.iter().map(|row| row.field(0)).collect::<BTreeSet<_>>().len() == rows.len();
     let is_quoted = names.begins_quoted && rows.iter().all(|row| row.begins_quoted);
-    let has_points = rows.iter().flat_map(|row| &row.fields).any(|field| field.contains('.') && is_number(field));
-    let is_split = |at: usize| {
-        rows.iter().all(|row| row.field(at).parse::<i64>().is_ok() && row.field(at + 1).parse::<u64>().is_ok())
+    let has_decimal_points =
+        rows.iter().flat_map(|row| &row.fields).any(|field| field.contains('.') && is_number(field));
+    let is_split = |index: usize| {
+        rows.iter().all(|row| row.field(index).parse::<i64>().is_ok() && row.field(index + 1).parse::<u64>().is_ok())
     };
     let count = names.fields.len();
-    let may_be_decimal = separator == b',' && !has_points && (usize::from(is_quoted)..count).any(is_split);
+    let may_be_decimal = separator == b',' && !has_decimal_points && (usize::from(is_quoted)..count).any(is_split);
+
     if names.filled() < count || !is_distinct {
         false
     } else if is_quoted {

@@ -26,7 +26,7 @@ const IMPORT_COLUMNS_MAX: usize = 1024;
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// A file is refused if fewer than one in this many of its rows can be stored.
-const ONE_ROW_IN: u64 = 10;
+const ROWS_PER_VALID_ROW_MAX: u64 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -42,7 +42,8 @@ impl Format {
     pub fn by_name(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
-            // These are refused by their content, with advice. Many programs give plain text such a name.
+            // Many programs give plain text these extensions. Real files of these formats are refused later by their
+            // content, with advice.
             "xls" | "xlsb" | "ods" => Some(Self::Csv),
             "ndjson" | "jsonl" | "json" | "geojson" => Some(Self::Ndjson),
             _ => None,
@@ -66,32 +67,32 @@ impl Format {
 #[derive(Debug, Clone)]
 pub struct Shape {
     pub format: Format,
-    /// The field whose text is the key, several with commas between them, or `:row`. `results[].id` also names the array
-    /// with the rows. Without it CSV takes the first column, and JSON values are those of an export.
+    /// The field that holds the key, a comma-separated list of fields, or `:row`. `results[].id` also names the array
+    /// with the rows. By default CSV uses the first column, and JSON is read as a Ringfort export.
     pub key: Option<String>,
     pub encoding: Option<Encoding>,
     pub separator: Option<u8>,
-    /// The sheet of a workbook. Without it, the first visible sheet that has data.
+    /// The sheet of a workbook. The default is the first visible sheet that has data.
     pub sheet: Option<String>,
-    /// Lines above the header. Without it, title lines are skipped where they are certain.
+    /// The number of lines above the header. By default, title lines are skipped if they are unambiguous.
     pub skip_lines: Option<u32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     pub key: Key,
-    /// Several if an export had concurrent values, and empty if all have expired.
+    /// The key's values: several if an export had siblings, and none if all have expired.
     pub values: Vec<Action>,
 }
 
 /// The column (CSV: the field; JSON: the character; from 1) and the reason why a row is not stored.
-pub type Wrong = (u64, String);
+pub type Rejection = (u64, String);
 
 #[derive(Debug)]
 pub struct Row {
     /// The row's first line, from 1 and counting the header.
     pub line: u64,
-    pub entry: Result<Entry, Wrong>,
+    pub entry: Result<Entry, Rejection>,
 }
 
 /// Reads a file row by row.
@@ -101,7 +102,7 @@ pub struct Rows<R> {
     now_ms: u64,
     /// The definition of the bucket that an export came from.
     definition: Option<exported::Origin>,
-    /// Lines that were skipped before JSON values, whose reader counts from 1.
+    /// The lines skipped before the JSON values. They are added to the JSON reader's line numbers, which start at 1.
     skipped: u64,
     /// Rows so far, including rejected ones.
     count: u64,
@@ -117,7 +118,7 @@ enum Source<R> {
 struct Header {
     columns: Vec<String>,
     key: Vec<KeyPart>,
-    /// What the report says about the layout.
+    /// Notes about the layout, for the report.
     notes: Vec<String>,
     layout: Layout,
     /// The file begins with comment lines, so more of them may stand between its rows.
@@ -128,7 +129,7 @@ struct Header {
     /// aligned.
     fields: Option<usize>,
     /// The file has a byte order mark, as spreadsheets write it, so `="007"` means the text 007.
-    is_marked: bool,
+    has_bom: bool,
 }
 
 impl<R: Read> Rows<R> {
@@ -150,7 +151,7 @@ impl<R: Read> Rows<R> {
         Ok(Self { source, now_ms, definition: None, skipped: skipped.into(), count: 0 })
     }
 
-    /// What the report says about the layout, and about the rows so far.
+    /// Notes for the report about the layout, and about the rows read so far.
     pub fn notes(&self) -> Vec<String> {
         let Source::Table { header, totals, .. } = &self.source else { return Vec::new() };
         header.notes.iter().cloned().chain(totals.notes()).collect()
@@ -177,14 +178,15 @@ impl<R: Read> Rows<R> {
         };
         let Some(table::Row { line, is_too_long }) = read else { return Ok(None) };
         self.count += 1;
+
         let entry = match &mut self.source {
             _ if is_too_long => {
                 let is_exported = matches!(self.source, Source::Exported { .. });
                 let mib = if is_exported { EXPORTED_LINE_BYTES_MAX } else { IMPORT_ROW_BYTES_MAX } >> 20;
                 Err((1, format!("the row has more than {mib} MiB; is a line end or a closing quote missing?")))
             }
-            Source::Table { table, header, .. } => row_of(header, table.fields(), self.count),
-            Source::Keyed { values, key } => keyed(key, values.text(), self.count),
+            Source::Table { table, header, .. } => table_entry(header, table.fields(), self.count),
+            Source::Keyed { values, key } => keyed_entry(key, values.text(), self.count),
             Source::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
                     exported::check_first(values.text())?;
@@ -217,7 +219,7 @@ impl<R: Read> Rows<R> {
 /// The text of a file, and how many lines above JSON values were skipped.
 pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>, u32)> {
     let mut text = Text::open(from, shape.encoding)?;
-    let skipped = shape.skip_lines.filter(|_| shape.format == Format::Ndjson).unwrap_or(0);
+    let skipped = if shape.format == Format::Ndjson { shape.skip_lines.unwrap_or(0) } else { 0 };
     layout::skip_lines(&mut text, skipped, shape)?;
     text.sample()?;
     Ok((text, skipped))
@@ -247,7 +249,7 @@ fn next_data_row(
     Ok(None)
 }
 
-fn within_limits(entry: Entry) -> Result<Entry, Wrong> {
+fn within_limits(entry: Entry) -> Result<Entry, Rejection> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
         Action::Delete | Action::Patch(_) => 0,
@@ -266,7 +268,9 @@ pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<St
     match rows - rejected {
         0 if rows == 1 => Some(String::new()),
         0 => Some(format!("; the other {} rows cannot be stored either{advice}", rows.checked_sub(1)?)),
-        fit if fit * ONE_ROW_IN < rows => Some(format!("; only {fit} of {rows} rows could be stored{advice}")),
+        fit if fit * ROWS_PER_VALID_ROW_MAX < rows => {
+            Some(format!("; only {fit} of {rows} rows could be stored{advice}"))
+        }
         _ => None,
     }
 }
@@ -277,16 +281,19 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
     layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
     let separator = shape.separator.or(named);
-    let (begin, is_whole) = text.sample()?;
-    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + 1 };
+
+    let (head, is_whole) = text.sample()?;
+    let sample = Sample { text: head, is_whole, line: u64::from(skipped) + 1 };
     let comments = if shape.skip_lines.is_none() { layout::comment_lines(sample, separator, shape)? } else { 0 };
     layout::skip_lines(&mut text, comments, shape)?;
-    let (begin, is_whole) = text.sample()?;
-    let sample = Sample { text: begin, is_whole, line: u64::from(skipped) + u64::from(comments) + 1 };
+
+    let (head, is_whole) = text.sample()?;
+    let sample = Sample { text: head, is_whole, line: u64::from(skipped) + u64::from(comments) + 1 };
     let layout = layout::find(sample, separator, shape)?;
     let line = sample.line + u64::from(layout.title_lines);
     layout::skip_lines(&mut text, layout.title_lines, shape)?;
-    let is_marked = text.is_marked();
+
+    let has_bom = text.has_bom();
     let mut table = match shape.sheet {
         Some(_) => Table::of_sheet(text, line),
         None => Table::with_header(text, layout.separator, line)?,
@@ -296,14 +303,16 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
             "line {line}: the first row must have the names of the columns, and there is none"
         )));
     }
-    let name = |name: &str| if is_marked { shown(name) } else { name.to_owned() };
+
+    let name = |name: &str| if has_bom { displayed_text(name) } else { name.to_owned() };
     let unnamed = layout.lacks_first_name.then(String::new);
     let mut columns: Vec<String> =
         unnamed.into_iter().chain(table.fields().iter().skip(layout.margin).map(name)).collect();
-    // Columns that were used once and emptied.
+    // Drop trailing unnamed columns, which spreadsheets write for cells that were once used.
     while columns.last().is_some_and(String::is_empty) {
         columns.pop();
     }
+
     let mut notes = Vec::new();
     if layout.title_lines + comments > 0 {
         notes.push(format!("line {line} is the header; the text above it was skipped"));
@@ -316,11 +325,12 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     if layout.unnamed_columns > 0 {
         let first = columns.len() + 1;
         notes.push(format!(
-            "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other names \
-             stand above their values"
+            "the header has no name for column {first}, so it is stored as `column_{first}`; check that the other \
+             names stand above their values"
         ));
         columns.extend((first..first + layout.unnamed_columns).map(|number| format!("column_{number}")));
     }
+
     check_size(&columns)?;
     notes.extend(columns::make_distinct(&mut columns));
     check_header(&columns)?;
@@ -338,14 +348,14 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
     }
 
     let may_guess = shape.skip_lines.is_none();
-    let header = Header { columns, key, notes, layout, has_comments: comments > 0, may_guess, fields, is_marked };
+    let header = Header { columns, key, notes, layout, has_comments: comments > 0, may_guess, fields, has_bom };
     Ok(Source::Table { table, header, totals: Box::default() })
 }
 
 /// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
 fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
-    let Some((first, behind)) = text.split_at_checked(4) else { return (None, 0) };
-    match (first.eq_ignore_ascii_case(b"sep="), behind) {
+    let Some((first, after)) = text.split_at_checked(4) else { return (None, 0) };
+    match (first.eq_ignore_ascii_case(b"sep="), after) {
         (true, [separator, b'\r', b'\n', ..]) => (Some(*separator), 7),
         (true, [separator, b'\n', ..]) => (Some(*separator), 6),
         _ => (None, 0),
@@ -367,52 +377,59 @@ fn check_size(columns: &[String]) -> io::Result<()> {
 /// Fails if the columns exceed the limits or repeat a name.
 pub fn check_header(columns: &[String]) -> io::Result<()> {
     check_size(columns)?;
-    let mut places = BTreeMap::new();
+    let mut index_by_name = BTreeMap::new();
     for (at, column) in columns.iter().enumerate() {
-        if let Some(before) = places.insert(column, at) {
+        if let Some(before) = index_by_name.insert(column, at) {
             let first = before + 1;
             let second = at + 1;
-            let same = format!("columns {first} and {second} of the header row have the same name, `{column}`");
-            return Err(refused(format!("{same}; {SKIP_ADVICE}")));
+            let duplicate = format!("columns {first} and {second} of the header row have the same name, `{column}`");
+            return Err(refused(format!("{duplicate}; {SKIP_ADVICE}")));
         }
     }
     Ok(())
 }
 
 /// A row as one JSON object of strings in header order.
-fn row_of(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Wrong> {
+fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Rejection> {
     let columns = &header.columns;
     let margin = header.layout.margin;
     let width = margin + columns.len();
-    let misfit = |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
+    let width_mismatch =
+        |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));
     let has_text = |at: &usize| fields.get(*at).is_some_and(|field| !field.is_empty());
     if fields.len() < width {
-        return Err(misfit(fields.len()));
+        return Err(width_mismatch(fields.len()));
     }
-    // Such as a remark beside a table. A row that is longer than the header row may have an unquoted separator.
+
+    // Keep a few values right of the last named column, such as a remark. But reject a row with more fields than the
+    // header row, because it may have an unquoted separator.
     let unnamed: Vec<_> =
         (width..fields.len()).filter(has_text).map(|at| (at, format!("column_{}", at - margin + 1))).collect();
     let is_aligned = header.fields.is_none_or(|count| count == fields.len());
     let are_few = columns.len() >= unnamed.len().max(2) && !unnamed.iter().any(|(_, name)| columns.contains(name));
-    if let Some((at, _)) = unnamed.first().filter(|_| !is_aligned || !are_few) {
-        return Err(misfit(*at));
+    if let Some((at, _)) = unnamed.first()
+        && (!is_aligned || !are_few)
+    {
+        return Err(width_mismatch(*at));
     }
     if let Some(at) = (0..margin).find(has_text) {
         return Err((to_u64(at) + 1, "the header has no name for this column".to_owned()));
     }
-    let text = |field: &str| if header.is_marked { shown(field) } else { field.to_owned() };
+
+    let text = |field: &str| if header.has_bom { displayed_text(field) } else { field.to_owned() };
     let mut body = vec![b'{'];
-    let beside = unnamed.iter().filter_map(|(at, name)| Some((name, fields.get(*at)?)));
-    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).chain(beside).enumerate() {
-        let wrong = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
+    let extra_fields = unnamed.iter().filter_map(|(at, name)| Some((name, fields.get(*at)?)));
+    for (at, (column, field)) in columns.iter().zip(fields.iter().skip(margin)).chain(extra_fields).enumerate() {
+        let reject = |error: serde_json::Error| (to_u64(margin + at) + 1, error.to_string());
         if at > 0 {
             body.push(b',');
         }
-        serde_json::to_writer(&mut body, column).map_err(wrong)?;
+        serde_json::to_writer(&mut body, column).map_err(reject)?;
         body.push(b':');
-        serde_json::to_writer(&mut body, &text(field)).map_err(wrong)?;
+        serde_json::to_writer(&mut body, &text(field)).map_err(reject)?;
     }
     body.push(b'}');
+
     let part = |part: &KeyPart| match part {
         KeyPart::Column(at) => text(fields.get(margin + at).unwrap_or_default()),
         KeyPart::RowNumber => number.to_string(),
@@ -424,7 +441,7 @@ fn row_of(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Wrong>
 }
 
 /// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
-fn shown(field: &str) -> String {
+fn displayed_text(field: &str) -> String {
     let text = field.strip_prefix("=\"").and_then(|field| field.strip_suffix('"'));
     text.map_or_else(|| field.to_owned(), |text| text.replace("\"&\"", "").replace("\"\"", "\""))
 }
@@ -433,13 +450,14 @@ pub fn json(body: Vec<u8>) -> Action {
     Action::Put { content_type: "application/json".to_owned(), body: Blob(body.into()), ttl_ms: None }
 }
 
-/// A JSON value with its key in a field: stored byte for byte.
-fn keyed(key: &str, text: &[u8], number: u64) -> Result<Entry, Wrong> {
+/// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for byte.
+fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
     let key = key_of(&fields_of(text)?, key, number).map_err(|reason| (1, reason))?;
     Ok(Entry { key, values: vec![json(text.to_vec())] })
 }
 
-/// The key of the JSON row with this number. `key` names one field, or else several with commas between them.
+/// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. `number` is the value of
+/// `:row`.
 pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
     let part = |name: &str| match find(fields, name) {
         Some(value) => scalar(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
@@ -456,7 +474,7 @@ pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
-pub fn fields_of(text: &[u8]) -> Result<JsonFields<'_>, Wrong> {
+pub fn fields_of(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
     serde_json::from_slice(text).map_err(|error| {
         let what = if error.is_data() { "not a JSON object" } else { "not JSON" };
         (to_u64(error.column()).max(1), format!("{what}: {error}"))
@@ -472,7 +490,8 @@ fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
     find(&serde_json::from_str(fields.get(name)?.get()).ok()?, rest)
 }
 
-/// A text or number as a key. MongoDB writes its own types as objects: `{"$oid": "…"}`.
+/// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its types, such as `{"$oid":
+/// "…"}`.
 fn scalar(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),

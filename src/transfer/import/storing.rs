@@ -1,4 +1,4 @@
-//! Writes the entries of a file to their owners, throttled by the disk and the index.
+//! Writes the entries of a file to their replicas, throttled by the disk and the storage index.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use ringfort_runtime::lease::LeaseWatch;
 /// Errors an import lists; further ones are only counted.
 const IMPORT_ERRORS_MAX: usize = 100;
 
-/// What an object stores for a sibling beside its bytes: the dot, the stamp and the operation.
+/// The overhead of a sibling in a stored object: the dot, the stamp and the operation.
 const SIBLING_BYTES: usize = 160;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
@@ -37,25 +37,26 @@ pub struct Progress {
     to: mpsc::Sender<ImportProgress>,
     done: u64,
     rows: u64,
-    told: Instant,
+    reported_at: Instant,
 }
 
 impl Progress {
     pub fn new(to: mpsc::Sender<ImportProgress>, rows: u64) -> Self {
-        Self { to, done: 0, rows, told: time::mono() }
+        Self { to, done: 0, rows, reported_at: time::mono() }
     }
 
     /// Counts a row. Fails if the receiver is gone, which ends the import.
     fn step(&mut self, in_flight: usize) -> Result<(), NodeError> {
         self.done += 1;
-        if self.told.elapsed() < PROGRESS_EVERY {
+        if self.reported_at.elapsed() < PROGRESS_EVERY {
             return Ok(());
         }
-        self.told = time::mono();
+
+        self.reported_at = time::mono();
         let done = self.done.saturating_sub(in_flight as u64);
         match self.to.try_send(ImportProgress::Progress { done, rows: self.rows }) {
             Err(mpsc::error::TrySendError::Closed(_)) => Err(NodeError::Unknown),
-            // The next event has newer numbers.
+            // An event may be dropped if the channel is full, because the next one has newer numbers.
             Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => Ok(()),
         }
     }
@@ -66,9 +67,9 @@ pub struct Storing {
     kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
-    /// The pending writes, with their lines and weights.
+    /// The pending writes, each with its line number and its weight, which counts against [`IMPORT_BYTES_IN_FLIGHT`].
     in_flight: VecDeque<(u64, usize, RowWrite)>,
-    /// The sum of those weights.
+    /// The total weight of `in_flight`.
     weight: usize,
     report: ImportReport,
     progress: Progress,
@@ -87,17 +88,17 @@ impl Storing {
 
     /// Waits for all pending writes.
     pub fn finish(mut self) -> Result<ImportReport, NodeError> {
-        self.wait_until(0)?;
+        self.drain_to(0)?;
         Ok(self.report)
     }
 
     pub fn flush(&mut self) -> Result<(), NodeError> {
-        self.wait_until(0)
+        self.drain_to(0)
     }
 
     /// Waits for pending writes, then switches to another bucket.
-    pub fn turn_to(&mut self, bucket: Bucket) -> Result<(), NodeError> {
-        self.wait_until(0)?;
+    pub fn switch_bucket(&mut self, bucket: Bucket) -> Result<(), NodeError> {
+        self.drain_to(0)?;
         self.bucket = bucket;
         Ok(())
     }
@@ -106,7 +107,7 @@ impl Storing {
     pub fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         self.report.rejected += 1;
-        self.list(error, text())
+        self.report_error(error, text())
     }
 
     /// Counts a row whose key a later row repeats.
@@ -114,29 +115,30 @@ impl Storing {
         self.count()?;
         self.report.replaced += 1;
         let reason = format!("line {last} has the same key, and the last one counts");
-        self.list(RowError { line, column: 1, reason }, text())
+        self.report_error(RowError { line, column: 1, reason }, text())
     }
 
     /// Stores a row of an import, within the limits of a write.
     pub fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
-        match self.fitted(entry) {
+        match self.normalize(entry) {
             Ok((entry, None)) => self.store_values(line, entry),
             Ok((_, Some(reason))) | Err(reason) => self.reject(line, reason, text()),
         }
     }
 
-    /// Stores a row of a backup, even one that only a merge can produce.
-    pub fn restored(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
+    /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas can produce such
+    /// rows.
+    pub fn restore_entry(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
         self.count()?;
         let key = entry.key.clone();
-        match self.fitted(entry) {
+        match self.normalize(entry) {
             // A normal write would collapse two equal siblings into one.
             Ok((entry, None)) if entry.values.len() <= 1 => self.store_values(line, entry),
             Ok((entry, _)) => {
                 let bytes = entry.values.iter().map(stored_bytes).sum::<usize>();
                 let row = self.kv.put_merged_row(&self.bucket, &entry.key, entry.values, self.existing);
-                self.started(line, bytes + row.weight(&Action::Delete), row)
+                self.track_write(line, bytes + row.weight(&Action::Delete), row)
             }
             Err(reason) => {
                 let reason = format!("key `{}` of bucket `{bucket}`: {reason}", key.as_bytes().escape_ascii());
@@ -154,17 +156,19 @@ impl Storing {
         if values.len() == 0 {
             return self.store(line, &key, first, self.existing);
         }
-        self.wait_until(0)?;
+
+        self.drain_to(0)?;
         let unchanged = self.report.unchanged;
         self.store(line, &key, first, self.existing)?;
-        self.wait_until(0)?;
+        self.drain_to(0)?;
         if self.existing == ExistingRow::Keep && self.report.unchanged > unchanged {
             return Ok(());
         }
+
         let ImportReport { stored, changed, unchanged, .. } = self.report;
         for value in values {
             self.store(line, &key, value, ExistingRow::Beside)?;
-            self.wait_until(0)?;
+            self.drain_to(0)?;
         }
         // All siblings count as one row.
         (self.report.stored, self.report.changed, self.report.unchanged) = (stored, changed, unchanged);
@@ -173,7 +177,7 @@ impl Storing {
 
     /// Normalizes a row to what its bucket would return, so that a second import finds it unchanged. Also returns the
     /// write limit that it exceeds, if any. Fails if the bucket cannot hold it at all.
-    fn fitted(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
+    fn normalize(&self, mut entry: Entry) -> Result<(Entry, Option<String>), String> {
         let kind = self.bucket.definition.kind;
         let count = entry.values.len();
         if count > 1 && kind != Kind::Siblings {
@@ -182,23 +186,25 @@ impl Storing {
                 kind.name()
             ));
         }
-        let excess = match (kind, entry.values.as_mut_slice()) {
+
+        let exceeded_limit = match (kind, entry.values.as_mut_slice()) {
             (Kind::Strong | Kind::Register, [Action::Put { ttl_ms: Some(_), .. }]) => {
                 return Err(format!("the value expires, but {NO_TTL}"));
             }
-            (Kind::Map, [record]) => self.fit_record(record)?,
-            (Kind::Siblings, siblings) => excess_of(siblings),
+            (Kind::Map, [record]) => self.normalize_record(record)?,
+            (Kind::Siblings, siblings) => exceeded_sibling_limit(siblings),
             _ => None,
         };
-        Ok((entry, excess))
+        Ok((entry, exceeded_limit))
     }
 
-    fn fit_record(&self, record: &mut Action) -> Result<Option<String>, String> {
+    fn normalize_record(&self, record: &mut Action) -> Result<Option<String>, String> {
         let Action::Put { content_type, body, ttl_ms } = record else { return Ok(None) };
         let view = self.kv.view();
         if let Some(why) = ttl_ms.and_then(|_| view.state.why_no_ttl(self.bucket.id)) {
             return Err(format!("the value expires, but {why}"));
         }
+
         let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
         // The limits apply separately to the merged fields and the strong ones.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
@@ -209,6 +215,7 @@ impl Storing {
             }
             None => map::check_put(json.as_bytes()),
         };
+
         map::JSON.clone_into(content_type);
         *body = Blob(json.into_bytes().into());
         Ok(within_limits.err().map(|refusal| refusal.to_string()))
@@ -216,9 +223,10 @@ impl Storing {
 
     fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
         self.report.rejected += 1;
-        self.list(RowError { line, column: 1, reason }, row)
+        self.report_error(RowError { line, column: 1, reason }, row)
     }
 
+    /// Counts a row and reports progress. Waits while the lease is expired.
     pub fn count(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
             lease.check_blocking()?;
@@ -232,43 +240,45 @@ impl Storing {
         let row = loop {
             match self.kv.put_row(&self.bucket, key, action.clone(), existing) {
                 // Our own rows fill the queue: wait for them and go on.
-                Err(NodeError::Busy) if !self.in_flight.is_empty() => self.wait_until(0)?,
-                // The index is behind: wait for it.
+                Err(NodeError::Busy) if !self.in_flight.is_empty() => self.drain_to(0)?,
+                // The storage index lags behind the journal: wait for it to catch up.
                 Err(NodeError::Busy) if time::mono() < deadline => self.kv.wait_for_index(INDEX_WAIT),
                 other => break other,
             }
         };
+
         match row {
-            Ok(row) => self.started(line, row.weight(&action), row),
-            Err(error) => self.ended(line, Err(error)),
+            Ok(row) => self.track_write(line, row.weight(&action), row),
+            Err(error) => self.record_outcome(line, Err(error)),
         }
     }
 
-    fn started(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
+    fn track_write(&mut self, line: u64, weight: usize, row: RowWrite) -> Result<(), NodeError> {
         self.weight += weight;
         self.in_flight.push_back((line, weight, row));
         if self.weight >= IMPORT_BYTES_IN_FLIGHT {
-            self.wait_until(IMPORT_BYTES_IN_FLIGHT / 2)?;
+            self.drain_to(IMPORT_BYTES_IN_FLIGHT / 2)?;
         }
         Ok(())
     }
 
-    /// Waits for the oldest rows until at most `left` weight is in flight.
-    fn wait_until(&mut self, left: usize) -> Result<(), NodeError> {
-        // Two passes, so that retries run concurrently.
+    /// Waits for the oldest rows until at most `weight_max` weight is in flight.
+    fn drain_to(&mut self, weight_max: usize) -> Result<(), NodeError> {
+        // Start all retries before waiting for any of them, so that they run concurrently.
         let mut oldest = Vec::new();
-        while self.weight > left
+        while self.weight > weight_max
             && let Some((line, weight, row)) = self.in_flight.pop_front()
         {
             self.weight -= weight;
             oldest.push((line, row.after_first_try(&self.kv)));
         }
+
         oldest
             .into_iter()
-            .try_for_each(|(line, row)| self.ended(line, row.and_then(|row| row.durable_blocking(&self.kv))))
+            .try_for_each(|(line, row)| self.record_outcome(line, row.and_then(|row| row.durable_blocking(&self.kv))))
     }
 
-    fn ended(&mut self, line: u64, stored: Result<Effect, NodeError>) -> Result<(), NodeError> {
+    fn record_outcome(&mut self, line: u64, stored: Result<Effect, NodeError>) -> Result<(), NodeError> {
         match stored {
             Ok(Effect::Added) => self.report.stored += 1,
             Ok(Effect::Changed) => {
@@ -282,7 +292,7 @@ impl Storing {
         Ok(())
     }
 
-    fn list(&mut self, error: RowError, row: String) -> Result<(), NodeError> {
+    fn report_error(&mut self, error: RowError, row: String) -> Result<(), NodeError> {
         if self.report.errors.len() < IMPORT_ERRORS_MAX {
             self.report.errors.push(error.clone());
         }
@@ -290,7 +300,7 @@ impl Storing {
     }
 }
 
-/// An upper estimate of a value's size in its object.
+/// An upper estimate of a value's size in its stored object.
 fn stored_bytes(value: &Action) -> usize {
     if let Action::Put { content_type, body, .. } = value {
         content_type.len() + body.0.len() + SIBLING_BYTES
@@ -300,13 +310,13 @@ fn stored_bytes(value: &Action) -> usize {
 }
 
 /// Why normal writes could not store these siblings.
-fn excess_of(siblings: &[Action]) -> Option<String> {
+fn exceeded_sibling_limit(siblings: &[Action]) -> Option<String> {
     let count = siblings.len();
     let bytes = siblings.iter().map(stored_bytes).sum::<usize>();
     (count > SIBLINGS_MAX || bytes + KEY_BYTES_MAX > RECORD_BYTES_MAX).then(|| {
         format!(
-            "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} values or {} MiB; \
-             merge them first, or restore a backup",
+            "the key has {count} values of {bytes} bytes side by side, and a write leaves at most {SIBLINGS_MAX} \
+             values or {} MiB; merge them first, or restore a backup",
             RECORD_BYTES_MAX >> 20
         )
     })

@@ -9,10 +9,10 @@ use crate::import::text::refused;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// Sentences in a row that a legend may have beside those that explain a column, such as a copyright.
+/// How many consecutive lines of a legend may be remarks that explain no column, such as a copyright notice.
 const LEGEND_REMARKS_MAX: u8 = 3;
 
-/// Rows of a sample that are compared.
+/// How many rows are examined to detect the separator and the layout.
 pub const SAMPLE_ROWS: usize = 50;
 
 pub struct Table<R> {
@@ -27,8 +27,8 @@ pub struct Table<R> {
     /// `line` counts the rows of a sheet, ignoring line breaks in cells.
     is_sheet: bool,
     /// An empty row lies above the one that was read last.
-    is_set_off: bool,
-    /// `None` outside a legend.
+    follows_blank_line: bool,
+    /// How many more remarks the current legend may have. `None` outside a legend.
     legend_remarks_left: Option<u8>,
     fields: Fields,
 }
@@ -46,13 +46,13 @@ impl Fields {
         self.ends.len()
     }
 
-    pub fn get(&self, at: usize) -> Option<&str> {
-        let begin = at.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied())?;
-        std::str::from_utf8(self.text.get(begin..*self.ends.get(at)?)?).ok()
+    pub fn get(&self, index: usize) -> Option<&str> {
+        let begin = index.checked_sub(1).map_or(Some(0), |before| self.ends.get(before).copied())?;
+        std::str::from_utf8(self.text.get(begin..*self.ends.get(index)?)?).ok()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &str> {
-        (0..self.len()).filter_map(|at| self.get(at))
+        (0..self.len()).filter_map(|index| self.get(index))
     }
 
     pub fn begins_quoted(&self) -> bool {
@@ -97,7 +97,7 @@ impl<R: BufRead> Table<R> {
             after_cr: false,
             is_spaced: false,
             is_sheet: false,
-            is_set_off: false,
+            follows_blank_line: false,
             legend_remarks_left: None,
             fields: Fields::default(),
         }
@@ -111,8 +111,8 @@ impl<R: BufRead> Table<R> {
     /// Like [`Self::new`], starting at the header row, which shows whether a space follows each separator.
     pub fn with_header(mut from: R, separator: u8, line: u64) -> io::Result<Self> {
         let header = from.fill_buf()?.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
-        let mut behind = header.split(|byte| *byte == separator).skip(1).peekable();
-        let is_spaced = behind.peek().is_some() && behind.all(|name| name.starts_with(b" "));
+        let mut later_names = header.split(|byte| *byte == separator).skip(1).peekable();
+        let is_spaced = later_names.peek().is_some() && later_names.all(|name| name.starts_with(b" "));
         Ok(Self { is_spaced, ..Self::new(from, separator, line) })
     }
 
@@ -138,16 +138,16 @@ impl<R: BufRead> Table<R> {
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
                 return Ok(row);
             }
-            self.is_set_off = true;
+            self.follows_blank_line = true;
         }
     }
 
-    /// Whether the row that was read last belongs to a legend. That begins below an empty line with `COLUMN: a sentence`,
-    /// and goes on with such lines and a few other sentences.
+    /// Whether the row that was read last belongs to a legend. A legend begins below an empty line with `COLUMN: a
+    /// sentence`, and continues with such lines and a few other sentences.
     pub fn is_legend(&mut self, columns: usize, is_column: impl Fn(&str) -> bool) -> bool {
-        let is_set_off = std::mem::take(&mut self.is_set_off);
+        let follows_blank_line = std::mem::take(&mut self.follows_blank_line);
         let remarks_left = self.legend_remarks_left.take();
-        if self.fields.len() >= columns || !(is_set_off || remarks_left.is_some()) {
+        if self.fields.len() >= columns || !(follows_blank_line || remarks_left.is_some()) {
             return false;
         }
 
@@ -170,7 +170,8 @@ impl<R: BufRead> Table<R> {
         let mut state = State::Begin;
         let mut is_too_long = false;
         let mut quoted_at = self.line;
-        let mut begins = None;
+        let mut first_line = None;
+
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
@@ -178,16 +179,17 @@ impl<R: BufRead> Table<R> {
                     return Err(refused(format!("line {quoted_at}: a quote is opened and never closed")));
                 }
                 self.fields.end();
-                return Ok(begins.map(|line| Row { line, is_too_long }));
+                return Ok(first_line.map(|line| Row { line, is_too_long }));
             }
+
             let mut used = 0;
-            let mut is_over = false;
+            let mut is_row_complete = false;
             for byte in chunk {
                 used += 1;
                 if std::mem::take(&mut self.after_cr) && *byte == b'\n' {
                     continue;
                 }
-                begins.get_or_insert(self.line);
+                first_line.get_or_insert(self.line);
                 match (state, *byte) {
                     (State::Quoted, b'"') => state = State::Closed,
                     (State::Quoted, byte) => {
@@ -210,7 +212,7 @@ impl<R: BufRead> Table<R> {
                     (_, b'\n' | b'\r') => {
                         self.line += 1;
                         self.after_cr = *byte == b'\r';
-                        is_over = true;
+                        is_row_complete = true;
                         break;
                     }
                     (State::Closed, _) => {
@@ -223,14 +225,15 @@ impl<R: BufRead> Table<R> {
                     }
                 }
             }
+
             self.from.consume(used);
             if self.fields.text.len() > IMPORT_ROW_BYTES_MAX {
                 is_too_long = true;
                 self.fields.clear();
             }
-            if is_over {
+            if is_row_complete {
                 self.fields.end();
-                return Ok(begins.map(|line| Row { line, is_too_long }));
+                return Ok(first_line.map(|line| Row { line, is_too_long }));
             }
         }
     }
@@ -238,8 +241,8 @@ impl<R: BufRead> Table<R> {
 
 /// Detects the separator that splits the header and the rows alike. Fails if several fit, or the first row is a title.
 pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
-    let mut fits: Vec<(u8, usize, bool)> = Vec::new();
-    let mut below_a_title = None;
+    let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
+    let mut columns_below_title = None;
     for separator in SEPARATORS {
         let mut table = Table::new(sample, separator, 1);
         let mut columns = Vec::new();
@@ -252,30 +255,33 @@ pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
         if columns.len() > 1 && !sample.ends_with(b"\n") {
             columns.pop();
         }
+
         match columns.as_slice() {
             [header, rows @ ..] if *header > 1 => {
-                fits.push((separator, *header, rows.iter().all(|columns| columns == header)));
+                candidates.push((separator, *header, rows.iter().all(|columns| columns == header)));
             }
             [_, first, rows @ ..] if *first > 1 && rows.iter().all(|columns| columns == first) => {
-                below_a_title = Some(*first);
+                columns_below_title = Some(*first);
             }
             _ => {}
         }
     }
-    if let (Some(columns), []) = (below_a_title, fits.as_slice()) {
+
+    if let (Some(columns), []) = (columns_below_title, candidates.as_slice()) {
         return Err(refused(format!(
             "line {line} has one column, and the rows below it have {columns}; {SKIP_ADVICE}"
         )));
     }
-    let even: Vec<_> = fits.iter().filter(|(_, _, is_even)| *is_even).collect();
-    match (fits.as_slice(), even.as_slice()) {
+
+    let consistent: Vec<_> = candidates.iter().filter(|(_, _, is_consistent)| *is_consistent).collect();
+    match (candidates.as_slice(), consistent.as_slice()) {
         ([], _) => Ok(b','),
         ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
         (all, _) => {
             let names: Vec<_> =
                 all.iter().map(|(separator, columns, _)| format!("{columns} with {}", shown(*separator))).collect();
-            let question = "say what stands between the columns (`--separator`)";
-            Err(refused(format!("line {line}: the header has {}; {question}", names.join(", "))))
+            let advice = "say what stands between the columns (`--separator`)";
+            Err(refused(format!("line {line}: the header has {}; {advice}", names.join(", "))))
         }
     }
 }

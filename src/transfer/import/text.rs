@@ -9,7 +9,7 @@ use encoding_rs::{Decoder, DecoderResult, UTF_8, UTF_16LE};
 use ringfort_base::compressed;
 
 /// Bytes read and decoded at a time.
-const PIECE_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The upper half of the Western European DOS code page. Spreadsheets use it for "CSV (MS-DOS)", but the Encoding
 /// Standard and `encoding_rs` lack it.
@@ -37,30 +37,32 @@ pub const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
 pub(super) const ZIP_ARCHIVE: &str = "this is a zip archive, not an .xlsx workbook; unpack it first (`unzip`)";
 pub(super) const OTHER_SPREADSHEET: &str =
     "Ringfort does not read .ods or .xlsb; open the file and save it as .xlsx or \"CSV UTF-8\"";
-const WEB_PAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often gives \
-                        such a page";
+const WEB_PAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often \
+                        gives such a page";
 
 /// Signatures of binary files, with advice for each.
-const NO_TEXT: [(&[u8], &str); 2] = [
+const BINARY_SIGNATURES: [(&[u8], &str); 2] = [
     (ZIP_MAGIC, ZIP_ARCHIVE),
     (
         b"\xd0\xcf\x11\xe0",
-        "this is an old workbook (.xls) or one with a password; save it as .xlsx without a password, or as \"CSV UTF-8\"",
+        "this is an old workbook (.xls) or one with a password; save it as .xlsx without a password, or as \
+         \"CSV UTF-8\"",
     ),
 ];
 
-/// The tags that pages begin with. Other names in angle brackets occur in headers, such as `<TICKER>,<DATE>`.
+/// The tags that web pages begin with. Not every tag counts, because some CSV headers look like `<TICKER>,<DATE>`.
 const PAGE_TAGS: [&str; 14] =
     ["html", "head", "body", "meta", "title", "script", "style", "link", "div", "table", "form", "h1", "p", "error"];
 
 /// Whether the first bytes of an unpacked file are those of an HTML or XML page.
 #[must_use]
 pub fn is_web_page(head: &[u8]) -> bool {
-    let mark = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
-    // Without zero bytes, the tags of UTF-16 are ASCII.
-    let letters = head.iter().skip(mark).filter(|byte| **byte != 0).skip_while(|byte| byte.is_ascii_whitespace());
-    let begin: Vec<u8> = letters.take(16).map(u8::to_ascii_lowercase).collect();
-    let Some(tag) = begin.strip_prefix(b"<") else { return false };
+    let bom_len = encoding_rs::Encoding::for_bom(head).map_or(0, |(_, len)| len);
+    // Dropping zero bytes turns UTF-16 tags into ASCII.
+    let letters = head.iter().skip(bom_len).filter(|byte| **byte != 0).skip_while(|byte| byte.is_ascii_whitespace());
+    let prefix: Vec<u8> = letters.take(16).map(u8::to_ascii_lowercase).collect();
+    let Some(tag) = prefix.strip_prefix(b"<") else { return false };
+
     let is_tag = |name: &&str| match tag.strip_prefix(name.as_bytes()) {
         Some([b'>', b',' | b';' | b'\t' | b'|', ..]) => false,
         Some([next, ..]) => *next == b'>' || next.is_ascii_whitespace(),
@@ -72,16 +74,17 @@ pub fn is_web_page(head: &[u8]) -> bool {
 /// A file as UTF-8 text, without its byte order mark.
 pub struct Text<R> {
     from: R,
+    /// `Err` is no failure: it holds the table for code page 850, which `encoding_rs` lacks.
     decoder: Result<Decoder, [char; 128]>,
     /// The file begins with a byte order mark, as spreadsheets write it.
-    is_marked: bool,
+    has_bom: bool,
     raw: Vec<u8>,
-    raw_at: usize,
-    ended: bool,
+    raw_offset: usize,
+    is_input_ended: bool,
     /// The whole file is decoded.
     finished: bool,
     text: Vec<u8>,
-    text_at: usize,
+    text_offset: usize,
     /// The position of the next character to decode, from 1.
     line: u64,
     column: u64,
@@ -93,19 +96,20 @@ impl<R: Read> Text<R> {
         let mut text = Self {
             from,
             decoder: Ok(UTF_8.new_decoder()),
-            is_marked: false,
+            has_bom: false,
             raw: Vec::new(),
-            raw_at: 0,
-            ended: false,
+            raw_offset: 0,
+            is_input_ended: false,
             finished: false,
             text: Vec::new(),
-            text_at: 0,
+            text_offset: 0,
             line: 1,
             column: 1,
         };
-        text.read_piece()?;
-        if let Some((_, what_to_do)) = NO_TEXT.iter().find(|(begin, _)| text.raw.starts_with(begin)) {
-            return Err(refused((*what_to_do).to_owned()));
+
+        text.read_chunk()?;
+        if let Some((_, remedy)) = BINARY_SIGNATURES.iter().find(|(prefix, _)| text.raw.starts_with(prefix)) {
+            return Err(refused((*remedy).to_owned()));
         }
         if let Some(advice) = compressed::advice(&text.raw) {
             return Err(refused(advice));
@@ -113,12 +117,13 @@ impl<R: Read> Text<R> {
         if is_web_page(&text.raw) {
             return Err(refused(WEB_PAGE.to_owned()));
         }
-        text.is_marked = encoding_rs::Encoding::for_bom(&text.raw).is_some();
+
+        text.has_bom = encoding_rs::Encoding::for_bom(&text.raw).is_some();
         // UTF-16LE without a byte order mark: no other text has zeros in these positions.
-        let is_wide = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
+        let is_utf16 = matches!(text.raw.as_slice(), [a, 0, b, 0, ..] if *a != 0 && *b != 0);
         text.decoder = match named {
-            _ if is_wide => Ok(UTF_16LE.new_decoder()),
-            Some(Encoding::CodePage850) if !text.is_marked => {
+            _ if is_utf16 => Ok(UTF_16LE.new_decoder()),
+            Some(Encoding::CodePage850) if !text.has_bom => {
                 let mut letters = CODE_PAGE_850.chars();
                 Err(std::array::from_fn(|_| letters.next().unwrap_or(char::REPLACEMENT_CHARACTER)))
             }
@@ -129,29 +134,30 @@ impl<R: Read> Text<R> {
     }
 
     /// Whether the file begins with a byte order mark.
-    pub fn is_marked(&self) -> bool {
-        self.is_marked
+    pub fn has_bom(&self) -> bool {
+        self.has_bom
     }
 
-    /// The text ahead, and whether the file ends with it. Unlike `fill_buf`, it is not short at the end of a piece.
+    /// The upcoming text, and whether the file ends with it. Unlike `fill_buf`, it appends the next chunk if the
+    /// current one is partly consumed.
     pub fn sample(&mut self) -> io::Result<(&[u8], bool)> {
         self.fill_buf()?;
-        if self.text_at > 0 && !self.finished {
-            let mut rest = self.text.split_off(self.text_at);
+        if self.text_offset > 0 && !self.finished {
+            let mut rest = self.text.split_off(self.text_offset);
             rest.extend_from_slice(self.fill_buf()?);
-            (self.text, self.text_at) = (rest, 0);
+            (self.text, self.text_offset) = (rest, 0);
         }
-        Ok((self.text.get(self.text_at..).unwrap_or_default(), self.finished))
+        Ok((self.text.get(self.text_offset..).unwrap_or_default(), self.finished))
     }
 
-    fn read_piece(&mut self) -> io::Result<()> {
-        self.raw.resize(PIECE_BYTES, 0);
+    fn read_chunk(&mut self) -> io::Result<()> {
+        self.raw.resize(CHUNK_BYTES, 0);
         let mut len = 0;
         // Fill the buffer, because the file type is detected from the first bytes.
         while let Some(free) = self.raw.get_mut(len..).filter(|free| !free.is_empty()) {
             match self.from.read(free) {
                 Ok(0) => {
-                    self.ended = true;
+                    self.is_input_ended = true;
                     break;
                 }
                 Ok(read) => len += read,
@@ -159,15 +165,16 @@ impl<R: Read> Text<R> {
                 Err(error) => return Err(error),
             }
         }
+
         self.raw.truncate(len);
-        self.raw_at = 0;
+        self.raw_offset = 0;
         Ok(())
     }
 
     fn decode(&mut self) -> io::Result<()> {
-        let raw = self.raw.get(self.raw_at..).unwrap_or_default();
-        self.text_at = 0;
-        let wrong = match &mut self.decoder {
+        let raw = self.raw.get(self.raw_offset..).unwrap_or_default();
+        self.text_offset = 0;
+        let malformed = match &mut self.decoder {
             Err(letters) => {
                 self.text.clear();
                 for byte in raw {
@@ -175,29 +182,30 @@ impl<R: Read> Text<R> {
                     let letter = letter.unwrap_or(char::from(*byte));
                     self.text.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
                 }
-                self.raw_at = self.raw.len();
-                self.finished = self.ended;
+                self.raw_offset = self.raw.len();
+                self.finished = self.is_input_ended;
                 None
             }
             Ok(decoder) => {
-                self.text.resize(PIECE_BYTES, 0);
+                self.text.resize(CHUNK_BYTES, 0);
                 let (result, read, written) =
-                    decoder.decode_to_utf8_without_replacement(raw, &mut self.text, self.ended);
-                self.raw_at += read;
+                    decoder.decode_to_utf8_without_replacement(raw, &mut self.text, self.is_input_ended);
+                self.raw_offset += read;
                 self.text.truncate(written);
                 match result {
                     DecoderResult::InputEmpty => {
-                        self.finished = self.ended;
+                        self.finished = self.is_input_ended;
                         None
                     }
                     DecoderResult::OutputFull => None,
-                    DecoderResult::Malformed(bad, behind) => {
-                        let at = read.saturating_sub(usize::from(bad) + usize::from(behind));
+                    DecoderResult::Malformed(invalid_len, read_after) => {
+                        let at = read.saturating_sub(usize::from(invalid_len) + usize::from(read_after));
                         Some((raw.get(at).copied().unwrap_or_default(), decoder.encoding()))
                     }
                 }
             }
         };
+
         for letter in &self.text {
             match letter {
                 b'\n' => (self.line, self.column) = (self.line + 1, 1),
@@ -206,23 +214,24 @@ impl<R: Read> Text<R> {
                 _ => self.column += 1,
             }
         }
-        let Some((byte, encoding)) = wrong else { return Ok(()) };
+
+        let Some((byte, encoding)) = malformed else { return Ok(()) };
         let line = self.line;
         let column = self.column;
         let name = encoding.name();
-        let what_to_do = if encoding == UTF_8 {
-            "save it as \"CSV UTF-8\" or UTF-8, or name its encoding (`--encoding`): files of Windows in Western Europe mostly have \
-             windows-1252, those of DOS cp850"
+        let remedy = if encoding == UTF_8 {
+            "save it as \"CSV UTF-8\" or UTF-8, or name its encoding (`--encoding`): files of Windows in Western \
+             Europe mostly have windows-1252, those of DOS cp850"
         } else {
             "name another encoding (`--encoding`)"
         };
-        Err(refused(format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {what_to_do}")))
+        Err(refused(format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}")))
     }
 }
 
 /// An error about the file's content, which is shown to its sender.
-pub fn refused(sentence: String) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, sentence)
+pub fn refused(message: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 impl<R: Read> Read for Text<R> {
@@ -235,16 +244,16 @@ impl<R: Read> Read for Text<R> {
 
 impl<R: Read> BufRead for Text<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.text_at >= self.text.len() && !self.finished {
-            if self.raw_at >= self.raw.len() && !self.ended {
-                self.read_piece()?;
+        while self.text_offset >= self.text.len() && !self.finished {
+            if self.raw_offset >= self.raw.len() && !self.is_input_ended {
+                self.read_chunk()?;
             }
             self.decode()?;
         }
-        Ok(self.text.get(self.text_at..).unwrap_or_default())
+        Ok(self.text.get(self.text_offset..).unwrap_or_default())
     }
 
     fn consume(&mut self, len: usize) {
-        self.text_at += len;
+        self.text_offset += len;
     }
 }

@@ -1,9 +1,9 @@
-//! Recognises the rows of a table that are no data: totals and comments. The report names them.
+//! Recognises the rows of a table that are not data: totals, comments and repeated headers. The report names them.
 
 use crate::import::table::Fields;
 use ringfort_proto::kv::index::numbers;
 
-/// In lower case, without a colon.
+/// The labels of a total row, in lower case and without a colon.
 const LABELS: [&str; 20] = [
     "total",
     "totals",
@@ -28,16 +28,18 @@ const LABELS: [&str; 20] = [
 ];
 const LABEL_BYTES_MAX: usize = 24;
 
-/// The sums of a table's columns, and the rows that claimed to be such sums.
+/// The running sums of a table's columns, and the rows that the report mentions.
 #[derive(Default)]
 pub struct Totals {
     all: Sums,
     /// The sums of the rows since the last total.
     group: Sums,
-    left_out: Found,
-    stored: Found,
-    comments: Found,
-    headers: Found,
+    /// Rows that were verified as totals, and skipped.
+    left_out: RowTally,
+    /// Rows that have the label of a total, but were read as data.
+    stored: RowTally,
+    comments: RowTally,
+    headers: RowTally,
 }
 
 #[derive(Default)]
@@ -52,39 +54,43 @@ struct Column {
     last: f64,
 }
 
-/// How many rows, and the line and label of the first.
+/// The number of rows of one kind, and the line and label of the first.
 #[derive(Default)]
-struct Found {
+struct RowTally {
     count: u64,
     first: Option<(u64, String)>,
 }
 
 fn numbers(fields: &Fields) -> impl Iterator<Item = (usize, f64)> {
-    fields.iter().enumerate().filter_map(|(at, field)| Some((at, numbers::amount(field)?)))
+    fields.iter().enumerate().filter_map(|(index, field)| Some((index, numbers::amount(field)?)))
 }
 
 impl Sums {
-    fn add(&mut self, at: usize, number: f64) {
-        if self.columns.len() <= at {
-            self.columns.resize(at + 1, Column::default());
+    fn add(&mut self, index: usize, number: f64) {
+        if self.columns.len() <= index {
+            self.columns.resize(index + 1, Column::default());
         }
-        if let Some(column) = self.columns.get_mut(at) {
+        if let Some(column) = self.columns.get_mut(index) {
             *column = Column { sum: column.sum + number, last: number };
         }
     }
 
     /// Whether a field of this row is the sum of its column, to the cent.
-    fn is_in(&self, fields: &Fields) -> bool {
-        let is_sum = |(at, number): (usize, f64)| {
-            let is = |other: f64| (other - number).abs() <= 0.005 + other.abs() * 1e-9;
-            // In a column that counts the rows, 3 is the sum of 1 and 2.
-            !is(0.0) && self.columns.get(at).is_some_and(|column| is(column.sum) && !is(column.last + 1.0))
+    fn matches_row(&self, fields: &Fields) -> bool {
+        let is_sum = |(index, number): (usize, f64)| {
+            let is_close_to = |other: f64| (other - number).abs() <= 0.005 + other.abs() * 1e-9;
+            // Ignore a number that continues a row counter: after 1 and 2, a 3 equals the sum only by chance.
+            !is_close_to(0.0)
+                && self
+                    .columns
+                    .get(index)
+                    .is_some_and(|column| is_close_to(column.sum) && !is_close_to(column.last + 1.0))
         };
         self.rows >= 2 && numbers(fields).any(is_sum)
     }
 }
 
-impl Found {
+impl RowTally {
     fn add(&mut self, line: u64, label: &str) {
         self.count += 1;
         self.first.get_or_insert_with(|| (line, label.to_owned()));
@@ -113,8 +119,8 @@ impl Totals {
         is_header
     }
 
-    /// Whether this row has a spreadsheet's label of a total, the sum of a column, and no other text. Without `may_guess`
-    /// it is only noted.
+    /// Whether this row is a total: it has one of the [`LABELS`], the sum of a column, and no other text. Unless
+    /// `may_guess` is set, such a row is only noted for the report, and counts as data.
     pub fn is_total(&mut self, line: u64, fields: &Fields, may_guess: bool) -> bool {
         let first = fields.iter().map(str::trim).find(|field| !field.is_empty()).unwrap_or_default();
         let is_label = first.len() <= LABEL_BYTES_MAX
@@ -122,18 +128,24 @@ impl Totals {
         if !is_label {
             self.all.rows += 1;
             self.group.rows += 1;
-            for (at, number) in numbers(fields) {
-                self.all.add(at, number);
-                self.group.add(at, number);
+            for (index, number) in numbers(fields) {
+                self.all.add(index, number);
+                self.group.add(index, number);
             }
             return false;
         }
+
         let texts = fields.iter().filter(|field| field.chars().any(char::is_alphabetic)).count();
-        // `total` in small letters is more often the name of a figure.
-        let is_bare = texts == 1 && !first.starts_with(char::is_lowercase);
-        let is_total = may_guess && is_bare && (self.all.is_in(fields) || self.group.is_in(fields));
+        // A lower-case `total` is more often the name of a metric than a spreadsheet's label.
+        let has_only_label = texts == 1 && !first.starts_with(char::is_lowercase);
+        let is_total = may_guess && has_only_label && (self.all.matches_row(fields) || self.group.matches_row(fields));
+
         self.group = Sums::default();
-        if is_total { &mut self.left_out } else { &mut self.stored }.add(line, first);
+        if is_total {
+            self.left_out.add(line, first);
+        } else {
+            self.stored.add(line, first);
+        }
         is_total
     }
 

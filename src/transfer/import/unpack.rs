@@ -1,4 +1,4 @@
-//! Prepares an uploaded file for reading: checks how far it unpacks, and turns a workbook into CSV.
+//! Prepares an uploaded file for reading: checks its decompressed size, and converts a workbook to CSV.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +15,7 @@ use ringfort_runtime::error::NodeError;
 /// A file that [`super::rows::Rows`] can read.
 pub(crate) struct Unpacked {
     pub file: File,
-    /// Names a sheet only if the file was a workbook.
+    /// How to read `file`. Its `sheet` is set only if the upload was a workbook.
     pub shape: Shape,
     pub notes: Vec<String>,
 }
@@ -34,7 +34,7 @@ fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked
     let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
     if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
         if is_gzip {
-            // Unpacking alone reaches the limit much sooner than parsing rows does.
+            // Check the size limit by decompressing only, which is much faster than parsing the rows.
             io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
         }
         return match &shape.sheet {
@@ -42,12 +42,14 @@ fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked
             None => Ok(Unpacked { file, shape, notes: Vec::new() }),
         };
     }
+
     if is_gzip {
         let mut plain = Temporary::create(disk, limit)?;
         io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut plain)?;
         file = Temporary::finish(plain)?;
     }
     archive::check(&file, limit)?;
+
     let mut csv = Temporary::create(disk, limit)?;
     let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
     let shape = Shape { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };

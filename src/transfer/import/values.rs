@@ -13,9 +13,9 @@ use crate::import::wrapper::Wrapper;
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layout {
-    /// At the end of the line, so an invalid line affects no other.
+    /// A value ends with its line, so an invalid line affects no other.
     Lines,
-    /// Where its brackets close. Separators between values are skipped.
+    /// A value ends where its brackets close. Separators between values are skipped.
     Brackets,
 }
 
@@ -29,11 +29,11 @@ pub struct Values<R> {
     /// The line of the next byte, from 1.
     line: u64,
     text: Vec<u8>,
-    inside: Option<Inside>,
+    inside: Option<NestedArray>,
 }
 
 /// Where the reader is in a file whose rows are inside an object.
-struct Inside {
+struct NestedArray {
     /// The path of the array with the rows, such as `data.items`.
     path: String,
     wrapper: Wrapper,
@@ -46,13 +46,15 @@ impl<R: BufRead> Values<R> {
     pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
         let sample = from.fill_buf()?;
         let in_array = sample.trim_ascii_start().starts_with(b"[");
-        let layout = if in_array || is_cut(sample) { Layout::Brackets } else { Layout::Lines };
+        let layout = if in_array || spans_lines(sample) { Layout::Brackets } else { Layout::Lines };
         Ok(Self { from, bytes_max, layout, in_array, line: 1, text: Vec::new(), inside: None })
     }
 
-    /// Reads the elements of the array at this path. A file with several objects, such as pages, has one array in each.
+    /// Reads the elements of the array at `path`. If the file has several objects, such as the pages of an API
+    /// response, the array of each is read.
     pub fn inside(from: R, bytes_max: usize, path: &str) -> Self {
-        let inside = Inside { path: path.to_owned(), wrapper: Wrapper::default(), is_open: false, was_found: false };
+        let inside =
+            NestedArray { path: path.to_owned(), wrapper: Wrapper::default(), is_open: false, was_found: false };
         Self {
             from,
             bytes_max,
@@ -64,7 +66,7 @@ impl<R: BufRead> Values<R> {
         }
     }
 
-    /// Moves to the next element of the wanted arrays. False at the end of the file.
+    /// Moves to the next element of the selected arrays. Returns false at the end of the file.
     fn find_element(&mut self) -> io::Result<bool> {
         let Some(inside) = &mut self.inside else { return Ok(true) };
         loop {
@@ -78,6 +80,7 @@ impl<R: BufRead> Values<R> {
                 self.from.consume(1);
                 continue;
             }
+
             match inside.wrapper.next_array(&mut self.from, &mut self.line)? {
                 Some(path) if path == inside.path => {
                     inside.is_open = true;
@@ -120,11 +123,13 @@ impl<R: BufRead> Values<R> {
             if chunk.is_empty() {
                 return Ok((!is_empty).then_some(row));
             }
+
             is_empty = false;
             let end = chunk.iter().position(|byte| *byte == b'\n');
             let used = end.map_or(chunk.len(), |at| at + 1);
             self.text.extend_from_slice(chunk.get(..used).unwrap_or_default());
             self.from.consume(used);
+
             if self.text.len() > self.bytes_max {
                 row.is_too_long = true;
                 self.text.clear();
@@ -139,49 +144,53 @@ impl<R: BufRead> Values<R> {
     fn read_brackets(&mut self) -> io::Result<Option<Row>> {
         self.text.clear();
         let mut depth = 0_usize;
-        let mut in_text = false;
+        let mut in_string = false;
         let mut escaped = false;
         let mut row = None::<Row>;
+
         loop {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
                 return Ok(row);
             }
+
             let mut used = 0;
-            let mut is_over = false;
+            let mut is_value_complete = false;
             for byte in chunk {
-                let between = depth == 0 && !in_text && (byte.is_ascii_whitespace() || b",]".contains(byte));
-                // What follows an element may be the end of its array.
-                if between && self.inside.is_some() {
-                    is_over = true;
+                let is_separator = depth == 0 && !in_string && (byte.is_ascii_whitespace() || b",]".contains(byte));
+                // Leave the byte after an element for `find_element`, because it may close the array.
+                if is_separator && self.inside.is_some() {
+                    is_value_complete = true;
                     break;
                 }
                 used += 1;
                 self.line += u64::from(*byte == b'\n');
-                if row.is_none() && (between || *byte == b'[' && std::mem::take(&mut self.in_array)) {
+                if row.is_none() && (is_separator || *byte == b'[' && std::mem::take(&mut self.in_array)) {
                     continue;
                 }
-                if between {
-                    is_over = true;
+                if is_separator {
+                    is_value_complete = true;
                     break;
                 }
+
                 row.get_or_insert(Row { line: self.line, is_too_long: false });
                 self.text.push(*byte);
                 match byte {
                     _ if escaped => escaped = false,
-                    b'\\' if in_text => escaped = true,
-                    b'"' => in_text = !in_text,
-                    b'{' | b'[' if !in_text => depth += 1,
-                    b'}' | b']' if !in_text => depth = depth.saturating_sub(1),
+                    b'\\' if in_string => escaped = true,
+                    b'"' => in_string = !in_string,
+                    b'{' | b'[' if !in_string => depth += 1,
+                    b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
                     _ => {}
                 }
             }
+
             self.from.consume(used);
             if self.text.len() > self.bytes_max {
                 row = row.map(|row| Row { is_too_long: true, ..row });
                 self.text.clear();
             }
-            if is_over {
+            if is_value_complete {
                 return Ok(row);
             }
         }
@@ -189,12 +198,12 @@ impl<R: BufRead> Values<R> {
 }
 
 /// Whether the first line begins a value that continues on the next lines.
-fn is_cut(sample: &[u8]) -> bool {
+fn spans_lines(sample: &[u8]) -> bool {
     let mut lines = sample.trim_ascii_start().split(|byte| *byte == b'\n');
     let first = lines.next().unwrap_or_default();
     let second = lines.next();
     let is_open = serde_json::from_slice::<IgnoredAny>(first).is_err_and(|error| error.is_eof());
-    // A line that is merely broken is followed by a complete one.
+    // If the second line is a complete object, the first is a damaged NDJSON line instead.
     is_open
         && second.is_some_and(|line| !(line.starts_with(b"{") && serde_json::from_slice::<IgnoredAny>(line).is_ok()))
 }

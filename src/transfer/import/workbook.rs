@@ -14,21 +14,21 @@ use crate::import::text::refused;
 
 /// The advice for a workbook beyond a limit.
 pub const AS_CSV: &str = "save the sheet as \"CSV UTF-8\"";
-/// The limit of the file format.
+/// The most columns that an `.xlsx` sheet can have.
 const COLUMNS_MAX: usize = 16_384;
 /// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
 const PADDED_FIELDS_MAX: usize = 2048;
 /// Limits the text of one row, which is held in memory. A longer row could not be stored.
 const ROW_BYTES_MAX: usize = 16 << 20;
-/// A cover page has at most so many rows with text.
+/// The most non-empty rows of a sheet that can count as a cover page.
 const COVER_ROWS_MAX: usize = 30;
-/// Cells that are read to tell a cover page from a table.
+/// How many cells are read to distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
-/// Sheets that a message names.
+/// The most sheets that a message names, or that are searched for data.
 const SHEETS_SHOWN: usize = 20;
 /// The calendar repeats after 400 years.
 const DAYS_OF_400_YEARS: f64 = 146_097.0;
-/// The serial number of the year 10000.
+/// The spreadsheet date serial of 1 January 10000, the first day that is out of range.
 const SERIAL_END: f64 = 2_958_466.0;
 
 type Workbook<'f> = Xlsx<BufReader<&'f File>>;
@@ -44,18 +44,21 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
     let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
     let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
     let names = || sheets.iter().map(|(name, _)| name);
+
     if let Some(wanted) = shape.sheet.as_deref() {
-        // Spreadsheets do not tell sheet names apart by case.
+        // Sheet names are case-insensitive in spreadsheets.
         let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
         let name = names().find(|name| *name == wanted).or(found);
-        let missing = || refused(format!("there is no sheet `{wanted}`; the workbook has: {}", listed(names())));
+        let missing = || refused(format!("there is no sheet `{wanted}`; the workbook has: {}", list_names(names())));
         let name = name.ok_or_else(missing)?;
         if !write_sheet(&mut workbook, name, to)? {
-            return Err(refused(format!("sheet `{name}` is empty; the workbook has: {}", listed(names()))));
+            return Err(refused(format!("sheet `{name}` is empty; the workbook has: {}", list_names(names()))));
         }
         return Ok((name.clone(), None));
     }
-    // Sheets may share one part, so without a bound a small file could have it read again and again.
+
+    // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a small file could
+    // cause unbounded reading.
     let visible = sheets.iter().filter(|(_, is_visible)| *is_visible).map(|(name, _)| name);
     let visible: Vec<_> = visible.take(SHEETS_SHOWN).collect();
     for (at, name) in visible.iter().copied().enumerate() {
@@ -63,12 +66,12 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
             check_no_cover(&mut workbook, name, later, shape.key.as_deref())?;
         }
         if write_sheet(&mut workbook, name, to)? {
-            let others = listed(names().filter(|other| *other != name));
+            let others = list_names(names().filter(|other| *other != name));
             let note = format!("sheet `{name}` was read; the workbook also has: {others}");
             return Ok((name.clone(), (!others.is_empty()).then_some(note)));
         }
     }
-    Err(refused(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", listed(names()))))
+    Err(refused(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", list_names(names()))))
 }
 
 /// The beginning of a sheet.
@@ -91,6 +94,7 @@ impl Preview {
             if text.is_empty() {
                 continue;
             }
+
             let (row, _) = cell.get_position();
             let is_same_row = last_row.replace(row) == Some(row);
             match preview.filled.last_mut() {
@@ -102,7 +106,7 @@ impl Preview {
         Ok(preview)
     }
 
-    /// A title, then a few lines of text or of labels with their values.
+    /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels with their values.
     fn is_cover(&self) -> bool {
         self.filled.first() == Some(&1)
             && self.filled.len() <= COVER_ROWS_MAX
@@ -115,24 +119,25 @@ impl Preview {
     }
 }
 
-/// Refuses a sheet that looks like the cover page of one of the later ones.
+/// Refuses a sheet that looks like a cover page, if one of the `later` sheets has a table.
 fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
     if !Preview::of(workbook, name, key)?.is_cover() {
         return Ok(());
     }
+
     for other in later {
         if Preview::of(workbook, other, None)?.is_table() {
             return Err(refused(format!(
                 "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
                  (`--sheet`): {name}, {}",
-                listed(later.iter().copied())
+                list_names(later.iter().copied())
             )));
         }
     }
     Ok(())
 }
 
-fn listed<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
+fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
     let shown: Vec<_> = names.by_ref().take(SHEETS_SHOWN).map(String::as_str).collect();
     match names.count() {
         0 => shown.join(", "),
@@ -148,12 +153,14 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
     let mut row_bytes = 0;
     let mut fields = Vec::new();
     let mut widest = 0;
+
     while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged)? {
         let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
         let text = text_of(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
         if text.is_empty() {
             continue;
         }
+
         let (cell_row, column) = cell.get_position();
         let column = column as usize;
         if cell_row < row || column >= COLUMNS_MAX {
@@ -166,6 +173,7 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
             row = cell_row;
             row_bytes = 0;
         }
+
         row_bytes += text.len();
         if row_bytes > ROW_BYTES_MAX {
             return Err(refused(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
@@ -176,6 +184,7 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
             *field = text;
         }
     }
+
     if widest > 0 {
         write_row(&fields, widest, to)?;
     }
@@ -227,14 +236,14 @@ fn number(value: f64) -> String {
     }
 }
 
-/// `36:00:00` for a day and a half.
+/// Formats a duration, such as `36:00:00` for a day and a half.
 fn duration(days: f64) -> String {
     let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else { return number(days) };
     let sign = if days < 0.0 { "-" } else { "" };
-    format!("{sign}{}", clock(ms))
+    format!("{sign}{}", format_time(ms))
 }
 
-fn clock(ms: u64) -> String {
+fn format_time(ms: u64) -> String {
     let time = format!("{:02}:{:02}:{:02}", ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
     match ms % 1000 {
         0 => time,
@@ -247,15 +256,17 @@ fn date(serial: f64, shows_time: bool, is_1904: bool) -> String {
     if !(-DAYS_OF_400_YEARS + 366.0..SERIAL_END).contains(&serial) {
         return number(serial);
     }
+
     // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert.
     let (days, years) = if serial < 0.0 { (DAYS_OF_400_YEARS, 400) } else { (0.0, 0) };
     let moment = ExcelDateTime::new(serial + days, ExcelDateTimeType::DateTime, is_1904);
     let (year, month, day, hour, minute, second, milli) = moment.to_ymd_hms_milli();
     let ms = ((u64::from(hour) * 60 + u64::from(minute)) * 60 + u64::from(second)) * 1000 + u64::from(milli);
+
     let date = format!("{:04}-{month:02}-{day:02}", year - years);
     match (shows_time || ms > 0, (0.0..1.0).contains(&serial)) {
         (false, _) => date,
-        (true, true) => clock(ms),
-        (true, false) => format!("{date} {}", clock(ms)),
+        (true, true) => format_time(ms),
+        (true, false) => format!("{date} {}", format_time(ms)),
     }
 }

@@ -1,22 +1,22 @@
-//! Finds rows of words between the header and columns of numbers: units, a second set of names, or the real header.
+//! Finds rows of text between the header and numeric columns: units, a second set of names, or the real header.
 
 use std::io;
 
 use super::{Record, is_missing, is_number};
 use crate::import::text::refused;
 
-/// Such rows are looked for this far below the header.
+/// How many rows below the header are checked for subheadings.
 const ROWS_MAX: usize = 4;
-/// The rows that must show a column to be one of numbers.
+/// How many rows are needed to classify a column as numeric.
 const BODY_ROWS_MIN: usize = 3;
-/// How a row of units names itself, in lower case.
+/// The labels in the first column of a row of units, in lower case.
 const UNIT_LABELS: [&str; 6] = ["unit", "units", "einheit", "einheiten", "unité", "unités"];
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Subheads {
-    /// The rows right below the header that are certainly part of it.
+    /// How many rows directly below the header are certainly part of it.
     pub rows: usize,
-    /// The line of one that may be, and is read as data.
+    /// The line of a row that may be part of the header, but is read as data.
     suspect: Option<u64>,
 }
 
@@ -25,25 +25,26 @@ fn is_word(field: &str) -> bool {
 }
 
 impl Subheads {
-    /// `records` begin with the header. Fails if a later row may be the real one.
+    /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may be the real header.
     pub(super) fn find(records: &[Record], may_guess: bool) -> io::Result<Self> {
         let Some((header, rows)) = records.split_first() else { return Ok(Self::default()) };
         let (top, body) = rows.split_at(ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
-        let has_numbers = |at: &usize| {
-            body.iter().any(|row| is_number(row.field(*at))) && !body.iter().any(|row| is_word(row.field(*at)))
+        let has_numbers = |column: &usize| {
+            body.iter().any(|row| is_number(row.field(*column))) && !body.iter().any(|row| is_word(row.field(*column)))
         };
         let numeric: Vec<_> = (0..header.width()).filter(has_numbers).collect();
 
-        let words = |row: &Record| numeric.iter().filter(|at| is_word(row.field(**at))).count();
-        let is_heading =
-            |row: &Record| words(row) * 2 > numeric.len() && !numeric.iter().any(|at| is_number(row.field(*at)));
-        let Some((place, first)) = top.iter().enumerate().find(|(_, row)| is_heading(row)) else {
+        let words = |row: &Record| numeric.iter().filter(|column| is_word(row.field(**column))).count();
+        let is_heading = |row: &Record| {
+            words(row) * 2 > numeric.len() && !numeric.iter().any(|column| is_number(row.field(*column)))
+        };
+        let Some((index, first)) = top.iter().enumerate().find(|(_, row)| is_heading(row)) else {
             return Ok(Self::default());
         };
 
-        // Such as the names and values of a site above its readings.
-        let follows_other_table = place > 0 && top.iter().take(place).all(|row| words(row) > 0);
-        if may_guess && follows_other_table && first.is_names() && numeric.len() > 2 {
+        // A small table may precede the real one, such as a site's properties above its readings.
+        let follows_other_table = index > 0 && top.iter().take(index).all(|row| words(row) > 0);
+        if may_guess && follows_other_table && first.could_be_header() && numeric.len() > 2 {
             return Err(refused(format!(
                 "both line {} and line {} may be the header; say how many lines are above it (`--skip-lines {}` \
                  or `--skip-lines {}`)",
@@ -54,12 +55,13 @@ impl Subheads {
             )));
         }
 
-        // A table of settings may have a key `unit`, and the first device may be offline.
+        // Require both the label and several words. A table of settings may have a key `unit`, and a data row may have
+        // words such as "offline" in place of its readings.
         let is_units = UNIT_LABELS.contains(&first.field(0).to_lowercase().as_str()) && words(first) > 2;
         let has_no_key = |row: &Record| matches!(row.field(0), "" | "[0]");
 
         let mut rows = 0;
-        if may_guess && place == 0 && is_units {
+        if may_guess && index == 0 && is_units {
             rows = 1 + top.iter().skip(1).take_while(|row| is_heading(row) && has_no_key(row)).count();
         }
         Ok(Self { rows, suspect: top.iter().skip(rows).find(|row| is_heading(row)).map(|row| row.line) })
