@@ -43,14 +43,14 @@ mod preflight;
 mod reload;
 mod rescue;
 
-use reload::{Live, SetLog};
+use reload::{Reloader, SetLog};
 
 /// How long a stop waits for its timeline entry. A hung disk must not keep a machine up.
-const TIMELINE_STOP: Duration = Duration::from_secs(2);
+const TIMELINE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a stopped worker waits for its blocking threads. The store is closed by then. A remaining thread is waiting
-/// for a mail relay or a vendor's server, which may take an hour.
-const THREADS_END: Duration = Duration::from_secs(2);
+/// How long a stopping worker process waits for its blocking threads. The store is closed by then. A remaining thread
+/// is waiting for a mail relay or a vendor's server, which may take an hour.
+const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command line and returns the exit status.
 #[must_use]
@@ -58,6 +58,7 @@ pub fn main() -> u8 {
     if std::env::args_os().skip(1).eq([ringfort_engine::COMMAND]) {
         return ringfort_engine::run().map_or(Exit::Io, |()| Exit::Ok).code();
     }
+
     memory::outlive_file_limit();
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
@@ -67,6 +68,7 @@ pub fn main() -> u8 {
             return if usage.use_stderr() { Exit::Usage.code() } else { Exit::Ok.code() };
         }
     };
+
     match run(&arguments) {
         Ok(code) => code,
         Err(Failure { exit, message, .. }) => {
@@ -80,8 +82,8 @@ pub fn main() -> u8 {
 
 fn run(arguments: &Arguments) -> Result<u8, Failure> {
     arguments.global.check()?;
-    if let Command::Run(place) = &arguments.command {
-        return run_node(place);
+    if let Command::Run(run_args) = &arguments.command {
+        return run_node(run_args);
     }
     Logs::new().listen("warn");
     dispatch::run(arguments)
@@ -103,25 +105,26 @@ fn note_failure(failure: &Failure) {
 }
 
 /// `ringfort run` begins as the supervisor, which starts this binary again as the worker.
-fn run_node(place: &RunArguments) -> Result<u8, Failure> {
-    let worker_of = started_by(WORKER_OF);
-    if worker_of.is_some() {
+fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
+    let supervisor_pid = started_by(WORKER_OF);
+    if supervisor_pid.is_some() {
         flight::board();
     }
-    let is_first = worker_of.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
-    run_process(place, worker_of).map_err(|failure| {
+
+    let is_top_level = supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
+    run_process(run_args, supervisor_pid).map_err(|failure| {
         note_failure(&failure);
-        if is_first { refuse(place, failure) } else { failure }
+        if is_top_level { report_refused_start(run_args, failure) } else { failure }
     })
 }
 
-/// Prints why the start is refused before it reports that to other nodes, because somebody may be waiting at the
-/// terminal.
-fn refuse(place: &RunArguments, failure: Failure) -> Failure {
+/// Prints why the start is refused, then reports it to other nodes. Printing comes first because somebody may be
+/// waiting at the terminal.
+fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
     let Failure { exit, message, .. } = failure;
     output::error(&message);
     if let Ok(runtime) = runtime::Builder::new_current_thread().enable_io().enable_time().build() {
-        runtime.block_on(refused_start::tell(&place.data_despite(), exit, &message));
+        runtime.block_on(refused_start::tell(&run_args.data_despite(), exit, &message));
     }
     Failure::new(exit, "")
 }
@@ -131,34 +134,38 @@ fn started_by(name: &str) -> Option<u32> {
     std::env::var(name).ok().and_then(|pid| pid.parse().ok())
 }
 
-fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failure> {
-    let config = place.load_to_write()?;
+fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
+    let config = run_args.load_to_write()?;
     let logs = Logs::new();
     logs.listen(config.log());
+
     // Check this before any step that only a node takes, because a preflight process inherits a node's environment.
     if std::env::var_os(machine::PREFLIGHT).is_some() {
         return preflight::process(&config);
     }
+
     let launcher = started_by(launch::LAUNCHED_BY);
-    if let Some(starter) = worker_of.or(launcher).or_else(|| started_by(supervisor::DIE_WITH)) {
-        let alive =
-            supervisor::die_with(starter).map_err(|error| Failure::io("tying this process to its parent", &error))?;
+    if let Some(parent_pid) = supervisor_pid.or(launcher).or_else(|| started_by(supervisor::DIE_WITH)) {
+        let alive = supervisor::die_with(parent_pid)
+            .map_err(|error| Failure::io("tying this process to its parent", &error))?;
         if !alive {
             return Ok(Exit::Ok.code());
         }
     }
+
     if std::env::var_os(crash_sender::CRASH_SENDER).is_some() {
         return crash_sender_process(config.data().as_path());
     }
-    if let Ok(told) = std::env::var(node_rescue::RESCUE) {
-        return rescue::process(&config, &logs, &told);
+    if let Ok(handover_text) = std::env::var(node_rescue::RESCUE) {
+        return rescue::process(&config, &logs, &handover_text);
     }
-    if let Some(forbids) = file_size::forbids(file_size::limit()) {
-        return Err(Failure::new(Exit::Denied, forbids));
+    if let Some(reason) = file_size::forbids(file_size::limit()) {
+        return Err(Failure::new(Exit::Denied, reason));
     }
-    if worker_of.is_some() {
-        return worker_process(place, &config, logs);
+    if supervisor_pid.is_some() {
+        return worker_process(run_args, &config, logs);
     }
+
     launch::check_owner(&config.data())?;
     config.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -170,6 +177,7 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
             None => launch::run(arguments, &config, &logs).await,
         }
     });
+
     ended.map_err(|error| {
         let mut failure = Failure::io("starting the worker", &error);
         if error.raw_os_error() == Some(rustix::io::Errno::PERM.raw_os_error()) {
@@ -179,7 +187,7 @@ fn run_process(place: &RunArguments, worker_of: Option<u32>) -> Result<u8, Failu
     })
 }
 
-fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
+fn worker_process(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
     let panics = panic_hook::note_all();
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
@@ -188,11 +196,12 @@ fn worker_process(place: &RunArguments, config: &Config, logs: Logs) -> Result<u
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     blocking::begin(runtime.handle().clone()).map_err(|error| Failure::io("starting a thread", &error))?;
-    let served = runtime.block_on(serve(place, config, &logs, panics));
+
+    let served = runtime.block_on(serve(run_args, config, &logs, panics));
     let ended = ringfort_base::time::mono();
-    runtime.shutdown_timeout(THREADS_END);
+    runtime.shutdown_timeout(THREAD_SHUTDOWN_TIMEOUT);
     request_queue::end();
-    blocking::finish(THREADS_END.saturating_sub(ended.elapsed()));
+    blocking::finish(THREAD_SHUTDOWN_TIMEOUT.saturating_sub(ended.elapsed()));
     // Close the log last, so that it has the lines of the runtime's shutdown.
     logs.close();
     served.map(Exit::code)
@@ -205,11 +214,11 @@ fn crash_sender_process(data: &Path) -> Result<u8, Failure> {
     Ok(runtime.block_on(crash_sender::run(data)).code())
 }
 
-/// What must be fixed about an error before a restart can help.
-fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
+/// Advice to append to an error whose cause a restart cannot fix. Empty for other errors.
+fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     let mut errors = causes.filter_map(|cause| cause.downcast_ref::<io::Error>());
-    let mends = [
+    let remedies = [
         (io::ErrorKind::ReadOnlyFilesystem, "its disk can only be read: repair or remount it first"),
         (
             io::ErrorKind::WouldBlock,
@@ -218,21 +227,22 @@ fn mend_first(error: &(dyn std::error::Error + 'static)) -> String {
         ),
         (
             io::ErrorKind::PermissionDenied,
-            "its files may not be written: give them back to the user of this service, and take away what protects them \
-             (`chattr -R -i`, a security policy)",
+            "its files may not be written: give them back to the user of this service, and take away what protects \
+             them (`chattr -R -i`, a security policy)",
         ),
     ];
-    let to_do = |error: &io::Error| {
-        let mend = mends.iter().find(|(of, _)| *of == error.kind()).map(|(_, to_do)| (*to_do).to_owned());
-        mend.or_else(|| file_size::behind(error, file_size::limit()))
+
+    let remedy = |error: &io::Error| {
+        let known_remedy = remedies.iter().find(|(of, _)| *of == error.kind()).map(|(_, remedy)| (*remedy).to_owned());
+        known_remedy.or_else(|| file_size::behind(error, file_size::limit()))
     };
-    errors.find_map(to_do).map_or_else(String::new, |to_do| format!("; {to_do}"))
+    errors.find_map(remedy).map_or_else(String::new, |remedy| format!("; {remedy}"))
 }
 
 /// Ends the process when a journal can no longer be trusted. The supervisor restarts it.
 fn die_on_poison() -> OnPoison {
     Box::new(|error| {
-        let error = format!("{error}{}", mend_first(error));
+        let error = format!("{error}{}", remedy_suffix(error));
         tracing::error!(%error, "the journal failed; the process ends and starts anew");
         last_words::last_words(&format!("its journal failed: {error}"));
         exit::die(Exit::Io);
@@ -244,35 +254,38 @@ pub fn route_sets() -> Vec<RouteSet> {
     vec![routes::route_set(), console::route_set()]
 }
 
-/// An installation leaves its token in the data directory. A member needs no token, so its file may be gone when the
-/// supervisor restarts a worker.
-fn join_token(place: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
-    let left = config.data().join(JOIN_FILE);
-    let place = match &place.join {
-        None if left.exists() => &RunArguments { join: Some(format!("@{}", left.display())), ..place.clone() },
-        _ => place,
+/// The join token from the arguments, or else from the file that the installer leaves in the data directory. A member
+/// needs no token, so the file may be gone when the supervisor restarts a worker process.
+fn join_token(run_args: &RunArguments, config: &Config) -> Result<Option<JoinToken>, Failure> {
+    let token_file = config.data().join(JOIN_FILE);
+    let run_args = match &run_args.join {
+        None if token_file.exists() => {
+            &RunArguments { join: Some(format!("@{}", token_file.display())), ..run_args.clone() }
+        }
+        _ => run_args,
     };
-    match place.join_token() {
+    match run_args.join_token() {
         Err(failure) if failure.exit == Exit::NoInput && config.data().join("identity/node.json").exists() => Ok(None),
         given => given,
     }
 }
 
-/// Why a node does not open, and what to do. A torn copy is one that was made while its node ran.
-fn no_start(error: &NodeOpenError, is_torn: bool) -> Failure {
+/// Explains why the node could not open, and what to do. `is_torn` means that the data directory was copied while its
+/// node ran.
+fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
     let exit = error.exit();
     let is_damaged = exit == Exit::BadData && !error.is_of_a_copy();
     let hint = match (is_damaged, is_torn) {
-        (true, true) => "; this directory was copied while its node ran, which is no backup: start with an empty one, and bring a backup \
-                         (`ringfort backup`) back with `ringfort restore`"
+        (true, true) => "; this directory was copied while its node ran, which is no backup: start with an empty one, \
+                         and bring a backup (`ringfort backup`) back with `ringfort restore`"
             .to_owned(),
         (true, false) => "; `ringfort doctor` says more".to_owned(),
-        (false, _) => mend_first(error),
+        (false, _) => remedy_suffix(error),
     };
     Failure::new(exit, format!("{error}{hint}"))
 }
 
-fn options(place: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
+fn options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
     Ok(NodeOptions {
         data: config.data(),
         name: config.name(),
@@ -283,13 +296,13 @@ fn options(place: &RunArguments, config: &Config) -> Result<NodeOptions, Failure
         weight: config.weight(),
         plans_wait: config.plans_wait(),
         config: config.clone(),
-        join: join_token(place, config)?,
+        join: join_token(run_args, config)?,
     })
 }
 
 /// Serves until a stop, or until another release takes over. Returns the exit status.
 async fn serve(
-    place: &RunArguments,
+    run_args: &RunArguments,
     config: &Config,
     logs: &Logs,
     panics: mpsc::Receiver<PanicRecord>,
@@ -298,21 +311,24 @@ async fn serve(
     pulse::begin().and_then(|()| heartbeat::begin()).map_err(|error| Failure::io("starting a thread", &error))?;
     // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;
-    let options = options(place, config)?;
+
+    let options = options(run_args, config)?;
     let is_torn = data_dir::is_torn_copy(&options.data);
-    let opened = open::open(options, die_on_poison).await.map_err(|error| no_start(&error, is_torn))?;
+    let opened = open::open(options, die_on_poison).await.map_err(|error| open_failure(&error, is_torn))?;
     let OpenNode { node, dir, way, said } = opened;
     // The join token is used up.
-    let _none = std::fs::remove_file(config.data().join(JOIN_FILE));
+    let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
-    let live = Live::start(place, config, &node, set_log(logs));
-    let live = live.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
-    let listeners = server::bind(&config.listen(), live.tls(), Some(&config.control_socket())).await;
+
+    let reloader = Reloader::start(run_args, config, &node, set_log(logs));
+    let reloader = reloader.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
+    let listeners = server::bind(&config.listen(), reloader.tls(), Some(&config.control_socket())).await;
     let listeners =
         listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
     let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
     tracing::info!(?addresses, authority = node.authority.now().fingerprint, "serving");
     node.addresses.set(addresses);
+
     supervisor::service::is_ready();
     // `ringfort dev` makes the first user itself.
     if std::env::var_os(supervisor::DIE_WITH).is_none() {
@@ -322,43 +338,51 @@ async fn serve(
     if let Some(why) = listeners.no_control() {
         node.alarms.note_no_socket(why.to_owned());
     }
+
     let peers = way.peers.clone();
     background::keep_all(&node);
-    let telling = worker::vital("timeline", node.timeline.clone().run());
+    let timeline_task = worker::vital("timeline", node.timeline.clone().run());
     worker::vital("crashes", node.crash_reports.clone().run(panics));
-    let talking = worker::vital("members", node.membership.clone().run(way));
+    let membership_task = worker::vital("members", node.membership.clone().run(way));
     worker::vital("said", node.membership.clone().announce(said));
-    let reloading = worker::vital("reload", live.watch(signals.hangup, node.configuration.reload_requests()));
-    let spare = listeners.duplicates();
+    let reloading = worker::vital("reload", reloader.watch(signals.hangup, node.configuration.reload_requests()));
+
+    let listener_copies = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let served = served::assemble(node.clone(), route_sets());
     node.app.connect(ringfort_http::nested::api(served.clone()));
     let serving = worker::vital("serve", listeners.serve(served, Some(node.clone()), stopped));
+
     let exit = tokio::select! {
         () = signals.stop.wait() => Exit::Ok,
         () = node.updates.switches_release() => Exit::Switched,
     };
+
     node.tasks.finish_calls().await;
-    // A rebuild can take hours. Clients try another machine if they are refused, but would wait in the socket's queue.
+    // Hand the listeners to the next release, unless it must rebuild the storage index, which can take hours. Clients
+    // try another machine if they are refused, but would hang in the accept queue.
     if exit == Exit::Switched && !salvage::is_rebuild_requested(&dir.sub("index")) {
-        handover::leave(&spare);
+        handover::leave(&listener_copies);
     }
-    drop(spare);
+    drop(listener_copies);
     reloading.abort();
+
     tracing::info!("stopping: requests in flight are finished");
     flight::note_stage(Stage::Stops);
     node.stopping.begin();
-    let _nobody_left = stop.send(true);
+    let _no_receivers = stop.send(true);
     let _ended = serving.await;
     node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
     node.restarts.share_view().await;
+
     node.closing.begin();
-    let _ended = talking.await;
-    let _hangs = tokio::time::timeout(TIMELINE_STOP, telling).await;
+    let _ended = membership_task.await;
+    let _timed_out = tokio::time::timeout(TIMELINE_STOP_TIMEOUT, timeline_task).await;
     if let Some(peers) = peers {
         peers.close().await;
     }
+
     let closing = blocking::run(move || node.close());
     closing.await.map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
     tracing::info!("stopped in order");
@@ -390,7 +414,7 @@ impl StopSignals {
     async fn wait(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
-            // From a terminal. The supervisor gets it too, and sends SIGTERM.
+            // Ctrl-C in a terminal. The supervisor receives the signal too, and sends SIGTERM.
             _ = self.interrupt.recv() => {}
         }
     }

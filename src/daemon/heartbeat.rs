@@ -6,8 +6,9 @@ use ringfort_base::limits::RUNTIME_BEAT;
 use ringfort_base::tasks::request_queue;
 use ringfort_base::{flight, tick};
 
-/// A timer would not do. While the thread that last served tokio's timers and sockets is in a long poll, the idle ones
-/// sleep on, and that would look like a deadlock. A task from outside wakes one of them, which then takes over.
+/// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work: while the thread that
+/// last drove timers and sockets is stuck in a long poll, the idle threads keep sleeping, which would look like a
+/// deadlock. A task spawned from outside wakes one of them, which then drives the timers.
 pub(super) fn begin() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let beat = move || {

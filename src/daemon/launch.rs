@@ -1,6 +1,6 @@
-//! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It starts again
-//! when another release takes over. It also runs the probation, so a new release never judges itself, and it
-//! starts the previous release when the new one keeps dying as a whole.
+//! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It chooses again
+//! when another release takes over. It also runs the probation, so that a new release never validates itself, and it
+//! starts the previous release when the new one keeps crashing together with its supervisor.
 
 use std::ffi::OsString;
 use std::io;
@@ -35,17 +35,17 @@ mod probation;
 
 use output::Output;
 
-/// Tells a supervisor that this process started it and runs its probation.
+/// The environment variable with the launcher's pid. It is set for a supervisor that the launcher has started.
 pub const LAUNCHED_BY: &str = "RINGFORT_LAUNCHED_BY";
 /// How long an abandoned release may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Attempts to record which release runs.
-const DECISION_TRIES: u32 = 60;
-const DECISION_PAUSE: Duration = Duration::from_secs(1);
+/// How often the launcher tries to persist which release runs.
+const SLOT_WRITE_TRIES: u32 = 60;
+const SLOT_WRITE_PAUSE: Duration = Duration::from_secs(1);
 
-enum End {
+enum Outcome {
     /// The launcher exits with this status.
-    Over(u8),
+    Finished(u8),
     /// Another release is to start.
     Next,
 }
@@ -59,8 +59,8 @@ struct Launcher {
     signals: Signals,
     /// A release whose program cannot be executed.
     unusable: Option<String>,
-    /// The recent ends of a release that has passed its probation.
-    lives: Lives,
+    /// The recent crashes of a release that has passed its probation, to detect a crash loop.
+    crash_history: Lives,
 }
 
 /// Refuses another user's data directory with [`Exit::Denied`]. Call it before [`run`], which starts programs from
@@ -84,23 +84,24 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
         pair: Pair::new(),
         signals: Signals::new()?,
         unusable: None,
-        lives: Lives::default(),
+        crash_history: Lives::default(),
     };
+
     loop {
         let end = match launcher.choose() {
             Choice::Installed => {
                 let environment = launcher.environment();
                 let code = supervisor::run(&launcher.arguments, &launcher.data, logs, &environment).await?;
-                if code == Exit::Switched.code() { End::Next } else { End::Over(code) }
+                if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) }
             }
-            Choice::Slot(release) => launcher.one_release(&release, None).await?,
-            Choice::Trial(trial) => launcher.one_release(&trial.release, Some(&trial)).await?,
+            Choice::Slot(release) => launcher.run_release(&release, None).await?,
+            Choice::Trial(trial) => launcher.run_release(&trial.release, Some(&trial)).await?,
         };
         match end {
-            End::Over(code) => return Ok(code),
+            Outcome::Finished(code) => return Ok(code),
             // A stop signal may have arrived while nothing was waiting for one.
-            End::Next if launcher.is_to_stop() => return Ok(Exit::Ok.code()),
-            End::Next => {}
+            Outcome::Next if launcher.stop_requested() => return Ok(Exit::Ok.code()),
+            Outcome::Next => {}
         }
     }
 }
@@ -113,13 +114,14 @@ impl Launcher {
         if slots != before
             && let Err(error) = slots.write(&self.data)
         {
-            tracing::error!(%error, "it cannot be kept that a new release is tried: the one before it starts");
+            tracing::error!(%error, "cannot record the trial of the new release; the previous one starts");
             slots.trial = None;
             choice = slots.choose(release::own());
         }
+
         match &choice {
             Choice::Slot(release) if self.is_unusable(release) => {
-                tracing::error!(release, "the program of this release cannot be started: the installed one is");
+                tracing::error!(release, "the program of this release cannot be started; using the installed one");
                 Choice::Installed
             }
             Choice::Installed | Choice::Slot(_) | Choice::Trial(_) => choice,
@@ -130,7 +132,7 @@ impl Launcher {
         self.unusable.as_ref() == Some(release) || !slots::program(&self.data, release).exists()
     }
 
-    fn is_to_stop(&mut self) -> bool {
+    fn stop_requested(&mut self) -> bool {
         while let Some(signal) = self.signals.next().now_or_never() {
             if signal == Signal::TERM {
                 return true;
@@ -144,17 +146,18 @@ impl Launcher {
     }
 
     /// Runs one release to its end.
-    async fn one_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<End> {
+    async fn run_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<Outcome> {
         tracing::info!(release, "starting the release that this machine was updated to");
         let mut command = Command::new(slots::program(&self.data, release));
         command.args(&self.arguments).envs(self.environment()).env(INSTALLED, release::own());
-        // systemd's watchdog listens to the new supervisor, and during its probation to this process too.
+        // The new supervisor notifies systemd's watchdog. During the probation this process does so too.
         command.env(LAUNCHED_BY, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
         let mut beat = trial.and_then(|_trial| Beat::begin());
         let mut output = Output::of(&mut command);
+
         let began = time::mono();
         let started = command.spawn();
-        // The command holds the writing end of the pipe.
+        // Close this process's writing end of the pipe, which the command holds, so that the reader can reach EOF.
         drop(command);
         let mut child = match started {
             Ok(child) => child,
@@ -163,86 +166,92 @@ impl Launcher {
                 return Ok(self.give_up(&format!("its program cannot be started: {error}")));
             }
         };
+
         let client = self.client.clone();
-        let mut judging = std::pin::pin!(probation::judge(&client, trial));
-        let mut is_judged = trial.is_none();
+        let mut probation_result = std::pin::pin!(probation::run(&client, trial));
+        let mut is_probation_over = trial.is_none();
         loop {
             tokio::select! {
-                            biased;
-                            status = child.wait() => {
-                                let status = status?;
-            let lived = began.elapsed();
-                                output.end().await;
-                                if is_judged && !supervisor::is_crash(status) {
-                                    let code = code_of(status);
-                                    self.lives = Lives::default();
-                                    return Ok(if code == Exit::Switched.code() { End::Next } else { End::Over(code) });
-                                }
-                                let reason = output.report(&self.data, release, status, lived);
-                                if !is_judged {
-                                    return Ok(self.give_up(&format!("it ended by itself ({reason})")));
-                                }
-                                return Ok(self.after_crash(status, lived, &reason).await);
-                            }
-                            signal = self.signals.next() => {
-                                send(&child, signal);
-                                if signal == Signal::TERM {
-                                    // A stop says nothing about the release, so this start does not count against it.
-                                    if !is_judged {
-                                        self.decide(|slots| slots.trial.iter_mut().for_each(|trial| trial.starts -= 1)).await;
-                                    }
-                                    let code = code_of(child.wait().await?);
-                                    output.end().await;
-                                    return Ok(End::Over(code));
-                                }
-                            }
-                            verdict = &mut judging, if !is_judged => {
-                                is_judged = true;
-                                drop(beat.take());
-                                if let Err(reason) = verdict {
-                                    stop(&mut child).await;
-                                    return Ok(self.give_up(&reason));
-                                }
-                                tracing::info!("the new release has proved itself");
-                                self.decide(Slots::approve).await;
-                            }
+                biased;
+                status = child.wait() => {
+                    let status = status?;
+                    let uptime = began.elapsed();
+                    output.end().await;
+                    if is_probation_over && !supervisor::is_crash(status) {
+                        let code = code_of(status);
+                        self.crash_history = Lives::default();
+                        return Ok(if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) });
+                    }
+
+                    let reason = output.report(&self.data, release, status, uptime);
+                    if !is_probation_over {
+                        return Ok(self.give_up(&format!("it ended by itself ({reason})")));
+                    }
+                    return Ok(self.after_crash(status, uptime, &reason).await);
+                }
+                signal = self.signals.next() => {
+                    send(&child, signal);
+                    if signal == Signal::TERM {
+                        // A requested stop is no failure, so this start does not count against the release.
+                        if !is_probation_over {
+                            let uncount_start = |trial: &mut Trial| trial.starts -= 1;
+                            self.update_slots(|slots| slots.trial.iter_mut().for_each(uncount_start)).await;
                         }
+                        let code = code_of(child.wait().await?);
+                        output.end().await;
+                        return Ok(Outcome::Finished(code));
+                    }
+                }
+                verdict = &mut probation_result, if !is_probation_over => {
+                    is_probation_over = true;
+                    drop(beat.take());
+                    if let Err(reason) = verdict {
+                        stop(&mut child).await;
+                        return Ok(self.give_up(&reason));
+                    }
+                    tracing::info!("the new release has proved itself");
+                    self.update_slots(Slots::approve).await;
+                }
+            }
         }
     }
 
     /// Restarts a release that died with its supervisor. After a crash loop the previous release starts, if that is
     /// allowed.
-    async fn after_crash(&mut self, status: ExitStatus, lived: Duration, reason: &str) -> End {
+    async fn after_crash(&mut self, status: ExitStatus, uptime: Duration, reason: &str) -> Outcome {
         tracing::error!(reason, "the release ended together with its supervisor");
-        match self.lives.ended(lived, time::wall_ms()) {
+        match self.crash_history.ended(uptime, time::wall_ms()) {
             Next::Again(pause) => tokio::time::sleep(pause).await,
-            Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => self.lives = Lives::default(),
-            Next::Rescue => return End::Over(code_of(status)),
+            Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
+                self.crash_history = Lives::default()
+            }
+            Next::Rescue => return Outcome::Finished(code_of(status)),
         }
-        End::Next
+        Outcome::Next
     }
 
     /// The release has failed its probation, so the previous one starts next.
-    fn give_up(&self, reason: &str) -> End {
+    fn give_up(&self, reason: &str) -> Outcome {
         tracing::error!(reason, "the release is given up; the one before it starts again");
         let mut slots = Slots::read(&self.data);
         slots.give_up(reason);
         if let Err(error) = slots.write(&self.data) {
-            tracing::error!(%error, "it cannot be kept why: the release may be tried once more");
+            tracing::error!(%error, "cannot record the failure; the release may be tried once more");
         }
-        End::Next
+        Outcome::Next
     }
 
-    /// Retries for a while, because a full disk may get room again.
-    async fn decide(&self, change: impl Fn(&mut Slots)) {
-        for _try in 0..DECISION_TRIES {
+    /// Changes and persists the record of which release runs. Retries for a while, because space may be freed on a full
+    /// disk.
+    async fn update_slots(&self, change: impl Fn(&mut Slots)) {
+        for _try in 0..SLOT_WRITE_TRIES {
             let mut slots = Slots::read(&self.data);
             change(&mut slots);
             match slots.write(&self.data) {
                 Ok(()) => return,
-                Err(error) => tracing::error!(%error, "it cannot be kept which release runs"),
+                Err(error) => tracing::error!(%error, "cannot record which release runs"),
             }
-            tokio::time::sleep(DECISION_PAUSE).await;
+            tokio::time::sleep(SLOT_WRITE_PAUSE).await;
         }
     }
 }
@@ -257,7 +266,7 @@ async fn stop(child: &mut Child) {
 fn send(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
-        // It may have just ended.
+        // The child may have just exited.
         let _ended = rustix::process::kill_process(pid, signal);
     }
 }

@@ -17,7 +17,9 @@ pub(super) fn process(config: &Config) -> Result<u8, Failure> {
     let who = identity::read(&config.data().join("identity")).map_err(|error| unreadable("its identity", &error))?;
     let (state, _) =
         recover::examine(&config.data().join("control")).map_err(|error| unreadable("the settings", &error))?;
-    // Release 0.2.0 would start this one again after it fell back. So this one fails until the cluster knows of that.
+
+    // The launcher of release 0.2.0 would start this release again after a fallback from it. So fail the preflight
+    // until the cluster has learned of the fallback.
     let progress = state.update.rollout.zip(who).and_then(|(mut rollout, who)| rollout.machines.remove(&who.node));
     match (progress, slots::fell_back_from(&config.data(), release::own())) {
         (Some(Progress::Updated { .. }), Some(reason)) => Err(Failure::new(Exit::CheckFailed, reason)),

@@ -27,8 +27,8 @@ const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 /// Changes the log filter.
 pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;
 
-/// The sole owner of everything that runs according to the configuration.
-pub struct Live {
+/// The sole owner of the active configuration, and of the TLS certificate and log filter that follow it.
+pub struct Reloader {
     arguments: RunArguments,
     in_force: Config,
     /// The configuration as last read. It differs from `in_force` where a restart is needed.
@@ -41,10 +41,10 @@ pub struct Live {
     set_log: SetLog,
 }
 
-impl Live {
+impl Reloader {
     /// Checks or issues the certificate, if HTTPS is used. An error means that nothing was changed.
     pub fn start(arguments: &RunArguments, config: &Config, node: &Node, set_log: SetLog) -> Result<Self, String> {
-        let mut live = Self {
+        let mut reloader = Self {
             arguments: arguments.clone(),
             in_force: config.clone(),
             read: config.clone(),
@@ -54,13 +54,18 @@ impl Live {
             chain: Vec::new(),
             set_log,
         };
-        if let Some(shown) = live.certificate_for(config).or_else(|reason| live.certificate_of_before(reason))? {
-            live.tls = Some(Tls::new(shown.certified, config.tls_record_bytes()).map_err(|error| error.to_string())?);
-            live.certificate = Some(shown.view);
+
+        if let Some(server_cert) =
+            reloader.certificate_for(config).or_else(|reason| reloader.fallback_certificate(reason))?
+        {
+            reloader.tls =
+                Some(Tls::new(server_cert.certified, config.tls_record_bytes()).map_err(|error| error.to_string())?);
+            reloader.certificate = Some(server_cert.view);
         }
-        live.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-        live.note();
-        Ok(live)
+
+        reloader.warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
+        reloader.publish();
+        Ok(reloader)
     }
 
     pub fn tls(&self) -> Option<&Tls> {
@@ -68,10 +73,10 @@ impl Live {
     }
 
     /// Handles SIGHUP and reload requests, and checks the certificate periodically.
-    pub async fn watch(mut self, mut hangup: unix::Signal, mut wishes: mpsc::Receiver<ReloadRequest>) {
-        let mut every = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
-        every.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut trouble = None;
+    pub async fn watch(mut self, mut hangup: unix::Signal, mut requests: mpsc::Receiver<ReloadRequest>) {
+        let mut ticker = tokio::time::interval(CERTIFICATE_CHECK_EVERY);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut last_error = None;
         let mut settings = self.node.configuration.watch();
         let mut cluster_names = settings.borrow().cluster_names.clone();
 
@@ -79,46 +84,47 @@ impl Live {
             tokio::select! {
                 Ok(()) = settings.changed() => {
                     if std::mem::replace(&mut cluster_names, settings.borrow().cluster_names.clone()) != cluster_names {
-                        every.reset_immediately();
+                        ticker.reset_immediately();
                     }
                 }
-                heard = hangup.recv() => match heard {
-                    Some(()) => self.reload_for_owner().await,
+                received = hangup.recv() => match received {
+                    Some(()) => self.reload_on_signal().await,
                     None => return,
                 },
-                request = wishes.recv() => match request {
+                request = requests.recv() => match request {
                     // The requester may be gone.
-                    Some((what, answer)) => { let _gone = answer.send(self.answer(what)); }
+                    Some((scope, reply)) => { let _gone = reply.send(self.handle_request(scope)); }
                     None => return,
                 },
-                _ = every.tick() => {
-                    let now = self.renew().err();
-                    if let Some(trouble) = now.as_ref().filter(|now| trouble.as_ref() != Some(*now)) {
-                        tracing::error!("the server certificate is not renewed: {trouble}");
-                        self.note_refused(format!("the server certificate is not renewed: {trouble}"));
+                _ = ticker.tick() => {
+                    let error = self.renew().err();
+                    if let Some(reason) = &error && error != last_error {
+                        tracing::error!("the server certificate is not renewed: {reason}");
+                        self.note_refused(format!("the server certificate is not renewed: {reason}"));
                     }
+
                     // Clear the error even if the served certificate did not change.
-                    if trouble.is_some() && now.is_none() {
-                        self.note();
+                    if last_error.is_some() && error.is_none() {
+                        self.publish();
                     }
-                    trouble = now;
+                    last_error = error;
                 }
             }
         }
     }
 
-    fn answer(&mut self, what: Reload) -> Result<Reloaded, String> {
-        match what {
+    fn handle_request(&mut self, scope: Reload) -> Result<Reloaded, String> {
+        match scope {
             Reload::All => return self.reload(),
             Reload::Certificate => {
-                let shown = block_in_place(|| self.certificate_for(&self.in_force))?;
-                self.show(shown)?;
+                let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
+                self.install_certificate(server_cert)?;
                 self.node.configuration.change_machine(|machine| machine.certificate.clone_from(&self.certificate));
             }
             Reload::Check => block_in_place(|| {
                 let read = self.arguments.read().map_err(|error| error.to_string())?;
-                // A start accepts a certificate with any dates.
-                let files = files_of(&read)?;
+                // Ignore the validity period, because a starting node ignores it too.
+                let files = customer_files(&read)?;
                 files
                     .map(|files| certificate::customers_of_any_date(&files))
                     .transpose()
@@ -149,8 +155,9 @@ impl Live {
     fn try_reload(&mut self) -> Result<Reloaded, String> {
         let read = self.arguments.read().map_err(|error| error.to_string())?;
         let next = self.in_force.with_live_values_of(&read);
-        let shown = self.certificate_for(&next)?;
-        let certificate_changed = self.show(shown)?;
+        let server_cert = self.certificate_for(&next)?;
+        let certificate_changed = self.install_certificate(server_cert)?;
+
         // From here on nothing fails.
         let changed = self.in_force.differing(&next);
         let changes = self.in_force.changes_to(&next);
@@ -158,7 +165,8 @@ impl Live {
         (self.set_log)(next.log());
         self.node.disk.set_reserve(next.disk_reserve());
         (self.in_force, self.read) = (next, read);
-        self.note();
+        self.publish();
+
         let owned = |keys: Vec<&str>| keys.into_iter().map(str::to_owned).collect();
         Ok(Reloaded {
             changed: owned(changed),
@@ -169,13 +177,14 @@ impl Live {
         })
     }
 
-    /// Renews the node's own certificate if needed. The customer's is read only on request.
+    /// Renews a certificate that the node issued itself, if needed. The customer's certificate is read again only on
+    /// request.
     fn renew(&mut self) -> Result<(), String> {
         if self.certificate.as_ref().is_some_and(CertificateView::is_own) {
-            let shown = block_in_place(|| self.certificate_for(&self.in_force))?;
-            if self.show(shown)? {
+            let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
+            if self.install_certificate(server_cert)? {
                 tracing::info!("the server certificate was renewed");
-                self.note();
+                self.publish();
             }
         }
         Ok(())
@@ -187,56 +196,59 @@ impl Live {
         let advertised = Vec::from_iter(self.node.configuration.now().advertised_host.clone());
         let names = [config.names(), advertised, shared].concat();
 
-        let wanted = CertificateOptions { files: files_of(config)?, names, listen: config.listen() };
-        let speaks_tls = wanted.listen.iter().any(|listen| listen.tls);
-        if !speaks_tls && wanted.files.is_none() {
+        let wanted = CertificateOptions { files: customer_files(config)?, names, listen: config.listen() };
+        let uses_tls = wanted.listen.iter().any(|listen| listen.tls);
+        if !uses_tls && wanted.files.is_none() {
             return Ok(None);
         }
-        let shown = self.node.certificates.choose(&wanted).map_err(|error| error.to_string())?;
-        Ok(speaks_tls.then_some(shown))
+
+        let server_cert = self.node.certificates.choose(&wanted).map_err(|error| error.to_string())?;
+        Ok(uses_tls.then_some(server_cert))
     }
 
     /// A reload by signal. The outcome is logged, and a successful reload is audited.
-    async fn reload_for_owner(&mut self) {
+    async fn reload_on_signal(&mut self) {
         let Ok(done) = self.reload() else { return };
         if let Err(error) = self.node.reloads.audit_reload(&Caller::local(), &done).await {
             tracing::error!(%error, "the reload is not in the audit");
         }
     }
 
-    /// The fallback at a start. A full disk or a lost key of the authority must not stop a node that has a valid
-    /// certificate. Nor must a certificate's dates.
-    fn certificate_of_before(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
-        if let Some(files) = files_of(&self.in_force).map_err(|_unclear| reason.clone())? {
-            let shown = certificate::customers_of_any_date(&files).map_err(|_unfit| reason.clone())?;
+    /// The certificate to start with if the configured one fails. A full disk or a lost CA key must not stop a node
+    /// that has a valid certificate, and neither must an expired customer certificate.
+    fn fallback_certificate(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
+        if let Some(files) = customer_files(&self.in_force).map_err(|_invalid_config| reason.clone())? {
+            let server_cert = certificate::customers_of_any_date(&files).map_err(|_unusable| reason.clone())?;
             tracing::error!("{reason}; devices that check it do not connect");
-            return Ok(Some(shown));
+            return Ok(Some(server_cert));
         }
-        let shown = self.node.certificates.last_issued().ok_or_else(|| reason.clone())?;
+
+        let server_cert = self.node.certificates.last_issued().ok_or_else(|| reason.clone())?;
         tracing::error!("the server certificate is not renewed: {reason}; the one of before is shown");
-        Ok(Some(shown))
+        Ok(Some(server_cert))
     }
 
     /// Serves the certificate. Returns whether it changed.
-    fn show(&mut self, shown: Option<ServerCertificate>) -> Result<bool, String> {
-        let (Some(tls), Some(shown)) = (&self.tls, shown) else { return Ok(false) };
+    fn install_certificate(&mut self, server_cert: Option<ServerCertificate>) -> Result<bool, String> {
+        let (Some(tls), Some(server_cert)) = (&self.tls, server_cert) else { return Ok(false) };
         // Compare the whole chain, because a missing intermediate may have been added.
-        if self.chain == shown.certified.cert {
+        if self.chain == server_cert.certified.cert {
             return Ok(false);
         }
-        self.chain.clone_from(&shown.certified.cert);
-        tls.show(shown.certified).map_err(|error| error.to_string())?;
-        self.certificate = Some(shown.view);
+
+        self.chain.clone_from(&server_cert.certified.cert);
+        tls.show(server_cert.certified).map_err(|error| error.to_string())?;
+        self.certificate = Some(server_cert.view);
         Ok(true)
     }
 
     fn warnings(&self) -> Vec<String> {
-        let ending = self.certificate.as_ref().and_then(|view| view.warning(time::wall_ms()));
-        self.read.warnings.iter().cloned().chain(ending).collect()
+        let expiry_warning = self.certificate.as_ref().and_then(|view| view.warning(time::wall_ms()));
+        self.read.warnings.iter().cloned().chain(expiry_warning).collect()
     }
 
     /// Publishes the current state to the node.
-    fn note(&self) {
+    fn publish(&self) {
         let in_force = self.in_force.clone();
         let read = self.read.clone();
         let certificate = self.certificate.clone();
@@ -246,8 +258,8 @@ impl Live {
     }
 }
 
-/// The customer's certificate: the one in the machine's file, else an uploaded one.
-fn files_of(config: &Config) -> Result<Option<Files>, String> {
+/// The files of the customer's certificate: those named in the configuration file, or else the uploaded ones.
+fn customer_files(config: &Config) -> Result<Option<Files>, String> {
     let files = config.tls_files().map_err(|error| error.to_string())?;
     Ok(files
         .map(|(certificate, key)| Files { certificate, key })

@@ -1,6 +1,6 @@
-//! The rescue console's process: the same binary with the same arguments, in place of a worker that fails at every
-//! start. It listens where the worker would and does not open the store. It ends on a stop signal, or when a worker is
-//! to be tried.
+//! The rescue console's process: the same binary with the same arguments, in place of a worker process that fails at
+//! every start. It listens where the worker would and does not open the store. It ends on a stop signal, or when an
+//! admin requests another start of the worker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -30,36 +30,43 @@ use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::worker;
 
 /// Threads that may wait for a disk at once.
-const THREADS: usize = 4;
+const BLOCKING_THREADS_MAX: usize = 4;
 /// Idle threads are kept for the life of the process.
-const KEPT: Duration = Duration::from_secs(u32::MAX as u64);
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 /// How long the exit waits for threads that are blocked on a disk.
-const END: Duration = Duration::from_millis(500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Serves until a stop, or until a worker is to be tried. Returns the exit status.
-pub(super) fn process(config: &Config, logs: &Logs, told: &str) -> Result<u8, Failure> {
+/// Serves until a stop, or until another start of the worker process is requested. Returns the exit status.
+pub(super) fn process(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
     let runtime = runtime().map_err(|error| Failure::io("starting", &error))?;
-    let served = runtime.block_on(serve(config, logs, told));
-    runtime.shutdown_timeout(END);
+    let served = runtime.block_on(serve(config, logs, handover));
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     logs.close();
     served.map(Exit::code)
 }
 
-/// A few browsers need one thread, plus one for the disk. The console must work even if the system allows no more.
+/// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is enough for a few
+/// browsers, and keeps the console working if the system allows no more threads.
 fn runtime() -> io::Result<Runtime> {
     // The runtime would panic if it could not get even one thread.
     thread::Builder::new().spawn(|| ())?.join().map_err(|_panicked| io::Error::other("a thread failed at once"))?;
+
     let mut builder = runtime::Builder::new_current_thread();
-    builder.enable_all().thread_name("rescue").max_blocking_threads(THREADS).thread_keep_alive(KEPT);
+    builder
+        .enable_all()
+        .thread_name("rescue")
+        .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(THREAD_KEEP_ALIVE);
     let runtime = builder.build()?;
     runtime.block_on(async { worker::block("taking a thread", || Ok(())).await }).map_err(io::Error::other)?;
     Ok(runtime)
 }
 
-async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure> {
+async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Failure> {
     pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
     let mut signals = Signals::listen()?;
-    let told = RescueHandover::parse(told).unwrap_or_default();
+
+    let told = RescueHandover::parse(handover).unwrap_or_default();
     let ends = told.ends;
     let data = config.data();
     let name = config.name();
@@ -69,24 +76,27 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
     let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, age_key });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
     rescue.keep_log(logs);
+
     let listeners = bind(config).await?;
     let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
     tracing::warn!(?addresses, ends, "the rescue console is served; nothing is served to devices");
     supervisor::service::is_ready();
+
     let (stop, stopped) = watch::channel(false);
     let router = front::assemble(rescue.clone(), vec![documents::route_set(), pages::route_set()]);
     let serving = worker::vital("serve", listeners.serve(router, None, stopped));
-    let mut again = pin!(rescue.asked_again());
+    let mut retry_requested = pin!(rescue.asked_again());
     let exit = loop {
         tokio::select! {
             () = signals.stop.wait() => break Exit::Ok,
-            () = &mut again => break AGAIN,
-            // The supervisor gets it too, and tries a worker with the current configuration.
-            _heard = signals.hangup.recv() => {}
+            () = &mut retry_requested => break AGAIN,
+            // The supervisor receives SIGHUP too, and starts a worker process with the current configuration.
+            _received = signals.hangup.recv() => {}
         }
     };
+
     rescue.close();
-    let _nobody_left = stop.send(true);
+    let _no_receivers = stop.send(true);
     let _ended = serving.await;
     Ok(exit)
 }
@@ -95,20 +105,22 @@ async fn serve(config: &Config, logs: &Logs, told: &str) -> Result<Exit, Failure
 async fn bind(config: &Config) -> Result<Listeners, Failure> {
     let files = config.tls_files().ok().flatten().map(|(certificate, key)| Files { certificate, key });
     let files = files.or_else(|| certificate::uploaded::files(&config.data()));
-    let shown = certificate::of_stopped(&config.data(), files.as_ref());
-    let tls = shown.and_then(|shown| Tls::new(shown.certified, config.tls_record_bytes()).ok());
+    let server_cert = certificate::of_stopped(&config.data(), files.as_ref());
+    let tls = server_cert.and_then(|server_cert| Tls::new(server_cert.certified, config.tls_record_bytes()).ok());
+
     let wanted = config.listen();
     let socket = config.control_socket();
-    let (can, cannot): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|listen| !listen.tls || tls.is_some());
+    let (usable, cannot): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|listen| !listen.tls || tls.is_some());
     if !cannot.is_empty() {
         tracing::error!(?cannot, "there is no certificate: the rescue console is not served there");
     }
-    match server::bind(&can, tls.as_ref(), Some(&socket)).await {
+
+    match server::bind(&usable, tls.as_ref(), Some(&socket)).await {
         Ok(listeners) => Ok(listeners),
         Err(error) => {
             tracing::error!(%error, "the rescue console is served through the control socket only");
-            let only = server::bind(&[], None, Some(&socket)).await;
-            only.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))
+            let socket_only = server::bind(&[], None, Some(&socket)).await;
+            socket_only.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))
         }
     }
 }

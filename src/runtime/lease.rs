@@ -1,5 +1,5 @@
-//! The lease of a try, as a thread that writes data sees it. The store checks no fences, so the thread asks before each
-//! write.
+//! The lease of a task's attempt, as seen by a thread that writes data. The store checks no fencing tokens, so the
+//! thread checks the lease before each write.
 
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use crate::error::NodeError;
 use ringfort_base::time;
 
-/// The runner's side of the lease. Dropping it ends the try.
+/// The task runner's side of the lease. Dropping it ends the attempt.
 pub struct LeaseRenewer(watch::Sender<u64>);
 
-/// The moment at which the lease lapses, by a clock that also runs while the machine sleeps.
+/// The writer's side of the lease. It holds the expiry time, by a clock that keeps running while the machine sleeps.
 #[derive(Clone)]
 pub struct LeaseWatch(watch::Receiver<u64>);
 
@@ -30,7 +30,8 @@ impl LeaseRenewer {
 }
 
 impl LeaseWatch {
-    /// Waits while the lease has lapsed: a new leader may renew it. Fails when the try is over.
+    /// Returns once the lease is valid. Waits while it is expired, because a new leader may renew it. Fails when the
+    /// attempt has ended.
     pub async fn check(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if time::since_boot_ms() < *self.0.borrow_and_update() {

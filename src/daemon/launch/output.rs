@@ -1,5 +1,5 @@
-//! The last output of a release that the launcher started. A release that dies as a whole leaves nothing else for a crash
-//! report.
+//! Keeps the last output of a release that the launcher started. If the release crashes together with its supervisor,
+//! this output is all that a crash report can show.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -19,7 +19,7 @@ const LINES_KEPT: usize = 50;
 /// A longer line counts as several.
 const LINE_BYTES_MAX: u64 = 4096;
 /// How long to wait for the rest of the output. A child of the release may keep the pipe open.
-const END_WAIT: Duration = Duration::from_millis(500);
+const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Forwards a release's standard error, and keeps its last lines.
 pub struct Output {
@@ -28,14 +28,14 @@ pub struct Output {
 }
 
 impl Output {
-    /// Takes over the command's standard error. Without a pipe or a thread it leaves the command as it is.
+    /// Captures the command's standard error. If no pipe or thread can be created, the command is left unchanged.
     pub fn of(command: &mut Command) -> Self {
         let lines = Arc::default();
         let (end, ended) = oneshot::channel();
         let kept = Arc::clone(&lines);
         let piped = io::pipe().and_then(|(reader, writer)| {
             std::thread::Builder::new().name("output".to_owned()).spawn(move || {
-                pass_on(reader, &kept);
+                forward_lines(reader, &kept);
                 drop(end);
             })?;
             Ok(writer)
@@ -48,16 +48,16 @@ impl Output {
 
     /// Waits for the rest of the output.
     pub async fn end(&mut self) {
-        let _still_open = tokio::time::timeout(END_WAIT, &mut self.ended).await;
+        let _still_open = tokio::time::timeout(EOF_TIMEOUT, &mut self.ended).await;
     }
 
     /// Stores a crash report with the output, and returns the report's reason.
-    pub fn report(&self, data: &Path, release: &str, status: ExitStatus, lived: Duration) -> String {
-        whole_program::report(data, release, status, lived, self.lines.lock().iter().cloned().collect())
+    pub fn report(&self, data: &Path, release: &str, status: ExitStatus, uptime: Duration) -> String {
+        whole_program::report(data, release, status, uptime, self.lines.lock().iter().cloned().collect())
     }
 }
 
-fn pass_on(reader: PipeReader, kept: &Mutex<VecDeque<String>>) {
+fn forward_lines(reader: PipeReader, kept: &Mutex<VecDeque<String>>) {
     let mut reader = BufReader::new(reader);
     let mut line = Vec::new();
     while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {
