@@ -48,7 +48,7 @@ pub(crate) fn routes() -> Routes {
                     ])
                 })
                 .without_body(),
-            Route::post("/v1/app/start", Need::Admin, "Start the app that a restore holds", start)
+            Route::post("/v1/app/start", Need::Admin, "Start the app after a restore", start)
                 .described(|| {
                     describe::change().with(&[
                         (200, "The app afterwards", Content::json::<AppStatus>()),
@@ -58,14 +58,14 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
             Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs)
                 .described(|| describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER])),
-            Route::put(SERVER, Need::Admin, "Give a server of the app its address", set_server).described(|| {
+            Route::put(SERVER, Need::Admin, "Set the address of an app server", set_server).described(|| {
                 describe::named_change()
                     .with(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
                     .document::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
             }),
-            Route::delete(SERVER, Need::Admin, "Remove its address", remove_server).described(describe::removed),
+            Route::delete(SERVER, Need::Admin, "Remove a server's address", remove_server).described(describe::removed),
         ],
-        in_path: vec![parameter::path("name", "As in app.toml", Form::NAME, "erp")],
+        in_path: vec![parameter::path("name", "The server's name in app.toml", Form::NAME, "erp")],
     }
 }
 
@@ -73,7 +73,7 @@ const SERVER: &str = "/v1/app/servers/{name}";
 
 const REVISION: Parameter =
     parameter::query("revision", "Only if the app still has this revision", Form::AtLeast(0), "3");
-const AFTER: Parameter = parameter::query("after", "The `next` of the last answer", Form::Text, "1.7");
+const AFTER: Parameter = parameter::query("after", "The `next` of the last response", Form::Text, "1.7");
 const APPLY_PARAMETERS: &[Parameter] =
     &[REVISION, parameter::query("no_rollback", "Keep this version even if it fails", Form::Flag, "false")];
 
@@ -130,7 +130,7 @@ async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) 
 async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
     let after = log::parse_cursor(parameter::parse(&uri, &[AFTER])?.text("after")?.unwrap_or_default());
     let after =
-        after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier answer"))?;
+        after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier response"))?;
     Ok(Json(node.app.log(after).await))
 }
 

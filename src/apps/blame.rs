@@ -1,5 +1,5 @@
-//! Tells the app's own failures from those of its surroundings. It judges by the responses that a call got, because the
-//! app may catch an error and throw another.
+//! Distinguishes the app's own failures from those that Ringfort or an external server caused. The decision rests on
+//! the responses to a call's nested requests, because the app may catch an error and throw a different one.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -12,22 +12,24 @@ use crate::messages::{FROM_SERVER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
-/// A response after which a failure says nothing about the app's version.
+/// An error response to a nested request. If the call then fails, the app's version is not to blame.
 #[derive(Clone)]
 pub(crate) enum Obstacle {
-    /// Ringfort cannot do it now, or lacks a setting. This costs a job no try.
+    /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a job's tries.
     Refusal { status: u16, detail: String },
-    /// A server was unreachable or too slow. Tries exist for this case.
+    /// An external server was unreachable or too slow. If the job then fails, it uses up a try.
     Server,
 }
 
-/// One run of a queued job. Its process notes here what the worker needs to judge a failure or a timeout.
+/// One run of a queued job. The driver of the engine process records here what the queue worker needs to decide whether
+/// a failure or a timeout is the job's own fault.
 pub(crate) struct Attempt {
     pub(crate) run: Arc<JobRun>,
-    /// The first refusal by Ringfort.
+    /// The detail text of the first nested request that Ringfort refused.
     pub(crate) refusal: OnceLock<String>,
-    /// It has shared its process with another job, which may have computed for long or held a lock.
-    pub(crate) had_neighbour: AtomicBool,
+    /// Whether the job shared its process with another job, which may have hogged the CPU or held a lock.
+    pub(crate) shared_process: AtomicBool,
+    /// Whether the job's process was killed from outside, for example by the OOM killer.
     pub(crate) was_killed: AtomicBool,
 }
 
@@ -47,7 +49,8 @@ impl Obstacle {
             return Some(Self::Server);
         }
 
-        // An app reaches only the buckets of its manifest, so an admin has removed this one, as for a restore.
+        // A 404 is an obstacle only if the whole bucket is missing. An app can access only the buckets in its manifest,
+        // so an admin must have removed the bucket, for example to restore it.
         let problem = serde_json::from_slice::<Problem>(response.body());
         if status == 404 && !problem.as_ref().is_ok_and(|problem| problem.code == "no_such_bucket") {
             return None;
@@ -60,6 +63,6 @@ impl Obstacle {
 
 impl Attempt {
     pub(crate) fn new(run: Arc<JobRun>) -> Self {
-        Self { run, refusal: OnceLock::new(), had_neighbour: false.into(), was_killed: false.into() }
+        Self { run, refusal: OnceLock::new(), shared_process: false.into(), was_killed: false.into() }
     }
 }

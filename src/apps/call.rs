@@ -1,4 +1,4 @@
-//! A call of the app's code, on its way to a process and back.
+//! A call into the app's code: the work that is queued for an engine process, and its outcome.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,14 +14,15 @@ use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 
-/// How long a call waits for a process.
-pub(crate) const QUEUE_TIME: Duration = Duration::from_secs(5);
+/// How long a call may wait in the queue for an engine process.
+pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A broken limit holds up all calls of a process, so a device can cause one only this often.
+/// How long a device's calls are refused after one of them exceeded the CPU or memory limit. Such a call stalls all
+/// other calls in its process, so a device must not be able to repeat it at will.
 pub const BARRED_TIME: Duration = Duration::from_secs(10);
 
-/// Each role has processes of its own. Otherwise handlers that wait for methods could take all places, a job that
-/// computes would hold devices up, and one bad event would end all tasks.
+/// The kind of work that an engine process runs. Each role has its own processes. Otherwise handlers that wait for
+/// methods could fill all call slots, a CPU-heavy job would delay devices, and one bad event would abort all tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Handlers,
@@ -43,19 +44,20 @@ pub enum CallError {
     NoApp,
     NotRunning,
     Busy,
-    /// An earlier call of this device has broken a limit.
+    /// An earlier call from this device exceeded a limit; see [`BARRED_TIME`].
     Barred,
     Refused(Box<NodeError>),
-    /// The code threw or broke a limit. The text may quote a device.
+    /// The code threw or exceeded a limit. The text may contain device data.
     Failed(String),
-    /// The handler did not catch this refusal of the store.
+    /// A nested request failed with this status, and the app did not catch the error.
     Store {
         status: u16,
     },
-    /// Ringfort has refused a task before that had changed anything.
+    /// Ringfort refused a task's request before the task had changed anything, so the task can run again later.
     Deferred,
-    /// Its process ended before the handler had sent any change.
+    /// The engine process ended before the call had sent any write.
     Interrupted,
+    /// The call may or may not have taken effect.
     Unknown,
 }
 
@@ -69,7 +71,7 @@ pub(crate) type Outcome = Result<Response<Bytes>, CallError>;
 
 pub(crate) struct Call {
     pub(crate) work: Work,
-    /// The number of its device, or of the object whose timer it is.
+    /// A number that identifies the calling device or, for a timer, the stored object.
     pub(crate) sender: Option<u64>,
     pub(crate) began: Instant,
     pub(crate) reply: oneshot::Sender<Outcome>,
@@ -94,7 +96,7 @@ pub(crate) enum Work {
         export: String,
         input: String,
         lease: Option<LeaseWatch>,
-        /// Only a job of a queue has one.
+        /// Set only for jobs from a queue, not for tasks and sink deliveries.
         attempt: Option<Arc<Attempt>>,
     },
 }
@@ -112,7 +114,7 @@ impl Work {
         matches!(self.export().split_once('.'), Some((_, "wake")))
     }
 
-    /// The activity under which the outcomes count this work.
+    /// The activity label under which the outcome statistics count this work.
     pub(crate) fn activity(&self) -> &'static str {
         match self.role() {
             Role::Handlers => "handler calls",
@@ -138,7 +140,7 @@ impl Work {
 
 impl Call {
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
-        self.reply.is_closed() || now > self.began + QUEUE_TIME
+        self.reply.is_closed() || now > self.began + QUEUE_TIMEOUT
     }
 
     pub(crate) fn refuse(self, error: CallError) {

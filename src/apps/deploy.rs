@@ -1,5 +1,5 @@
-//! Applies a package in four steps, each safe to repeat: plan, stage it on every node, create what it declares, and put it
-//! in force with one command.
+//! Deploys a package in four idempotent steps: plan, stage the package on every node, create the resources that its
+//! manifest declares, and activate it with one control command.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,8 +37,8 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::{Runtime, worker};
 
-/// For a node to fetch a package and load it.
-const STAGE_TIME: Duration = Duration::from_secs(20);
+/// How long a node may take to fetch and load a package.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What applying a package would do, or has done.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -49,12 +49,13 @@ pub struct Plan {
     pub sha256: String,
     /// The app's revision that this plan is based on.
     pub revision: u64,
-    /// Empty if the cluster is as the package declares.
+    /// The changes to the cluster. Empty if the cluster already matches the package.
     pub changes: Vec<String>,
-    /// What the code may do that the version before may not.
+    /// Permissions that this version's code has and the previous version's does not.
     pub new_rights: Vec<String>,
     pub notes: Vec<String>,
-    /// The version before could not read all objects of this one, so there is no rollback.
+    /// Whether the format of an object class rises. The previous version cannot read such objects, so no rollback is
+    /// possible.
     pub raises_format: bool,
 }
 
@@ -62,6 +63,7 @@ pub struct Plan {
 pub struct ApplyOptions {
     /// Refuse if another deployment has happened since the plan with this revision.
     pub revision: Option<u64>,
+    /// Whether the new version is rolled back automatically if it fails.
     pub rolls_back: bool,
 }
 
@@ -72,8 +74,8 @@ pub struct Deployments {
     host: Arc<Host>,
     sources: Arc<Sources>,
     sinks: Arc<SinkService>,
-    /// One package is unpacked and tried at a time.
-    turn: tokio::sync::Mutex<()>,
+    /// Ensures that only one package is unpacked and test-loaded at a time.
+    deploy_lock: tokio::sync::Mutex<()>,
     /// The last package that was planned here, by its digest, so that a browser need not send it twice.
     planned: Mutex<Option<(String, Bytes)>>,
 }
@@ -87,14 +89,14 @@ impl Deployments {
             host,
             sources,
             sinks,
-            turn: Default::default(),
+            deploy_lock: Default::default(),
             planned: Mutex::default(),
         }
     }
 
-    /// Changes nothing.
+    /// Validates a package and computes what applying it would do, without changing the cluster.
     pub async fn plan(&self, bytes: Bytes) -> Result<Plan, NodeError> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.deploy_lock.lock().await;
         let (package, plan, _) = Box::pin(self.prepare(bytes)).await?;
         *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
         Ok(plan)
@@ -107,9 +109,9 @@ impl Deployments {
             .1)
     }
 
-    /// Returns when every node that answers runs the package.
+    /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node that has not.
     pub async fn apply(&self, caller: &Caller, bytes: Bytes, options: ApplyOptions) -> Result<Plan, NodeError> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.deploy_lock.lock().await;
         Box::pin(self.control.require_level(caller, Level::TWO)).await?;
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options.revision.is_some_and(|seen| seen != plan.revision) && !plan.changes.is_empty() {
@@ -117,9 +119,11 @@ impl Deployments {
                 .because("the app's version has changed since the plan; apply the package again")
                 .into());
         }
+
         Box::pin(self.control.require_level(caller, setup::level_of(&package))).await?;
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
+
         let version = package.deployed(self.cluster.time_ms());
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
@@ -134,32 +138,36 @@ impl Deployments {
                 note.map_err(|error| if done == 0 { error } else { NodeError::DeploymentStopped(Box::new(error)) })?,
             );
         }
+
         self.planned.lock().take_if(|(planned, _)| *planned == plan.sha256);
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
+
         let (machines, unanswered) = self.host.machines(&self.control.state()).await;
-        let behind = machines.iter().filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
-        let behind = behind.map(|it| (&it.machine, it.problem.as_deref().unwrap_or("see `ringfort app status`")));
-        let missing = behind.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
+        let outdated = machines.iter().filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
+        let outdated = outdated.map(|it| (&it.machine, it.problem.as_deref().unwrap_or("see `ringfort app status`")));
+        let missing = outdated.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
         plan.notes.extend(
             missing.map(|(machine, why)| format!("{machine} does not run this version yet: {why}")).collect::<Vec<_>>(),
         );
         Ok(plan)
     }
 
-    /// Goes back one version. With `revision`, a repeated request does not go back another.
+    /// Rolls back to the previous version. With `revision`, a retried request cannot roll back a second time.
     pub async fn roll_back(&self, caller: &Caller, revision: Option<u64>) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         let previous = state.previous_app()?;
-        // Its key may have lost the owner's trust since.
+
+        // Verify the signature again, because the machine owner may no longer trust the signing key.
         let earlier = self.host.packages.open_stored(previous.package).await?;
-        // This node may not run it yet.
-        let current = self.package_in_force(&state).await?;
+        // Use the cluster's active package, which this node may not be running yet.
+        let current = self.active_package(&state).await?;
         if current.is_some_and(|it| compare_classes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
             return Err(unsuitable(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
+
         Box::pin(self.record_outputs(caller, &earlier)).await?;
         let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
@@ -168,7 +176,7 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Ends the hold of a restore.
+    /// Starts an app that a restore has put on hold.
     pub async fn start(&self, caller: &Caller) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
@@ -178,10 +186,11 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Lets either version deliver the puts that the other has committed, before the cluster switches between them.
+    /// Records the output buckets that only one of the two versions declares, before the cluster switches between them.
+    /// Each version can then deliver the puts that the other has committed.
     async fn record_outputs(&self, caller: &Caller, next: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
-        let before = match self.package_in_force(&state).await {
+        let before = match self.active_package(&state).await {
             Ok(None) => return Ok(()),
             Ok(Some(current)) => current.manifest.outputs(),
             // A deployment must be able to replace a lost package.
@@ -214,12 +223,14 @@ impl Deployments {
         if state.is_being_restored() {
             return Err(Reason::Conflict.because("a backup is being restored; finish that first").into());
         }
-        let previous = self.package_in_force(&state).await;
+
+        let previous = self.active_package(&state).await;
         let known = previous.as_ref().ok().and_then(Option::as_deref);
         let Setup { steps, mut notes, .. } =
             Setup::plan(&package, &state, self.cluster.time_ms()).map_err(unsuitable)?;
         steps.iter().try_for_each(|step| self.check_guards(manifest, &step.command)).map_err(unsuitable)?;
         host::try_loading(&package).await.map_err(unsuitable)?;
+
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
@@ -230,15 +241,13 @@ impl Deployments {
         } else if state.level() < Level::TWO {
             notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
         }
-        notes.extend(
-            previous
-                .as_ref()
-                .err()
-                .map(|error| format!("the version in force is not compared: {}", without_outcome(error))),
-        );
-        notes.extend(
-            (!package.is_signed).then(|| "no trusted key has signed this package; `app_unsigned` allows it".to_owned()),
-        );
+        if let Err(error) = &previous {
+            notes.push(format!("the version in force is not compared: {}", without_outcome(error)));
+        }
+        if !package.is_signed {
+            notes.push("no trusted key has signed this package; `app_unsigned` allows it".to_owned());
+        }
+
         let raises_format = known.is_some_and(|known| compare_classes(&known.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
@@ -246,25 +255,31 @@ impl Deployments {
             version: manifest.version.clone(),
             sha256: codec::hex(&package.id),
             revision: state.sections.app.revision,
-            changes: steps.iter().map(|step| step.words.clone()).chain(activation_in_words(&package, &state)).collect(),
+            changes: steps
+                .iter()
+                .map(|step| step.description.clone())
+                .chain(describe_activation(&package, &state))
+                .collect(),
             new_rights: rights_of(&package).difference(&known.map(rights_of).unwrap_or_default()).cloned().collect(),
             notes,
         };
         Ok((package, plan, steps))
     }
 
-    /// It is only compared, so it needs no signature that is still trusted.
-    async fn package_in_force(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
+    /// The cluster's active package. Callers only compare it with another, so its signature need not be trusted.
+    async fn active_package(&self, state: &State) -> Result<Option<Arc<Package>>, NodeError> {
         let Some(current) = state.sections.app.current() else { return Ok(None) };
         if let Some(running) = self.host.package().filter(|running| running.id == current.package) {
             return Ok(Some(running));
         }
+
         let bytes = self.host.packages.read(current.package).await?;
         let open = move || Package::open(bytes, &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable);
         Ok(Some(Arc::new(worker::block("reading a package", open).await?)))
     }
 
-    /// A signed manifest may call and read no more than the machine's owner allows.
+    /// Checks that the command uses only the URLs and paths that the machine owner allows. This applies even to signed
+    /// packages.
     fn check_guards(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
             let allowed = url
@@ -272,10 +287,11 @@ impl Deployments {
                 .filter(|url| export_of(url).is_none())
                 .map(|url| Endpoint::new(url, &self.configuration.now().may_call))
                 .transpose();
-            allowed.map(drop).map_err(|why| manifest.wrong(&path, why))
+            allowed.map(drop).map_err(|why| manifest.error_at(&path, why))
         };
+
         if let Command::Source(SourceCommand::Put { name, put }) = command {
-            self.sources.check(name, &put.definition).map_err(|why| manifest.wrong(&["sources", name], why))
+            self.sources.check(name, &put.definition).map_err(|why| manifest.error_at(&["sources", name], why))
         } else if let Command::Task(TaskCommand::Put { name, definition, .. }) = command {
             check_url(["tasks", name, "call"], &definition.call)
         } else if let Command::Sink(SinkCommand::Put { name, definition, .. }) = command {
@@ -285,21 +301,23 @@ impl Deployments {
         }
     }
 
-    /// A node that does not answer fetches the package when it returns.
+    /// Stores the package, and has the other nodes fetch and test-load it. A node that does not respond fetches the
+    /// package when it is back.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
-        let question = Question::App(AppQuestion::Stage(package.id));
-        let (answers, _) = self.cluster.ask_all::<Result<(), String>>(question, STAGE_TIME, async { Ok(()) }).await;
-        answers.into_iter().collect::<Result<_, _>>().map_err(unsuitable)
+        let request = Question::App(AppQuestion::Stage(package.id));
+        let (responses, _) = self.cluster.ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) }).await;
+        responses.into_iter().collect::<Result<_, _>>().map_err(unsuitable)
     }
 
-    /// Returns what the admin must know about it.
+    /// Executes one command of a deployment. Returns a note for the admin if the command generated a sink secret.
     async fn order(&self, caller: &Caller, manifest: &Manifest, command: Command) -> Result<Option<String>, NodeError> {
         self.control.recheck(caller)?;
         if let Command::Sink(SinkCommand::Put { name, .. }) = &command
             && let Some(declared) = manifest.sinks.get(name)
         {
-            let defined = self.sinks.put(caller, name, setup::sink_at(&self.control.state(), name, declared)).await?;
+            let defined =
+                self.sinks.put(caller, name, setup::merged_sink(&self.control.state(), name, declared)).await?;
             return Ok(defined
                 .secret
                 .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));
@@ -308,7 +326,7 @@ impl Deployments {
     }
 }
 
-/// Returns whether a format rises.
+/// Adds a note for each object class that is removed or changes its format. Returns whether any format rises.
 fn compare_classes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
     let mut rises = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {
@@ -326,13 +344,14 @@ fn compare_classes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> b
     rises
 }
 
-fn activation_in_words(package: &Package, state: &State) -> Vec<String> {
+fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     let version = &package.manifest.version;
     let current = match state.sections.app.current() {
         None => return vec![format!("starts version {version}")],
         Some(current) if current.package == package.id => return Vec::new(),
         Some(current) => current,
     };
+
     let jobs = package.manifest.jobs();
     let dropped =
         current.jobs.difference(&jobs).map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
@@ -342,10 +361,14 @@ fn activation_in_words(package: &Package, state: &State) -> Vec<String> {
 }
 
 fn rights_of(package: &Package) -> BTreeSet<String> {
+    if package.source.is_none() {
+        return BTreeSet::new();
+    }
+
     let Manifest { buckets, documents, fleets, servers, .. } = &package.manifest;
     let buckets = buckets.keys().map(|name| format!("read and write bucket `{name}`"));
     let documents = documents.keys().map(|name| format!("read and write document `{name}`"));
     let fleets = fleets.keys().map(|name| format!("answer the devices of fleet `{name}`"));
     let servers = servers.keys().map(|name| format!("call server `{name}`"));
-    buckets.chain(documents).chain(fleets).chain(servers).filter(|_| package.source.is_some()).collect()
+    buckets.chain(documents).chain(fleets).chain(servers).collect()
 }

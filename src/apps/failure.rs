@@ -3,21 +3,22 @@
 use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
-use ringfort_engine::wire::{CALL_CPU, CALL_TIME, Cause, HEAP_BYTES, JOB_CPU, Thrown};
+use ringfort_engine::wire::{CALL_CPU, CALL_TIMEOUT, Cause, HEAP_BYTES, JOB_CPU, Thrown};
 
-/// Failures are the same if so many of their innermost frames are.
+/// Two failures count as the same if this many of their innermost stack frames match.
 const FRAMES_COMPARED: usize = 3;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
     Call(Cause, Thrown),
-    /// The node's own words for how a process ended.
+    /// The engine process failed. The node writes this text, so it contains no device data.
     Process(String),
-    /// From outside, as when the machine lacks memory. The app's own limits end a process in other ways.
+    /// The process was killed from outside, for example by the OOM killer. The app's own limits end a process in other
+    /// ways.
     Killed(String),
 }
 
-/// What may leave the site.
+/// A description of a failure without device data, which may therefore be sent to the vendor.
 pub struct PublicFailure {
     pub reason: String,
     pub backtrace: Vec<String>,
@@ -25,22 +26,29 @@ pub struct PublicFailure {
 }
 
 impl Failure {
-    /// Equal for failures of one kind at one place. Messages differ with the data.
+    /// A key for grouping failures of the same kind at the same source location. It omits the error message, which
+    /// varies with the data.
     pub(crate) fn identity(&self) -> String {
-        let Self::Call(cause, thrown) = self else { return self.in_words(|_| String::new()) };
+        let Self::Call(cause, thrown) = self else { return self.describe(|_| String::new()) };
         let frames = thrown.stack.lines().filter(|line| Frame::parse(line).is_some());
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
-            // The interrupt finds a loop anywhere within it.
+            // The interrupt can hit a loop at any instruction, so compare only the line of the innermost frame.
             return format!("{cause:?} {:?}", frames.filter_map(Frame::parse).map(|frame| frame.line).next());
         }
-        let places = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
-        let places: String = places.collect();
-        // The prelude checks what a method has left after the method's own frames are gone.
-        let of_prelude = thrown.stack.lines().filter(|line| places.is_empty() && line.contains("ringfort/"));
-        format!("{cause:?} {places} {:?} {}", thrown.export, of_prelude.take(FRAMES_COMPARED).collect::<String>())
+
+        let locations = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
+        let locations: String = locations.collect();
+        // The prelude validates a method's changes after the method has returned. Such a stack has no app frames, so
+        // compare the prelude's frames.
+        let prelude_frames = thrown.stack.lines().filter(|line| locations.is_empty() && line.contains("ringfort/"));
+        format!(
+            "{cause:?} {locations} {:?} {}",
+            thrown.export,
+            prelude_frames.take(FRAMES_COMPARED).collect::<String>()
+        )
     }
 
-    fn in_words(&self, error: impl Fn(&Thrown) -> String) -> String {
+    fn describe(&self, error: impl Fn(&Thrown) -> String) -> String {
         match self {
             Self::Process(how) | Self::Killed(how) => how.clone(),
             Self::Call(Cause::Threw, thrown) => {
@@ -59,7 +67,7 @@ impl Failure {
                 )
             }
             Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES >> 20),
-            Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIME.as_secs()),
+            Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIMEOUT.as_secs()),
         }
     }
 
@@ -67,7 +75,7 @@ impl Failure {
         if let Self::Call(_, thrown) = self { &thrown.stack } else { "" }
     }
 
-    pub(crate) fn in_full(&self, package: &Package) -> String {
+    pub(crate) fn full_text(&self, package: &Package) -> String {
         let error = |it: &Thrown| {
             if it.class.is_empty() {
                 it.message.clone()
@@ -75,31 +83,33 @@ impl Failure {
                 format!("{}: {}{}", it.class, it.message, advice_for(it))
             }
         };
-        let text = format!("{}\n{}", self.in_words(error), self.stack());
+        let text = format!("{}\n{}", self.describe(error), self.stack());
         package.source.as_ref().map(|source| source.translate(text.trim_end())).unwrap_or(text)
     }
 
-    /// The error and its innermost place, for those who may see data.
-    pub(crate) fn in_one_line(&self, package: &Package) -> String {
-        let text = self.in_full(package);
-        let place = text.lines().map(str::trim).find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
-        let parts = text.lines().take(1).chain(place).map(|part| ringfort_engine::wire::cut(part, 300));
+    /// The error and its innermost source location. The text is not redacted, so it is only for callers who may read
+    /// data.
+    pub(crate) fn summary_line(&self, package: &Package) -> String {
+        let text = self.full_text(package);
+        let location = text.lines().map(str::trim).find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
+        let parts = text.lines().take(1).chain(location).map(|part| ringfort_engine::wire::cut(part, 300));
         parts.collect::<Vec<_>>().join(", ")
     }
 
-    /// Searches the whole code for each text, so it blocks.
-    pub(crate) fn in_public(&self, package: &Package, log: &[Entry]) -> PublicFailure {
+    /// Redacts the failure and the log for a crash report. This searches the app's whole code for each string, so call
+    /// it on a blocking thread.
+    pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> PublicFailure {
         let source = package.source.as_ref();
         let backtrace = source.map(|source| source.public_frames(self.stack())).unwrap_or_default();
-        let own = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
-        let place = own.map(|frame| format!(", at {frame}")).unwrap_or_default();
-        let what = self.in_words(|thrown| source.map(|source| source.public_error(thrown)).unwrap_or_default());
-        let reason = format!("app {} {}: {what}{place}", package.manifest.name, package.manifest.version);
-        PublicFailure { reason, backtrace, log: log.iter().map(|entry| entry.in_public(source)).collect() }
+        let app_frame = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
+        let location = app_frame.map(|frame| format!(", at {frame}")).unwrap_or_default();
+        let what = self.describe(|thrown| source.map(|source| source.public_error(thrown)).unwrap_or_default());
+        let reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
+        PublicFailure { reason, backtrace, log: log.iter().map(|entry| entry.redacted(source)).collect() }
     }
 }
 
-/// What replaces a global that Node has.
+/// Suggests a replacement if the error is about a Node.js global that the engine lacks.
 fn advice_for(thrown: &Thrown) -> &'static str {
     match thrown.message.strip_suffix(" is not defined") {
         Some("fetch") => "; declare the server in app.toml, and use ctx.fetch",

@@ -1,5 +1,5 @@
-//! Runs the version in force on this node, and passes requests to it. The previous version serves until the new one has
-//! loaded. The host also orders the rollback of a new version that fails here.
+//! Runs the app's active version on this node, and passes requests to it. The previous version serves until the new one
+//! has loaded. The host also proposes a rollback if a new version fails on this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::call::{Call, CallError, Outcome, QUEUE_TIME, Role, Work};
+use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
 use crate::failure::{Failure, PublicFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
@@ -25,7 +25,7 @@ use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Tallies, Version};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
-use ringfort_engine::wire::CALL_TIME;
+use ringfort_engine::wire::CALL_TIMEOUT;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
@@ -41,30 +41,31 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
 pub use crate::version::shared::{Api, Nested};
-pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIME as REPLY_TIME};
+pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
-/// Each call takes a place for every so many bytes. All open calls thus hold 32 MiB at most.
-const PLACE_BYTES: usize = 8 << 10;
-/// A change of the app's alarms is a command of the control group, and each node sends one in this time at most.
+/// A call takes one permit per block of this size in its request, so all open calls hold at most 32 MiB.
+const PERMIT_BYTES: usize = 8 << 10;
+/// The interval between health checks. It also limits how often a node proposes changes of the app's alarms, because
+/// each proposal is a command for the control group.
 const TICK: Duration = Duration::from_secs(1);
-const LOAD_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Other devices get this time to show that a new version works, before the failures of a single one count.
 const HEAD_START_MS: u64 = 5_000;
-/// The alarm judges the calls of this period and of the one before.
-const PERIOD: Duration = Duration::from_secs(5 * 60);
+/// The `AppFailing` alarm is based on the calls in the current and the previous period of this length.
+const ALARM_PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// What this node runs.
+/// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]
 pub(crate) struct Current {
-    /// The revision of the control state that this reflects.
+    /// The app revision in the control state that this node last switched to, or tried to.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
     calls: Arc<Queues>,
-    /// The counts of the version that ran before.
+    /// The call and failure counts of the previous version, as the baseline for an automatic rollback.
     before: Tallies,
-    /// The counts of the last whole period.
+    /// The call and failure counts of the last complete [`ALARM_PERIOD`].
     pub(crate) last_period: Tally,
-    /// Why the version in force does not run, and when it was tried.
+    /// Why the active version failed to start, and the time of that attempt.
     pub(crate) problem: Option<(String, Instant)>,
     /// Why the present settings would refuse the package that runs.
     pub(crate) refusal: Option<String>,
@@ -78,12 +79,12 @@ pub struct Host {
     pub(crate) current: watch::Sender<Current>,
     pub(crate) objects: ObjectStats,
     closing: Stopping,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     unreported: tokio::sync::Mutex<mpsc::Receiver<Unreported>>,
 }
 
 impl Current {
-    /// Queues a call. The future does not keep the version's processes.
+    /// Queues a call. The returned future does not keep the version's processes alive.
     pub(crate) fn queue(
         &self,
         work: Work,
@@ -95,11 +96,12 @@ impl Current {
         Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })
     }
 
-    /// Returns the largest body, if the app takes calls of this caller.
+    /// Checks that the caller may call the app, and returns the maximum body size in bytes.
     fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
         let manifest = &self.version.as_ref().ok_or(CallError::NotRunning)?.package.manifest;
         self.calls.get(&Role::Handlers).ok_or(CallError::NoApp)?;
-        // With a session, any page that an admin opens could call the app.
+
+        // Console sessions are refused, because any page that an admin opens could otherwise call the app.
         let is_program = || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
         if !caller.device.as_ref().map_or_else(is_program, |device| manifest.fleets.contains_key(&device.fleet)) {
             let why =
@@ -130,17 +132,17 @@ impl Host {
             objects: ObjectStats::default(),
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
-            places: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
+            permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
             unreported: unreported.into(),
         }
     }
 
-    /// The API is built from the node, so the constructor cannot take it.
+    /// Sets the API that serves nested requests. It is built from the finished node, so the constructor cannot take it.
     pub fn connect(&self, api: Api) {
         *self.shared.api.write() = Some(api);
     }
 
-    /// Checks a caller before its body is read, and returns the largest body.
+    /// Authorizes a caller before its request body is read, and returns the maximum body size in bytes.
     pub fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
         if self.is_held() {
             return Err(CallError::NotRunning);
@@ -158,22 +160,24 @@ impl Host {
         if self.control.state().sections.app.current().is_none() {
             self.control.catch_up_if_possible().await;
         }
+
         let state = self.control.state();
         if state.is_app_held() {
             return Err(CallError::NotRunning);
         }
         state.sections.app.current().ok_or(CallError::NoApp)?;
-        self.reach(state.sections.app.revision, QUEUE_TIME).await;
+        self.wait_for_revision(state.sections.app.revision, QUEUE_TIMEOUT).await;
         Ok(())
     }
 
-    /// Waits until this node runs that revision, or has failed to.
-    pub(crate) async fn reach(&self, revision: u64, within: Duration) {
+    /// Waits until this node has switched to `revision` or failed to, but no longer than `within`.
+    pub(crate) async fn wait_for_revision(&self, revision: u64, within: Duration) {
         let _too_late =
             timeout(within, self.current.subscribe().wait_for(|current| current.revision >= revision)).await.is_err();
     }
 
-    /// Queues a request for the app's `fetch`. Once it has begun, it goes on even if the returned future is dropped.
+    /// Queues a request for the app's `fetch` handler. A handler that has started keeps running even if the returned
+    /// future is dropped.
     pub fn fetch(
         &self,
         caller: &Caller,
@@ -182,9 +186,11 @@ impl Host {
         body: Bytes,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
         let headers = messages::headers_for_engine(&head.headers);
-        let of_share = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
-        let places = u32::try_from((url.len() + headers.len() + body.len()).div_ceil(PLACE_BYTES)).unwrap_or(u32::MAX);
-        let places = Arc::clone(&self.places).try_acquire_many_owned(places).map_err(|_full| CallError::Busy)?;
+        let device_permit = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
+        let permits =
+            u32::try_from((url.len() + headers.len() + body.len()).div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
+        let permits = Arc::clone(&self.permits).try_acquire_many_owned(permits).map_err(|_full| CallError::Busy)?;
+
         let work = Work::Fetch {
             method: head.method.clone(),
             url,
@@ -192,12 +198,13 @@ impl Host {
             body,
             device: caller.device.clone(),
             share: caller.share.clone(),
-            _permits: (places, of_share),
+            _permits: (permits, device_permit),
         };
+
         let current = self.current.borrow();
         current.admit(caller)?;
         let outcome = current.queue(work, caller.share.as_ref().map(|share| share.number().get()))?;
-        Ok(async { timeout(QUEUE_TIME + CALL_TIME, outcome).await.unwrap_or(Err(CallError::Unknown)) })
+        Ok(async { timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome).await.unwrap_or(Err(CallError::Unknown)) })
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
@@ -206,42 +213,45 @@ impl Host {
             () = self.closing.begun() => return None,
             next = async { self.unreported.lock().await.recv().await } => next?,
         };
+
         let describe = move || {
-            let public = failure.in_public(&version.package, &log);
+            let public = failure.redacted(&version.package, &log);
             version.record.lock().failures.entry(failure.identity()).or_default().1.clone_from(&public.reason);
             Ok(public)
         };
         worker::block("describing a failure of the app", describe).await.ok()
     }
 
-    /// Runs until the node has no request left.
+    /// Follows deployments and monitors the app, until the stopping node has finished its last request.
     pub async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.closing.begun() => {}
-            () = Box::pin(self.keep_following()) => {}
-            () = Box::pin(self.keep_watching()) => {}
+            () = Box::pin(self.follow_deployments()) => {}
+            () = Box::pin(self.monitor_health()) => {}
         }
+
         self.current.send_replace(Current::default());
         *self.shared.api.write() = None;
     }
 
-    async fn keep_following(&self) {
+    async fn follow_deployments(&self) {
         let mut moved = self.control.moved();
         let mut settings = self.packages.configuration.watch();
         loop {
             let state = self.control.state();
             let Current { revision, problem, .. } = self.current.borrow().clone();
-            let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_AGAIN_AFTER);
+            let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_RETRY_DELAY);
             if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets() {
                 self.switch_to(&state.sections.app).await;
                 self.publish_fitness();
             }
             drop(state);
+
             let has_problem = self.current.borrow().problem.is_some();
             tokio::select! {
                 _ = moved.changed() => {}
                 Ok(()) = settings.changed() => self.check_trust().await,
-                () = tokio::time::sleep(LOAD_AGAIN_AFTER), if has_problem => {}
+                () = tokio::time::sleep(LOAD_RETRY_DELAY), if has_problem => {}
             }
         }
     }
@@ -252,11 +262,12 @@ impl Host {
         self.cluster.set_impaired(Impairment::Engine, current.problem.is_some() || lacks_process);
     }
 
-    /// Otherwise a site that has dropped the app's key would learn of it at its next restart.
+    /// Verifies the running package's signature again after the settings have changed. Otherwise a site that has
+    /// removed the signing key would notice only at its next restart.
     async fn check_trust(&self) {
         let Some(package) = self.package() else { return };
         let refusal = self.packages.open(package.bytes.clone()).await.err().map(without_outcome);
-        // Workers take each notice for a new version.
+        // Notify only on a real change, because queue workers treat every notification as a new version.
         self.current.send_if_modified(|current| std::mem::replace(&mut current.refusal, refusal) != current.refusal);
     }
 
@@ -266,6 +277,7 @@ impl Host {
             self.shared.alarms.lock().clear();
             return drop(self.current.send_replace(Current { revision, ..Current::default() }));
         };
+
         let started = self.start(wanted.package).await;
         self.current.send_modify(|current| match started {
             Ok((version, calls)) => {
@@ -287,31 +299,33 @@ impl Host {
     async fn start(&self, id: PackageId) -> Result<(Arc<Version>, Arc<Queues>), String> {
         let version =
             Version::new(self.packages.open_stored(id).await.map_err(without_outcome)?, Arc::clone(&self.shared));
-        let calls = version.start().await.map_err(|failure| does_not_load(&failure, &version.package))?;
+        let calls = version.start().await.map_err(|failure| load_error_message(&failure, &version.package))?;
         Ok((version, Arc::new(calls)))
     }
 
-    async fn keep_watching(&self) {
+    async fn monitor_health(&self) {
         let mut changes = self.current.subscribe();
         let mut period_began = time::mono();
         while changes.wait_for(|current| !current.calls.is_empty()).await.is_ok() {
             tick::next(TICK).await;
             self.publish_fitness();
-            if period_began.elapsed() >= PERIOD {
+
+            if period_began.elapsed() >= ALARM_PERIOD {
                 period_began = time::mono();
                 self.current.send_modify(|current| {
                     let recent = current.version.as_ref().map(|it| std::mem::take(&mut it.record.lock().recent));
                     current.last_period = recent.unwrap_or_default();
                 });
             }
-            if let Err(error) = self.judge().await.and(self.share_alarms().await) {
-                tracing::debug!(%error, "an order about the app waits for the next try");
+
+            if let Err(error) = self.roll_back_if_failing().await.and(self.share_alarms().await) {
+                tracing::debug!(%error, "a control command for the app failed and will be retried");
             }
         }
     }
 
     /// Rolls a new version back if it fails on this node.
-    async fn judge(&self) -> Result<(), NodeError> {
+    async fn roll_back_if_failing(&self) -> Result<(), NodeError> {
         let state = self.control.state();
         let app = &state.sections.app;
         let at_ms = self.cluster.time_ms();
@@ -319,40 +333,45 @@ impl Host {
         else {
             return Ok(());
         };
+
         let mut tallies = version.record.lock().total;
         let verdict = |tallies: &Tallies| tallies.iter().zip(&before).find_map(|(now, before)| now.verdict(before));
         if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
             return Ok(());
         }
+
         if tallies.iter().any(Tally::blames_one_device) {
             if state.current_app()?.at_ms.abs_diff(at_ms) < HEAD_START_MS {
                 return Ok(());
             }
-            let question = Question::App(AppQuestion::Tally { revision });
-            let (all, _) = self.cluster.ask_all(question, TICK, async { Tallies::default() }).await;
+            let request = Question::App(AppQuestion::Tally { revision });
+            let (all, _) = self.cluster.ask_all(request, TICK, async { Tallies::default() }).await;
             for others in &all {
                 tallies.iter_mut().zip(others).for_each(|(own, other)| own.add_senders_of(other));
             }
         }
         let Some(verdict) = verdict(&tallies) else { return Ok(()) };
-        // A failing version is better than one that has no code, or is no longer trusted.
+
+        // Keep the failing version if the previous one has no code or is no longer trusted.
         if self.packages.open_stored(state.previous_app()?.package).await?.source.is_none() {
             return Ok(());
         }
+
         let commonest =
             version.record.lock().failures.values().max().map(|(_, reason)| reason.clone()).unwrap_or_default();
-        let mostly = commonest
+        let main_cause = commonest
             .split_once(": ")
             .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::cut(what, 300)));
         let from = &state.current_app()?.version;
         let to = &state.previous_app()?.version;
-        let why = format!("from {from} to {to}, because {verdict}{}", mostly.unwrap_or_default());
+        let why = format!("from {from} to {to}, because {verdict}{}", main_cause.unwrap_or_default());
+
         let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
         let rollback = Rollback { why, at_ms, is_automatic: true };
         self.control.order(&machine, Command::App(AppCommand::RollBack { revision, rollback })).await.map(drop)
     }
 
-    /// What the app has said here about its alarms, and the cluster does not know yet.
+    /// The alarm changes that the app has made on this node and that are not yet in the control state.
     pub(crate) fn unshared_alarms(&self, app: &App) -> BTreeMap<String, Switch> {
         let now_ms = self.cluster.time_ms();
         let mut own = self.shared.alarms.lock();
@@ -372,20 +391,21 @@ impl Host {
     }
 }
 
-/// Loads the code in a process of its own, which then ends. It needs no node.
+/// Checks that the code loads, in a temporary engine process. This works without a running node.
 pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     if package.source.is_none() {
         return Ok(());
     }
-    let apart = Arc::new(Shared::without_node());
-    let started = Process::start(&Version::new(Arc::clone(package), apart), Role::Handlers).await;
-    started.map_err(|failure| does_not_load(&failure, package))?.drain().await;
+    let standalone = Arc::new(Shared::without_node());
+    let started = Process::start(&Version::new(Arc::clone(package), standalone), Role::Handlers).await;
+    started.map_err(|failure| load_error_message(&failure, package))?.drain().await;
     Ok(())
 }
 
-/// The code has seen no request yet, so its whole error may be shown anywhere.
-pub(crate) fn does_not_load(failure: &Failure, package: &Package) -> String {
-    let text = failure.in_full(package);
+/// The error message for code that fails to load. The code has not seen a request yet, so the message needs no
+/// redaction.
+pub(crate) fn load_error_message(failure: &Failure, package: &Package) -> String {
+    let text = failure.full_text(package);
     let advice = if text.contains("could not load module 'node:") {
         "; Ringfort lacks Node's modules, so use a Web API or a package for browsers"
     } else if text.contains("could not load module") {

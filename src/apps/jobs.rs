@@ -1,4 +1,5 @@
-//! Runs the app's exports for tasks and sinks, which keep the ledger, the fences and the parked events.
+//! Runs the app's exports on behalf of tasks and sinks. Those features keep their own run ledgers, fencing tokens and
+//! parked events.
 
 use std::sync::Arc;
 
@@ -36,19 +37,22 @@ impl AppJobs for Host {
             self.wait_until_running().await?;
             let current = self.current.borrow().clone();
             let package = Arc::clone(&current.version.as_ref().ok_or(CallError::NotRunning)?.package);
+
             let is_task = job.lease.is_some();
             let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
             let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
             let role = if is_task { Role::Tasks } else { Role::Consumers };
             let outcome = current.queue(Work::Job { role, export, input, lease: job.lease, attempt: None }, None)?;
             drop(current);
-            let answer = String::from_utf8_lossy(outcome.await?.body()).into_owned();
-            Ok(if is_task { public_note(package, &answer).await } else { answer })
+
+            let output = String::from_utf8_lossy(outcome.await?.body()).into_owned();
+            Ok(if is_task { public_note(package, &output).await } else { output })
         })
     }
 }
 
-/// The running manifest decides, because a rollback leaves the definitions of the later version.
+/// The export to run for a job. The running manifest takes precedence over the job's definition, because a rollback
+/// leaves the newer version's task and sink definitions in place.
 fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     let manifest = &package.manifest;
     let is_named = |export: &&str| *export == job.export;
@@ -61,7 +65,8 @@ fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     declared.and_then(|target| export_of(target)).or(named).map(str::to_owned)
 }
 
-/// Ledgers reach bundles, so the rule for the app's log applies.
+/// Turns a task's return value into a note for its ledger. Ledgers are included in support bundles, so a string is kept
+/// only if it is a literal in the app's code.
 async fn public_note(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),

@@ -1,5 +1,5 @@
-//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds its [`manifest`] and code. [`deploy`] sets the
-//! cluster up for it and puts it in force, and each node's [`host`] runs it in processes of the engine.
+//! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds the app's [`manifest`] and code. [`deploy`]
+//! creates the resources that the app needs and activates it, and each node's [`host`] runs it in engine processes.
 
 use ringfort_engine::wire::{Content, Thrown};
 use ringfort_runtime::error::NodeError;
@@ -30,7 +30,8 @@ fn unsuitable(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))
 }
 
-/// For the fuzzers: reads a text as the stack, the message and the headers that an app's code can send.
+/// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which the app's code
+/// controls.
 pub fn read_text_of_engine(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let map = first.starts_with('{').then(|| first.into());

@@ -1,4 +1,4 @@
-//! The app's own log. It may quote devices, so it stays in each node's memory, apart from the node's log.
+//! The app's own log. It may contain device data, so each node keeps it only in memory, separate from the node's log.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,10 +11,11 @@ use ringfort_base::{schema, sort, time};
 use ringfort_runtime::cluster::questions::Unanswered;
 
 const LINES_MAX: usize = 1000;
-/// All of it fits into one message between nodes, even if JSON escapes each byte.
+/// The size limit of the log. The whole log fits into one message between nodes, even if JSON escapes every byte.
 const BYTES_MAX: usize = 256 << 10;
-/// The lines in a crash report or a bundle.
+/// The number of recent lines that a crash report or a support bundle includes.
 const PUBLIC_LINES: usize = 30;
+/// The most arguments of one `console.log` call that are kept.
 const PARTS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
@@ -40,14 +41,14 @@ pub struct Line {
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "AppLog")]
 pub struct LogView {
-    /// The oldest first.
+    /// The log lines, oldest first.
     pub lines: Vec<Line>,
-    /// Pass it as `after` to get only newer lines.
+    /// A cursor to pass as `after`, to get only newer lines.
     pub next: String,
     pub unanswered: Vec<Unanswered>,
 }
 
-/// One node's new lines, and the number of its last.
+/// One node's lines after a cursor, and the sequence number of its last line.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Page {
     node: u64,
@@ -55,7 +56,7 @@ pub(crate) struct Page {
     lines: Vec<Line>,
 }
 
-/// The number of the last line that a reader has, by node.
+/// For each node id, the sequence number of the last line that a reader has received.
 pub type Cursor = BTreeMap<u64, u64>;
 
 #[must_use]
@@ -82,7 +83,7 @@ impl Entry {
         format!("{}: {}", self.level, self.parts.join(" "))
     }
 
-    pub(crate) fn in_public(&self, source: Option<&Source>) -> String {
+    pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
         let parts: Vec<_> =
             self.parts.iter().map(|part| source.and_then(|it| it.literal(part)).unwrap_or(WITHHELD)).collect();
         format!("{} {} {}", time::rfc3339(self.at_ms), self.level, parts.join(" "))
@@ -94,12 +95,14 @@ impl Log {
         let level = ["debug", "warn", "error"].into_iter().find(|known| *known == level).unwrap_or("info");
         let parts = parts.take(PARTS_MAX).collect();
         let at_ms = time::wall_ms();
+
         let mut lines = self.0.lock();
-        // The clock keeps numbers rising across a restart.
+        // The first sequence number comes from the clock, so that numbers keep rising across a restart.
         let number = lines.entries.back().map_or(at_ms * 1000, |last| last.number + 1);
         let entry = Entry { number, at_ms, version: version.to_owned(), level, parts };
         lines.bytes += entry.bytes();
         lines.entries.push_back(entry);
+
         while lines.entries.len() > LINES_MAX || lines.bytes > BYTES_MAX {
             lines.bytes -= lines.entries.pop_front().map_or(0, |oldest| oldest.bytes());
         }

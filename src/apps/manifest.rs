@@ -1,4 +1,4 @@
-//! Reads `app.toml`. Its entries have the fields of the API, and every error names a line.
+//! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors name their line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -36,13 +36,13 @@ pub(crate) const NAME_RULE: &str = "a name has 1 to 63 of a-z 0-9 . _ - and begi
 pub struct Manifest {
     pub name: String,
     pub version: String,
-    /// The source file that `pack` begins with.
+    /// The entry point of the app's code, from which `ringfort app pack` starts.
     pub main: Option<String>,
     body_limit: Option<String>,
     pub(crate) buckets: BTreeMap<String, Bucket>,
-    /// By bucket, then by name.
+    /// Index definitions by bucket name, then by index name.
     pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
-    /// Their `keys` are names of files.
+    /// Unlike in the API, a fleet's `keys` are the names of key files in the package.
     pub fleets: BTreeMap<String, manage::Document>,
     pub(crate) documents: BTreeMap<String, TimedDocument>,
     pub(crate) sources: BTreeMap<String, sources::definition::Document>,
@@ -81,7 +81,7 @@ pub(crate) enum Consistency {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
 pub(crate) struct TimedDocument {
-    /// The file with its first version.
+    /// The file that holds the document's first version.
     pub(crate) first: Option<String>,
 }
 
@@ -109,10 +109,10 @@ pub(crate) struct Queue {
     timeout: Option<String>,
 }
 
-/// How the app works on a queue.
+/// The settings with which the app consumes a queue.
 pub(crate) struct Worker {
     pub(crate) export: String,
-    /// On each machine.
+    /// The most jobs that run concurrently on one machine.
     pub(crate) at_once: usize,
     pub(crate) timeout_ms: u64,
 }
@@ -124,7 +124,7 @@ impl Queue {
             .filter(|ms| (1000..=86_400_000).contains(ms))
     }
 
-    /// The export that gets the dead jobs.
+    /// The settings for the export that handles dead jobs, if the queue names one.
     pub(crate) fn worker_for_dead(&self) -> Option<Worker> {
         Some(Worker { export: export_of(self.dead.as_ref()?)?.to_owned(), at_once: 4, timeout_ms: 30_000 })
     }
@@ -142,11 +142,11 @@ fn first_format() -> u32 {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub(crate) struct Server {
-    /// Tells the admin which address to give it.
+    /// A description of the server, from which the admin knows which address to configure.
     pub(crate) about: String,
 }
 
-/// A text file as any editor saves it, with plain line ends.
+/// Decodes a text file in the encodings that editors use, and normalizes its line endings to LF.
 pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
     let read = Text::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
@@ -159,6 +159,7 @@ impl Manifest {
         if bytes.len() > FILE_BYTES_MAX {
             return Err(format!("{FILE} has more than {} KiB", FILE_BYTES_MAX >> 10));
         }
+
         let text = text_of(FILE, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
             let line = line_at(&text, error.span().map_or(0, |span| span.start));
@@ -166,6 +167,7 @@ impl Manifest {
             let hint = if is_pasted { "; this line has a no-break space or typographic quotes" } else { "" };
             format!("{FILE}:{line}: {}{hint}", error.message())
         })?;
+
         let read: Self = serde_path_to_error::deserialize(json_of(document.as_item())).map_err(|error| {
             let keys = error
                 .path()
@@ -173,6 +175,7 @@ impl Manifest {
                 .filter_map(|step| if let Segment::Map { key } = step { Some(key.as_str()) } else { None });
             locate(&text, &keys.collect::<Vec<_>>(), error.inner())
         })?;
+
         let mut manifest = Self { text, ..read };
         manifest.body_bytes_max = manifest.body_limit()?;
         manifest.check_classes()?;
@@ -194,12 +197,12 @@ impl Manifest {
         &self.text
     }
 
-    /// An error about the entry at this path.
-    pub fn wrong(&self, path: &[&str], why: impl Display) -> String {
+    /// Formats an error message with the line number of the entry at `path`.
+    pub fn error_at(&self, path: &[&str], why: impl Display) -> String {
         locate(&self.text, path, why)
     }
 
-    /// The files that it names, each with the path of its entry.
+    /// The files that the manifest refers to, each with the path of the entry that names it.
     pub fn files(&self) -> impl Iterator<Item = (&str, [&str; 3])> {
         let keys = self
             .fleets
@@ -236,7 +239,8 @@ impl Manifest {
         self.sinks.values().filter_map(|sink| export_of(&sink.to))
     }
 
-    /// Whether `me.put` may name this bucket. One that can refuse a value for good would block the object.
+    /// Whether `me.put` may write to this bucket. Buckets that can reject a value permanently are excluded, because an
+    /// undeliverable put would block the stored object.
     pub(crate) fn takes_puts(&self, bucket: &str) -> bool {
         self.buckets
             .get(bucket)
@@ -270,8 +274,8 @@ impl Manifest {
                 ),
                 (*format == 0, "format: the first is 1"),
             ];
-            if let Some((_, why)) = mistakes.iter().find(|(is_made, _)| *is_made) {
-                return Err(self.wrong(&["objects", name], why));
+            if let Some((_, why)) = mistakes.iter().find(|(applies, _)| *applies) {
+                return Err(self.error_at(&["objects", name], why));
             }
         }
         Ok(())
@@ -301,8 +305,8 @@ impl Manifest {
                 (workers > 256, "at_once: all queues together have at most 256"),
                 (queue.timeout_ms().is_none(), "timeout: give 1s to 24h"),
             ];
-            if let Some((_, why)) = mistakes.iter().find(|(is_made, _)| *is_made) {
-                return Err(self.wrong(&["queues", name], why));
+            if let Some((_, why)) = mistakes.iter().find(|(applies, _)| *applies) {
+                return Err(self.error_at(&["queues", name], why));
             }
         }
         Ok(())
@@ -314,21 +318,24 @@ impl Manifest {
             .ok()
             .and_then(|bytes| usize::try_from(bytes).ok())
             .filter(|bytes| *bytes <= BODY_BYTES_MAX);
-        bytes.ok_or_else(|| self.wrong(&["body_limit"], "give a size of at most 1MiB, such as \"256KiB\""))
+        bytes.ok_or_else(|| self.error_at(&["body_limit"], "give a size of at most 1MiB, such as \"256KiB\""))
     }
 
-    /// What the commands of the cluster do not check for themselves.
+    /// Validates the rules that the cluster's control commands do not check themselves.
     fn check(&self) -> Result<(), String> {
-        let require = |holds: bool, path: &[&str], why: &str| if holds { Ok(()) } else { Err(self.wrong(path, why)) };
+        let require =
+            |holds: bool, path: &[&str], why: &str| if holds { Ok(()) } else { Err(self.error_at(path, why)) };
         require(!self.name.is_empty(), &["name"], "begin the file with a line such as name = \"metering\"")?;
         require(check_bucket_name(&self.name).is_ok(), &["name"], NAME_RULE)?;
         let is_version = (1..=VERSION_BYTES_MAX).contains(&self.version.len())
             && self.version.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".+-_".contains(&byte));
         require(is_version, &["version"], "give one such as \"1.0.0\", of at most 64 letters, digits and . + - _")?;
+
         for (file, path) in self.files() {
             let is_inside = file.split('/').all(|part| !["", ".", ".."].contains(&part));
             require(is_inside, &path, "name a file below the app's directory, such as \"keys/factory.pem\"")?;
         }
+
         let require_declared = |bucket: &str, path: &[&str]| {
             require(self.buckets.contains_key(bucket), path, &format!("declare the bucket too: [buckets.{bucket}]"))
         };
@@ -339,6 +346,7 @@ impl Manifest {
             require_declared(&source.bucket, &["sources", name, "bucket"])?;
             require(source.secret.is_none(), &["sources", name, "secret"], no_secret)?;
         }
+
         for (name, task) in &self.tasks {
             let is_valid = task.call.as_ref().is_none_or(|call| call.contains("://") || export_of(call).is_some());
             require(is_valid, &["tasks", name, "call"], "write app:EXPORT, or a URL")?;
@@ -348,6 +356,7 @@ impl Manifest {
             require(sink.secret.is_none(), &["sinks", name, "secret"], no_secret)?;
             require(sink.authorization.is_none(), &["sinks", name, "authorization"], no_secret)?;
         }
+
         self.documents
             .keys()
             .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["documents", name], NAME_RULE))?;
@@ -355,6 +364,7 @@ impl Manifest {
         self.servers
             .keys()
             .try_for_each(|name| require(check_bucket_name(name).is_ok(), &["servers", name], NAME_RULE))?;
+
         require(self.alarms.len() <= ALARMS_MAX, &["alarms"], &format!("an app has at most {ALARMS_MAX}"))?;
         for (name, Alarm { text, to_do }) in &self.alarms {
             require(check_bucket_name(name).is_ok(), &["alarms", name], NAME_RULE)?;
@@ -367,7 +377,8 @@ impl Manifest {
     }
 }
 
-/// The API's errors begin with their field, which then gives the line.
+/// Prefixes an error with the line and path of its entry. The API's errors start with the name of the invalid field, so
+/// the first word of `why` can narrow the line down.
 fn locate(text: &str, path: &[&str], why: impl Display) -> String {
     let why = without_outcome(why);
     let document = Document::parse(text).ok();
@@ -397,7 +408,7 @@ fn json_of(item: &Item) -> Value {
         Some(Boolean(flag)) => (*flag.value()).into(),
         Some(Datetime(time)) => time.value().to_string().into(),
         Some(Array(values)) => values.iter().map(|value| json_of(&Item::Value(value.clone()))).collect(),
-        // An array of tables, which no entry takes.
+        // This is an array of tables, which no manifest entry accepts.
         Some(InlineTable(_)) | None => "[[…]]".into(),
     }
 }

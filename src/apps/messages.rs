@@ -1,19 +1,19 @@
 //! Converts between HTTP and the engine's messages. Apps share the console's origin and the node's connections, so some
-//! headers never pass.
+//! headers are filtered out.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 
 use ringfort_engine::wire::Content;
 
-/// Tells the server's response from the node's refusal.
+/// Marks a response from an external server, to distinguish it from an error that the node generated.
 pub(crate) const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
 
-/// Marks a refusal that the server has caused, and not this site's set-up.
+/// Marks an error response that the external server caused, rather than this site's configuration.
 #[derive(Clone)]
 pub(crate) struct ServerFailure;
 
-/// More would take the node long to parse, and devices could not read them.
+/// The most headers in a message from the app. More would be slow to parse, and devices could not read them.
 const HEADERS_MAX: usize = 128;
 
 fn is_credential(name: &str) -> bool {
@@ -21,7 +21,7 @@ fn is_credential(name: &str) -> bool {
 }
 
 /// Whether a header frames the message, or affects the connection or the whole origin.
-fn is_the_nodes(name: &str) -> bool {
+fn is_reserved_for_node(name: &str) -> bool {
     matches!(
         name,
         "connection"
@@ -50,34 +50,43 @@ pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     text
 }
 
-/// Only a server gets credentials of the app, such as a token that it has given out.
-pub(crate) fn headers_of_engine(text: &str, is_for_server: bool) -> Option<HeaderMap> {
-    // The node adds its own.
+/// Parses the headers that the app has set. Credentials, such as a token that a server has issued, are kept only in
+/// requests to an external server.
+pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<HeaderMap> {
+    // Leave room for the headers that the node adds.
     let mut headers = HeaderMap::with_capacity(8);
     let mut lines = text.split_terminator('\n');
     while let Some(name) = lines.next() {
-        let name = HeaderName::from_bytes(name.as_bytes()).ok().filter(|_| headers.len() < HEADERS_MAX)?;
+        if headers.len() >= HEADERS_MAX {
+            return None;
+        }
+
+        let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
         let value: Vec<u8> = lines.next()?.chars().map(|c| u8::try_from(c).ok()).collect::<Option<_>>()?;
-        if (is_for_server || !is_credential(name.as_str())) && !is_the_nodes(name.as_str()) {
+        if (is_for_server || !is_credential(name.as_str())) && !is_reserved_for_node(name.as_str()) {
             headers.append(name, HeaderValue::try_from(value).ok()?);
         }
     }
     Some(headers)
 }
 
-/// `None` if HTTP cannot carry it.
+/// Builds the app's HTTP response. Returns `None` if the status or the headers are invalid.
 pub(crate) fn response_of(status: u16, content: Content<'_>) -> Option<Response<Bytes>> {
+    if !(200..600).contains(&status) {
+        return None;
+    }
+
     let body = if matches!(status, 204 | 205 | 304) { &[] } else { content.body };
     let mut response = Response::new(Bytes::copy_from_slice(body));
-    *response.status_mut() = StatusCode::from_u16(status).ok().filter(|_| (200..600).contains(&status))?;
-    *response.headers_mut() = headers_of_engine(content.headers, false)?;
+    *response.status_mut() = StatusCode::from_u16(status).ok()?;
+    *response.headers_mut() = headers_from_engine(content.headers, false)?;
     Some(response)
 }
 
-/// `None` unless it is a valid request to the API.
+/// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under `/v1/`.
 pub(crate) fn request_of(method: &str, path: &str, content: Content<'_>) -> Option<Request<Bytes>> {
     let mut request = Request::builder().method(method).uri(path).body(Bytes::copy_from_slice(content.body)).ok()?;
-    *request.headers_mut() = headers_of_engine(content.headers, false)?;
+    *request.headers_mut() = headers_from_engine(content.headers, false)?;
     (path.starts_with("/v1/") && !path.contains('#')).then_some(request)
 }
 

@@ -1,4 +1,5 @@
-//! What one node remembers about objects for operators. A failed call changes nothing, so its error is only here.
+//! One node's in-memory statistics about stored objects. A failed call does not write the object's row, so its error is
+//! kept here for operators.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,10 +16,10 @@ const LATE_AFTER_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct ObjectStats {
-    /// By class.
+    /// The scanners that find objects with due timers, by class name.
     pub(crate) finders: Mutex<BTreeMap<String, Arc<Finder>>>,
     timers: Mutex<AppTimers>,
-    /// Each with its class and id.
+    /// The class, id and last failure of each recently failed object, newest first.
     failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
 }
 

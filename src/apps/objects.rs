@@ -1,5 +1,6 @@
-//! Takes a call of an object to the key's first live owner, which queues the calls of each id (ADR 39). That only avoids
-//! conflicts, so the call goes on to the next node if it has surely had no effect.
+//! Routes a call of a stored object to the first live owner of its key, which runs each object's calls one at a time
+//! (ADR 39). The routing only avoids write conflicts, so a call that certainly had no effect can move on to the next
+//! node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +11,13 @@ use ringfort_features::queues::Queues;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::call::{CallError, QUEUE_TIME};
+use crate::call::{CallError, QUEUE_TIMEOUT};
 use crate::host::{Current, Host};
 use crate::package::Package;
 use ringfort_base::id::NodeId;
 use ringfort_base::message::without_outcome;
 use ringfort_base::{pulse, time};
-use ringfort_engine::wire::{CALL_TIME, cut};
+use ringfort_engine::wire::{CALL_TIMEOUT, cut};
 use ringfort_features::due::DueRows;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::queues::nested::JobRun;
@@ -46,23 +47,24 @@ mod queue;
 mod timers;
 pub mod view;
 
-/// The argument of a call with its names.
+/// The size limit of a call's request body: the argument together with the class, id and method names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
-/// The id of any job fits.
+/// The size limit of a `once` key. It is large enough for any job id.
 const ONCE_BYTES_MAX: usize = 512;
-/// For one id.
+/// The most calls that may wait for one object.
 const WAITING_MAX: usize = 256;
-/// Calls that have begun at this node take a place for every so many bytes. They leave half of a connection's requests
-/// to the votes that they wait for.
-const PLACES: usize = 1024;
-const PLACE_BYTES: usize = 16 << 10;
-/// Each holds a row in memory.
+/// Limits the calls that start at this node. Each takes one permit, and another for every [`PERMIT_BYTES`] of its
+/// argument. The limit leaves half of a peer connection's request slots for the Paxos votes that the calls wait for.
+const CALL_PERMITS: usize = 1024;
+const PERMIT_BYTES: usize = 16 << 10;
+/// The most turns that run concurrently. Each turn holds its object's row in memory.
 const TURNS_MAX: usize = 256;
-/// States and arguments of the methods that run. In a process's heap, JSON takes up to fifty times its size.
+/// The total size of the states and arguments of all running methods. Parsed JSON takes up to fifty times its size in
+/// the engine's heap.
 const INPUT_BYTES: usize = 1536 << 10;
-/// How long an owner waits for the sender's version of the app.
-const CATCH_UP_TIME: Duration = Duration::from_secs(1);
-const CHECK_EVERY: Duration = Duration::from_millis(250);
+/// How long an owner waits to switch to the app revision of the node that forwarded a call.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Objects {
     control: Arc<Control>,
@@ -73,16 +75,16 @@ pub struct Objects {
     host: Arc<Host>,
     due: DueRows,
     stopping: Stopping,
-    /// Only the objects that have calls.
+    /// One queue for each object that has running or waiting calls.
     queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
-    places: Semaphore,
+    permits: Semaphore,
     turns: Semaphore,
     inputs: Semaphore,
     alarms: Mutex<alarms::Counts>,
 }
 
-/// An object as one version of the app sees it.
-struct Located {
+/// An object's key, bucket and format, resolved against one version of the app.
+struct ResolvedObject {
     current: Current,
     package: Arc<Package>,
     key: IndexKey,
@@ -112,7 +114,7 @@ impl Objects {
             host,
             stopping: runtime.stopping.clone(),
             queues: Mutex::default(),
-            places: Semaphore::new(PLACES),
+            permits: Semaphore::new(CALL_PERMITS),
             turns: Semaphore::new(TURNS_MAX),
             inputs: Semaphore::new(INPUT_BYTES),
             alarms: Mutex::default(),
@@ -148,7 +150,7 @@ impl Objects {
             return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
         }
 
-        let mut places = 1;
+        let mut permits = 1;
         if let Trigger::Call { argument, once, .. } = &trigger {
             if once.as_ref().is_some_and(|once| !(1..=ONCE_BYTES_MAX).contains(&once.len())) {
                 return Err(NodeError::OutOfRange {
@@ -156,18 +158,21 @@ impl Objects {
                     reason: format!("it has 1 to {ONCE_BYTES_MAX} bytes"),
                 });
             }
-            // A worker outside the app is known by its job's id.
+            // A queue worker outside the app identifies its job by passing the job's id as the `once` key.
             if !caller.is_app() {
                 job = once.as_deref().and_then(JobId::parse).map(|id| RunningJob { queue: None, id });
             }
-            places += argument.as_ref().map_or(0, String::len) / PLACE_BYTES;
+            permits += argument.as_ref().map_or(0, String::len) / PERMIT_BYTES;
         }
-        let _places = self.places.try_acquire_many(places.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
+        let _permits = self.permits.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
+
         let key = self.locate_for(caller, &class, &id).await?.key;
         let sender = caller.share.as_ref().map(|share| share.number().get());
         let call = Arc::new(ObjectCall { class, id, trigger, sender });
         let mut answer = self.route(&key, &call).await;
-        // Only this node knows of the job, which may add to the backlog.
+
+        // A job may be allowed to add to the object's undelivered puts. A forwarded call does not carry the job, so
+        // retry on this node.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
             && Box::pin(self.job_queues.may_hold_up_puts(&job)).await.map_err(unavailable)?
         {
@@ -197,35 +202,37 @@ impl Objects {
         run.call(once, Box::pin(call)).await
     }
 
-    async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<Located, NodeError> {
+    async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<ResolvedObject, NodeError> {
         Key::new(id.into())?;
         let object = if let Ok(object) = self.locate(class, id) {
             object
         } else {
-            // It may have been deployed through another node a moment ago.
+            // The class may have been deployed through another node a moment ago.
             if let Err(CallError::NoApp) = Box::pin(self.host.wait_until_running()).await {
                 self.control.state().current_app()?;
             }
             self.locate(class, id)?
         };
+
         if !caller.reaches(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
             return Err(caller.out_of_reach("this object is outside"));
         }
         Ok(object)
     }
 
-    fn locate(&self, class: &str, id: &str) -> Result<Located, ObjectError> {
+    fn locate(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
         let current = self.host.current.borrow().clone();
         let package = Arc::clone(&current.version.as_ref().ok_or(ObjectError::NotRunning)?.package);
         let missing =
             || ObjectError::NotFound(format!("app.toml declares no class `{}`", cut(class, 64).escape_debug()));
         let declared = package.manifest.objects.get(class).ok_or_else(missing)?;
+
         let view = self.control.view();
         view.check_open(&declared.bucket).map_err(unavailable)?;
         let bucket = view.named(&declared.bucket).ok().filter(|bucket| bucket.definition.kind == Kind::Strong);
         let gone = || unavailable(format!("the strong bucket `{}` is gone; apply the app again", declared.bucket));
         let key = IndexKey::new(bucket.ok_or_else(gone)?.id, &Key::new(id.into()).map_err(unavailable)?);
-        Ok(Located { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
+        Ok(ResolvedObject { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
     }
 
     async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectAnswer {
@@ -254,7 +261,8 @@ impl Objects {
         Err(refusal)
     }
 
-    /// During a deployment, other nodes migrate objects before this one has the new version.
+    /// Whether `package` may no longer be the active version. During a deployment, other nodes can migrate objects
+    /// before this node has switched.
     async fn may_be_outdated(&self, package: Option<PackageId>) -> bool {
         self.control.group.catch_up().await.is_err()
             || self.control.state().sections.app.current().map(|it| it.package) != package
@@ -262,10 +270,10 @@ impl Objects {
 
     async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectAnswer {
         let request = Request::Call(self.host.current.borrow().revision, Box::new(call.clone()));
-        let body = self.cluster.frame(request, CATCH_UP_TIME).encode();
-        let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIME + CALL_TIME);
+        let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
+        let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
         loop {
-            match timeout(CHECK_EVERY, &mut answer).await.map(|frame| frame.map(|frame| frame.response)) {
+            match timeout(POLL_INTERVAL, &mut answer).await.map(|frame| frame.map(|frame| frame.response)) {
                 Ok(Ok(Response::Called(answer))) => return *answer,
                 Ok(Ok(Response::Refused(_)) | Err(NotAnswered::NotSent)) => return Err(ObjectError::NotRunning),
                 Err(_not_yet) if self.keys.strong().reaches(owner) => {}
@@ -274,10 +282,12 @@ impl Objects {
         }
     }
 
-    /// Runs a call for a node that has this revision of the app. A new handler must not meet an old method.
+    /// Runs a call that a node at this app revision has forwarded. It waits for that revision first, so that a new
+    /// handler never calls an old version of a method.
     pub async fn answer(self: &Arc<Self>, revision: u64, call: ObjectCall) -> Response {
-        self.host.reach(revision, CATCH_UP_TIME).await;
-        // After a pause of this process the sender has given up.
+        self.host.wait_for_revision(revision, CATCH_UP_TIMEOUT).await;
+
+        // If this process was just frozen, the sender has probably timed out already.
         let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
         let object = self.locate(&call.class, &call.id).ok();
         let key = object
@@ -289,28 +299,31 @@ impl Objects {
         }))
     }
 
-    /// Gives the calls of other nodes a moment to end before this one stops.
+    /// Waits briefly for running calls, including those from other nodes, before this node stops.
     pub async fn finish_calls(&self) {
         let began = time::mono();
-        while !self.queues.lock().is_empty() && began.elapsed() < QUEUE_TIME {
-            tokio::time::sleep(CHECK_EVERY).await;
+        while !self.queues.lock().is_empty() && began.elapsed() < QUEUE_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// A turn has a task of its own, because it goes on after its answer.
+    /// Runs a call on this node. The turn gets its own task, because it continues after it has sent the response.
     async fn run_here(self: &Arc<Self>, key: IndexKey, call: Arc<ObjectCall>, job: Option<RunningJob>) -> ObjectAnswer {
         let queue = match self.queues.lock().entry(key.clone()).or_default() {
             queue if Arc::strong_count(queue) > WAITING_MAX => return Err(busy()),
             queue => Arc::clone(queue),
         };
+
         let (reply, replied) = oneshot::channel();
         let objects = Arc::clone(self);
         worker::spawn_for_request("object", async move {
             let began = time::mono();
-            match timeout(QUEUE_TIME, async { (queue.lock(call.sender).await, objects.turns.acquire().await) }).await {
+            match timeout(QUEUE_TIMEOUT, async { (queue.lock(call.sender).await, objects.turns.acquire().await) }).await
+            {
                 Ok(_turn) if !reply.is_closed() => objects.drive(&call, job, began, reply).await,
                 _ => drop(reply.send(Err(busy()))),
             }
+
             let mut queues = objects.queues.lock();
             drop(queue);
             if queues.get(&key).is_some_and(|queue| Arc::strong_count(queue) == 1) {

@@ -25,7 +25,8 @@ use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::signature::{self, Signature};
 
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
-/// Signed with the content, so that no other file of the vendor passes for an app.
+/// This context is signed together with the content, so that no other file that the vendor has signed is accepted as an
+/// app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
 const NOT_A_PACKAGE: &str = "this file is no package of `ringfort app pack`";
 pub const TOO_LARGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
@@ -33,7 +34,7 @@ pub const TOO_LARGE: &str = "a package has at most 8 MiB, and 32 MiB when it is 
 /// The files of a package, by their paths in it.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
-/// Which packages a machine runs.
+/// The signature policy that decides which packages a machine accepts.
 pub struct Trust {
     pub keys: Vec<[u8; 32]>,
     pub allows_unsigned: bool,
@@ -63,6 +64,7 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
         archive.append_data(&mut header, path, bytes.as_slice())?;
     }
     let packed = archive.into_inner()?.finish()?;
+
     let Some(key) = key else { return Ok(packed) };
     let mut signed = Cursor::new(Vec::new());
     copy_and_sign_tar(&mut Cursor::new(packed), &mut signed, &[key], Some(SIGNATURE_CONTEXT))
@@ -71,26 +73,28 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 }
 
 impl Package {
-    /// Stacks then name this file, unless a source map says more.
+    /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
     pub fn with_code_named(mut self, file: &str) -> Self {
         self.source.iter_mut().for_each(|source| file.clone_into(&mut source.name));
         self
     }
 
-    /// Checks the signature before it parses anything. Blocks.
+    /// Unpacks a package, and verifies its signature before parsing its files. Call this on a blocking thread.
     pub fn open(bytes: Bytes, trust: &Trust) -> Result<Self, String> {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
+
         let mut files = entries_of(&archive).map_err(|_no_tar| NOT_A_PACKAGE)?;
         let manifest = Manifest::parse(&files.remove(manifest::FILE).ok_or(NOT_A_PACKAGE)?)?;
         if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&path_of(file))) {
-            return Err(manifest.wrong(&path, format!("the package lacks {file}")));
+            return Err(manifest.error_at(&path, format!("the package lacks {file}")));
         }
+
         let name = manifest.main.as_deref().unwrap_or(CODE);
         let source = files.remove(CODE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP))).transpose()?;
         if source.is_none() && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some()) {
-            return Err(manifest.wrong(&["main"], "objects and `app:` need code"));
+            return Err(manifest.error_at(&["main"], "objects and `app:` need code"));
         }
         Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, files })
     }
@@ -114,7 +118,7 @@ impl Package {
     }
 }
 
-/// Returns the innermost gzip file and its content. Outer layers were added on the way.
+/// Returns the innermost gzip file and its content. A package may have been compressed again in transit.
 fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
     if compressed::is_tar(&bytes) {
         return Err("this package was unpacked on its way, which removes its signature; use the vendor's .tar.gz file"
@@ -124,6 +128,7 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
         return Err(compressed::advice(&bytes)
             .map_or_else(|| NOT_A_PACKAGE.to_owned(), |advice| format!("{NOT_A_PACKAGE}: {advice}")));
     }
+
     for _ in 0..LAYERS_MAX {
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(TOO_LARGE.to_owned());
@@ -140,15 +145,15 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
     Err(NOT_A_PACKAGE.to_owned())
 }
 
-/// Returns whether a trusted key has signed it.
+/// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are allowed.
 fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
     let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
     let why = match signature.map_err(|error| error.to_string())? {
         Signature::Trusted => return Ok(true),
         Signature::Untrusted | Signature::Missing if trust.allows_unsigned => return Ok(false),
         Signature::Untrusted => {
-            "the package was altered, or signed with a key that this machine does not trust; its owner adds the vendor's key \
-             with `ringfort config add update_keys FILE`"
+            "the package was altered, or signed with a key that this machine does not trust; its owner adds the \
+             vendor's key with `ringfort config add update_keys FILE`"
         }
         Signature::Missing => {
             "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"

@@ -1,5 +1,5 @@
-//! `ctx.fetch`. The manifest names a server, an admin gives it an address and a secret, and the machine's owner allows the
-//! host. The app never sees the secret.
+//! Implements `ctx.fetch`, the app's requests to external servers. The manifest names a server, an admin sets its
+//! address and secret, and the machine owner allows its host. The app never sees the secret.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,22 +29,24 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 use ringfort_runtime::settings::Configuration;
 
-/// The path of such a nested request is `server:NAME PATH`.
+/// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
 pub(crate) const PATH_PREFIX: &str = "server:";
 const TEXT_BYTES_MAX: usize = 4096;
-/// Both leave the app time to catch the error, within a handler's limit and within a consumer's.
-const HANDLER_WAITS: Duration = Duration::from_secs(8);
-const JOB_WAITS: Duration = Duration::from_secs(25);
+/// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink consumer, so that the app
+/// can still catch the error.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
+const JOB_TIMEOUT: Duration = Duration::from_secs(25);
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "AppServerAddress")]
 pub struct Address {
-    /// The app's paths are appended to it.
+    /// The base URL, to which the app's request paths are appended.
     pub url: String,
-    /// The header of the new secret. The default is `Authorization`, where one word becomes a bearer token.
+    /// The header that carries the new secret. The default is `Authorization`, in which a secret without spaces is sent
+    /// as a bearer token.
     pub header: Option<String>,
-    /// Null keeps the stored secret while the URL stays, and an empty one removes it.
+    /// Null keeps the stored secret if the URL is unchanged. An empty string removes the secret.
     pub secret: Option<Secret>,
 }
 
@@ -62,8 +64,8 @@ struct Outgoing {
     body: Bytes,
 }
 
-/// A status, a code and a detail.
-type Refused = (u16, &'static str, String);
+/// The HTTP status, problem code and detail text of an error response.
+type FetchError = (u16, &'static str, String);
 
 impl Servers {
     pub fn new(runtime: &Runtime) -> Self {
@@ -74,7 +76,8 @@ impl Servers {
         }
     }
 
-    /// The name need not be declared yet, so that a site can prepare for the next version.
+    /// Sets or removes a server's address. The manifest need not declare the server yet, so that a site can prepare for
+    /// the next version.
     pub async fn set(&self, caller: &Caller, name: &str, address: Option<Address>) -> Result<(), NodeError> {
         check_bucket_name(name).map_err(|_other| crate::unsuitable(crate::manifest::NAME_RULE))?;
         let server = address.map(|address| self.check(address)).transpose()?;
@@ -87,24 +90,26 @@ impl Servers {
     }
 
     fn check(&self, Address { url, header, secret }: Address) -> Result<Server, NodeError> {
-        let wrong = |field, reason: &str| NodeError::OutOfRange { field, reason: reason.to_owned() };
+        let invalid_field = |field, reason: &str| NodeError::OutOfRange { field, reason: reason.to_owned() };
         let url = url.trim().to_owned();
         if url.len() > TEXT_BYTES_MAX || url.contains(['?', '#']) {
-            return Err(wrong("url", "it has at most 4 KiB, and no query"));
+            return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
-        Endpoint::new(&url, &self.configuration.now().may_call).map_err(|why| wrong("url", &why))?;
+        Endpoint::new(&url, &self.configuration.now().may_call).map_err(|why| invalid_field("url", &why))?;
+
         if header.is_some() && secret.is_none() {
-            return Err(wrong("header", "give the secret with it"));
+            return Err(invalid_field("header", "give the secret with it"));
         }
         let header = header.as_deref().unwrap_or("authorization").trim().to_ascii_lowercase();
-        let is_free =
-            messages::headers_of_engine(&format!("{header}\n-\n"), true).is_some_and(|it| it.contains_key(&header));
-        if !is_free || header == "host" || header.len() > TEXT_BYTES_MAX {
-            return Err(wrong("header", "write a name such as X-Api-Key"));
+        let is_allowed =
+            messages::headers_from_engine(&format!("{header}\n-\n"), true).is_some_and(|it| it.contains_key(&header));
+        if !is_allowed || header == "host" || header.len() > TEXT_BYTES_MAX {
+            return Err(invalid_field("header", "write a name such as X-Api-Key"));
         }
+
         let secret = secret.as_ref().map(|secret| secret.reveal().trim());
         if secret.is_some_and(|it| it.len() > TEXT_BYTES_MAX || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))) {
-            return Err(wrong("secret", "it is one line of at most 4 KiB in ASCII"));
+            return Err(invalid_field("secret", "it is one line of at most 4 KiB in ASCII"));
         }
         Ok(Server { url, header, secret: secret.map(|secret| Secret::new(secret.to_owned())) })
     }
@@ -116,29 +121,32 @@ impl Servers {
         (method, target): (&str, &str),
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let refuse = |(status, code, detail): Refused| refusal(status, code, &detail);
+        let refuse = |(status, code, detail): FetchError| refusal(status, code, &detail);
         let outgoing = match self.prepare(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
             Err(refused) => return Box::pin(future::ready(refuse(refused))),
         };
+
         let servers = Arc::clone(self);
-        let waits = if role.runs_jobs() { JOB_WAITS } else { HANDLER_WAITS };
-        let late = move |_late| Err(unfinished(format!("the server did not answer in {} s", waits.as_secs())));
+        let time_limit = if role.runs_jobs() { JOB_TIMEOUT } else { HANDLER_TIMEOUT };
+        let timed_out =
+            move |_late| Err(unfinished(format!("the server did not answer in {} s", time_limit.as_secs())));
         let failed = move |failure| {
             let mut response = refuse(failure);
             response.extensions_mut().insert(ServerFailure);
             response
         };
+
         Box::pin(async move {
             let began = time::mono();
             let server = outgoing.server.clone();
-            let result = timeout(waits, servers.exchange(outgoing)).await.unwrap_or_else(late);
+            let result = timeout(time_limit, servers.exchange(outgoing)).await.unwrap_or_else(timed_out);
             servers.count(&server, &result, began.elapsed());
             result.unwrap_or_else(failed)
         })
     }
 
-    fn count(&self, server: &str, result: &Result<Response<Bytes>, Refused>, took: Duration) {
+    fn count(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Duration) {
         let status = result.as_ref().map(Response::status);
         let (result, detail) = match &status {
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
@@ -154,7 +162,7 @@ impl Servers {
         method: &str,
         target: &str,
         content: Content<'_>,
-    ) -> Result<Outgoing, Refused> {
+    ) -> Result<Outgoing, FetchError> {
         let invalid = || {
             (
                 400,
@@ -167,13 +175,15 @@ impl Servers {
         if !manifest.servers.contains_key(name) {
             return Err((403, "forbidden", "an app reaches only the servers in its app.toml".to_owned()));
         }
+
         let unset = || unavailable(format!("server `{name}` has no address; see `ringfort app server --help`"));
         let Server { url, header, secret } =
             self.control.state().sections.app.servers.get(name).cloned().ok_or_else(unset)?;
         let base = if path.starts_with('/') { url.trim_end_matches('/') } else { &url };
         let endpoint =
             Endpoint::new(&format!("{base}{path}"), &self.configuration.now().may_call).map_err(unavailable)?;
-        let mut headers = messages::headers_of_engine(content.headers, true).ok_or_else(invalid)?;
+
+        let mut headers = messages::headers_from_engine(content.headers, true).ok_or_else(invalid)?;
         headers.remove("host");
         headers.insert("accept-encoding", HeaderValue::from_static("identity"));
         let as_text =
@@ -184,7 +194,8 @@ impl Servers {
             headers.retain(|(name, _)| *name != header);
             headers.push((header, format!("{scheme}{secret}")));
         }
-        // TRACE would return the secret.
+
+        // A TRACE response would echo the secret back to the app.
         let method =
             method.parse().ok().filter(|it| ![Method::TRACE, Method::CONNECT].contains(it)).ok_or_else(invalid)?;
         Ok(Outgoing { server: name.to_owned(), endpoint, method, headers, body: Bytes::copy_from_slice(content.body) })
@@ -193,35 +204,37 @@ impl Servers {
     async fn exchange(
         &self,
         Outgoing { mut endpoint, method, headers, body, .. }: Outgoing,
-    ) -> Result<Response<Bytes>, Refused> {
+    ) -> Result<Response<Bytes>, FetchError> {
         let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(unavailable)?;
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
-        let mut answer = endpoint
+        let mut upstream = endpoint
             .exchange(stream, method, &headers, body)
             .await
             .map_err(|error| if error.may_have_arrived { unfinished(error.text) } else { unavailable(error.text) })?;
+
         let mut body = Vec::new();
-        while let Some(piece) = answer.piece().await.map_err(unfinished)? {
-            body.extend_from_slice(&piece);
+        while let Some(chunk) = upstream.piece().await.map_err(unfinished)? {
+            body.extend_from_slice(&chunk);
             if body.len() > BODY_BYTES_MAX {
                 return Err(unfinished("the server's response has more than 2 MiB".to_owned()));
             }
         }
-        let mut response = Response::from_parts(answer.head.clone(), body.into());
+
+        let mut response = Response::from_parts(upstream.head.clone(), body.into());
         response.headers_mut().insert(FROM_SERVER, HeaderValue::from_static("1"));
         Ok(response)
     }
 }
 
-fn unavailable(why: String) -> Refused {
+fn unavailable(why: String) -> FetchError {
     (503, "server_unavailable", why)
 }
 
-fn unfinished(why: String) -> Refused {
+fn unfinished(why: String) -> FetchError {
     (504, "server_unfinished", why)
 }
 
-/// Whether a path changes neither the host of a URL nor the start of its path, however the server decodes it.
+/// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server decodes it.
 fn stays_below(path: &str) -> bool {
     let plain = path.split('?').next().unwrap_or_default().to_ascii_lowercase();
     let plain = plain.replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");

@@ -1,5 +1,5 @@
-//! Finds the steps that give a cluster what a manifest declares. It tries each command on a copy of the control state, so
-//! a manifest that would fail halfway is refused before the first step. No step deletes anything.
+//! Plans the control commands that create the resources which a manifest declares. Each command is tried on a copy of
+//! the control state, so a manifest that would fail halfway is refused before the first step. No step deletes anything.
 
 use std::fmt::Display;
 
@@ -25,7 +25,7 @@ use ringfort_runtime::control::buckets::{BucketOptions, with_options};
 
 pub(crate) struct Step {
     pub(crate) command: Command,
-    pub(crate) words: String,
+    pub(crate) description: String,
 }
 
 pub(crate) struct Setup<'p> {
@@ -37,7 +37,7 @@ pub(crate) struct Setup<'p> {
     pub(crate) notes: Vec<String>,
 }
 
-/// Checks all of a manifest that does not depend on the site.
+/// Validates the parts of a manifest that do not depend on the site, by planning against an empty cluster.
 pub fn check(package: &Package) -> Result<(), String> {
     Setup::plan(package, &State::default(), 1).map(drop)
 }
@@ -55,8 +55,9 @@ impl<'p> Setup<'p> {
     pub(crate) fn plan(package: &'p Package, state: &State, at_ms: u64) -> Result<Self, String> {
         let manifest = &package.manifest;
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
-        // The deployment itself passes the level's gate.
+        // Plan at the format level that the package needs. The deployment checks that level separately.
         setup.state.sections.format = state.level().max(level_of(package)).format();
+
         for (name, bucket) in &manifest.buckets {
             setup.add(&["buckets", name], setup.bucket(name, bucket))?;
             if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
@@ -72,22 +73,26 @@ impl<'p> Setup<'p> {
             let put = SchemaCommand::PutIndex { bucket: bucket.clone(), name: name.clone(), index: index.clone() };
             setup.try_command(&["indexes", bucket, name], Command::Schema(put))?;
         }
+
         for (name, file) in manifest.documents.iter().filter_map(|(name, it)| Some((name, it.first.as_ref()?))) {
             if !state.sections.documents.all.contains_key(name) {
                 setup.add(&["documents", name, "first"], setup.document(name, file))?;
             }
         }
-        // Before the fleets and sources, so that a sink gets their first writes.
+
+        // Create sinks before fleets and sources, so that the sinks receive their first writes.
         for (name, sink) in &manifest.sinks {
-            let sink = sink_at(state, name, sink);
+            let sink = merged_sink(state, name, sink);
             let buckets = sink.buckets.clone();
             let put =
                 |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
             setup.add(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
         }
+
         for (name, fleet) in &manifest.fleets {
             setup.add_fleet(name, fleet)?;
         }
+
         for (name, source) in &manifest.sources {
             let takes_over = state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
@@ -104,6 +109,7 @@ impl<'p> Setup<'p> {
                 put.map(|put| Command::Source(SourceCommand::Put { name: name.clone(), put: Box::new(put) })),
             )?;
         }
+
         for (name, task) in &manifest.tasks {
             let put = |definition| TaskCommand::Put {
                 name: name.clone(),
@@ -113,6 +119,7 @@ impl<'p> Setup<'p> {
             };
             setup.add(&["tasks", name], task.parse().map(put).map(Command::Task))?;
         }
+
         setup.note_buckets_of_classes(state);
         let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
         setup.notes.extend(unset.map(|name| {
@@ -125,25 +132,29 @@ impl<'p> Setup<'p> {
         for (name, class) in &self.package.manifest.objects {
             let bucket = &class.bucket;
             if before.buckets.get(bucket).is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX)) {
-                self.notes.push(format!("class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is no object"));
+                self.notes.push(format!(
+                    "class `{name}` takes the existing bucket `{bucket}`; calls fail for each key whose value is \
+                     no object"
+                ));
             }
         }
     }
 
     fn add(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
-        self.try_command(path, command.map_err(|why| self.package.manifest.wrong(path, why))?)
+        self.try_command(path, command.map_err(|why| self.package.manifest.error_at(path, why))?)
     }
 
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
-        let mut words = command.in_words_at(&self.state);
-        if self.state.apply(command.clone()).map_err(|why| self.package.manifest.wrong(path, why))?
+        let mut description = command.in_words_at(&self.state);
+        if self.state.apply(command.clone()).map_err(|why| self.package.manifest.error_at(path, why))?
             != Applied::Unchanged
         {
-            // The audit's own text is hashed, so it must stay as older releases write it.
+            // Reformat the TTL only for the plan. The audit text is hashed, so it must stay as older releases write it.
             if let Some(ms) = path.last().and_then(|name| self.state.buckets.get(*name)?.definition.ttl_ms) {
-                words = words.replace(&format!("ttl {ms} ms"), &format!("ttl {}", units::short_duration(ms)));
+                description =
+                    description.replace(&format!("ttl {ms} ms"), &format!("ttl {}", units::short_duration(ms)));
             }
-            self.steps.push(Step { command, words });
+            self.steps.push(Step { command, description });
         }
         Ok(())
     }
@@ -152,6 +163,7 @@ impl<'p> Setup<'p> {
         if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
             return Err("this bucket belongs to a restore; finish that first".to_owned());
         }
+
         let ttl_ms = match bucket.ttl.as_deref() {
             None => None,
             Some("none") => Some(None),
@@ -160,17 +172,20 @@ impl<'p> Setup<'p> {
         let strong =
             bucket.fields.iter().filter(|(_, how)| **how == Consistency::Strong).map(|(field, _)| field.clone());
         let manifest::Bucket { n, r, w, class, .. } = *bucket;
-        // The code relies on the kind. All else that the manifest leaves out is the site's choice.
+
+        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep the site's values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let known = self.state.buckets.get(name).map(|known| &known.definition);
-        let partition_by = bucket.partition_by.filter(|_| known.is_none());
+        let partition_by = if known.is_none() { bucket.partition_by } else { None };
         let options =
             BucketOptions { kind, n, r, w, ttl_ms, class, strong_fields: Some(strong.collect()), partition_by };
         let definition = with_options(known.cloned().unwrap_or_default(), &options);
+
         if known.is_some_and(|known| definition.ttl_ms.unwrap_or(u64::MAX) < known.ttl_ms.unwrap_or(u64::MAX)) {
             let ttl = bucket.ttl.as_deref().unwrap_or_default();
             return Err(format!(
-                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with `ringfort bucket set {name} --ttl {ttl}`"
+                "ttl: the bucket keeps its values longer at this site; an admin must shorten its TTL first, with \
+                 `ringfort bucket set {name} --ttl {ttl}`"
             ));
         }
         Ok(options.command(name, definition))
@@ -185,12 +200,14 @@ impl<'p> Setup<'p> {
         Ok(Command::Document(DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft) }))
     }
 
-    /// Keys that the site has added stay. A key that the vendor has taken out of the manifest goes.
+    /// Plans a fleet. Keys that an admin has added are kept, and keys that the vendor has dropped from the manifest are
+    /// removed.
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
         let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
         let declared = keys_of(self.package, name)?;
         let earlier = self.state.sections.app.fleet_keys.get(name).cloned().unwrap_or_default();
+
         let mut keys = known.as_ref().map(|known| known.keys.clone()).unwrap_or_default();
         for key in keys.extract_if(.., |key| !declared.contains(key) && earlier.contains(&key.fingerprint())) {
             self.notes.push(format!(
@@ -202,6 +219,7 @@ impl<'p> Setup<'p> {
             self.notes
                 .push(format!("fleet `{name}` also has the key {}, which app.toml does not name", key.fingerprint()));
         }
+
         for key in declared {
             if !keys.contains(&key) {
                 keys.push(key);
@@ -211,19 +229,22 @@ impl<'p> Setup<'p> {
             self.notes
                 .push(format!("fleet `{name}` has no key, so none of its devices gets in until an admin adds one"));
         }
+
         let rate = fleet.rate.or(known.map(|known| known.rate));
         let put = manage::Document { keys: Vec::new(), rate, ..fleet.clone() }.parse().map(|mut definition| {
             definition.keys = keys;
             Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })
         });
         self.add(&path, put)?;
+
         let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
         self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
     }
 }
 
-/// A declared sink as this site gets it. Dropping a bucket, or a shorter `keep`, would delete changes.
-pub(crate) fn sink_at(state: &State, name: &str, declared: &sink::Document) -> sink::Document {
+/// Merges a declared sink with its existing definition. Existing buckets and a longer `keep` are retained, because
+/// dropping them would delete logged changes.
+pub(crate) fn merged_sink(state: &State, name: &str, declared: &sink::Document) -> sink::Document {
     let Ok(known) = state.sink(name) else { return declared.clone() };
     let sink::Document { mut buckets, keep, .. } = known.document();
     buckets.retain(|it| !declared.buckets.contains(it));
@@ -242,7 +263,7 @@ fn keys_of(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
     let files = package.manifest.fleets.get(fleet).into_iter().flat_map(|fleet| &fleet.keys);
     let read = |file: &String| {
         keys::read_public(package.file(file))
-            .map_err(|why| package.manifest.wrong(&["fleets", fleet, "keys"], format!("{file}: {why}")))
+            .map_err(|why| package.manifest.error_at(&["fleets", fleet, "keys"], format!("{file}: {why}")))
     };
     Ok(files.map(read).collect::<Result<Vec<_>, _>>()?.concat())
 }

@@ -1,4 +1,5 @@
-//! An app's code. It translates stacks to the vendor's files, and tells the app's own words from those of a device.
+//! An app's source code. This module maps stack traces to the vendor's files. It also redacts reports, by
+//! distinguishing strings that appear in the code from text that may come from a device.
 
 use sourcemap::DecodedMap;
 
@@ -11,7 +12,7 @@ pub const SOURCE_MAP: &str = "app.js.map";
 /// Replaces a text that may come from a device.
 pub(crate) const WITHHELD: &str = "[withheld]";
 
-const CLASSES: [&str; 9] = [
+const BUILT_IN_ERRORS: [&str; 9] = [
     "AggregateError",
     "Error",
     "EvalError",
@@ -37,18 +38,18 @@ const KNOWN_MESSAGES: [(&str, &str); 11] = [
     ("Ringfort lacks ", ""),
 ];
 
-/// As `prelude/exports.js` says it.
+/// The start of an error message of `prelude/exports.js`. The two texts must match.
 const RETURNED_STATUS: &str = "the export returned a Response with status ";
 
 pub(crate) struct Source {
     pub(crate) code: String,
-    /// The file in which the vendor has the code, unless the map says more.
+    /// The file name that stack traces show if there is no source map.
     pub(crate) name: String,
     line_starts: Vec<usize>,
     map: Option<DecodedMap>,
 }
 
-/// A line of a stack that lies in the app's code.
+/// A stack frame in the app's code.
 pub(crate) struct Frame<'s> {
     function: &'s str,
     pub(crate) line: u32,
@@ -59,8 +60,8 @@ impl<'s> Frame<'s> {
     /// Reads `at NAME (app.js:LINE:COLUMN)` or `at app.js:LINE:COLUMN`.
     pub(crate) fn parse(text: &'s str) -> Option<Self> {
         let text = text.strip_prefix("    at ")?.trim_end_matches(')');
-        let (function, place) = text.rsplit_once(" (").unwrap_or(("", text));
-        let (line, column) = place.strip_prefix(CODE)?.strip_prefix(':')?.split_once(':')?;
+        let (function, location) = text.rsplit_once(" (").unwrap_or(("", text));
+        let (line, column) = location.strip_prefix(CODE)?.strip_prefix(':')?.split_once(':')?;
         Some(Self { function, line: line.parse().ok()?, column: column.parse().ok()? })
     }
 }
@@ -76,8 +77,9 @@ impl Source {
         Ok(Self { line_starts, name: name.to_owned(), code, map })
     }
 
-    /// QuickJS counts from 1, and source maps from 0.
-    fn place(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
+    /// Formats a frame's position in the vendor's files. QuickJS counts lines and columns from 1, and source maps from
+    /// 0.
+    fn location(&self, Frame { line, column, .. }: &Frame<'_>) -> String {
         let Some(map) = &self.map else { return format!("{}:{line}:{column}", self.name) };
         let index = line.saturating_sub(1);
         match map.lookup_token(index, self.utf16_column(index, column.saturating_sub(1))) {
@@ -89,7 +91,7 @@ impl Source {
         }
     }
 
-    /// QuickJS counts bytes, and source maps count UTF-16 units.
+    /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps count.
     fn utf16_column(&self, line: u32, bytes: u32) -> u32 {
         let rest = self.line_starts.get(line as usize).and_then(|start| self.code.get(*start..));
         match ringfort_engine::wire::cut(rest.unwrap_or_default(), bytes as usize) {
@@ -98,40 +100,44 @@ impl Source {
         }
     }
 
-    fn show(&self, frame: &Frame<'_>) -> String {
+    fn format_frame(&self, frame: &Frame<'_>) -> String {
         if frame.function.is_empty() {
-            self.place(frame)
+            self.location(frame)
         } else {
-            format!("{} ({})", frame.function, self.place(frame))
+            format!("{} ({})", frame.function, self.location(frame))
         }
     }
 
-    /// The text with the vendor's positions in each stack, and without the frames of the prelude.
+    /// Rewrites the stack traces in `text` to positions in the vendor's files, and drops the prelude's frames.
     pub(crate) fn translate(&self, text: &str) -> String {
         if !text.contains("\n    at ") {
             return text.to_owned();
         }
+
         let lines = text.lines().filter(|line| {
             !(line.starts_with("    at ") && (line.contains("(ringfort/") || line.ends_with("(native)")))
         });
         let translate = |line: &str| {
-            Frame::parse(line).map_or_else(|| line.to_owned(), |frame| format!("    at {}", self.show(&frame)))
+            Frame::parse(line).map_or_else(|| line.to_owned(), |frame| format!("    at {}", self.format_frame(&frame)))
         };
         lines.map(translate).collect::<Vec<_>>().join("\n")
     }
 
-    /// The app's frames, for a report. A function can get its name from data.
+    /// The app's stack frames, redacted for a crash report. A function's name can come from data, so it is kept only if
+    /// it appears in the code.
     pub(crate) fn public_frames(&self, stack: &str) -> Vec<String> {
         let frames =
             stack.lines().filter_map(Frame::parse).filter(|frame| frame.line as usize <= self.line_starts.len());
         frames
-            .map(|frame| self.show(&Frame { function: self.public_name(frame.function).unwrap_or(""), ..frame }))
+            .map(|frame| {
+                self.format_frame(&Frame { function: self.public_name(frame.function).unwrap_or(""), ..frame })
+            })
             .collect()
     }
 
-    /// `Class: message`, for a report.
+    /// Formats an exception as `Class: message`, redacted for a crash report.
     pub(crate) fn public_error(&self, Thrown { class, message, .. }: &Thrown) -> String {
-        let class = CLASSES
+        let class = BUILT_IN_ERRORS
             .into_iter()
             .find(|known| known == class)
             .or_else(|| self.literal(class))
@@ -142,7 +148,7 @@ impl Source {
             Some(format!("{before}{shown}{after}"))
         });
 
-        // The code of a refusal is the node's own word. Its detail may quote a key.
+        // The problem code of a `RingfortError` comes from the node and is safe to show. Its detail may quote a key.
         let is_code = |code: &&str| {
             class == Some("RingfortError") && code.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
         };
@@ -155,14 +161,15 @@ impl Source {
         format!("{}: {}", class.unwrap_or("a value"), self.literal(message).or(known.as_deref()).unwrap_or(WITHHELD))
     }
 
-    /// The text, if the code has it as a whole string. A mere substring could be a device's short id.
+    /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere substring could be a
+    /// device's short id.
     pub(crate) fn literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
         (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted)))).then_some(text)
     }
 
-    /// The name, if the code has it as a whole identifier.
+    /// Returns `name` if it appears in the code as a complete identifier.
     fn public_name<'t>(&self, name: &'t str) -> Option<&'t str> {
         let is_letter = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
         let is_whole = |(at, _)| {

@@ -1,4 +1,5 @@
-//! What operators see of the app: its status and log from all nodes, metrics, alarms, and the part of a bundle.
+//! What operators see of the app: its status and log from all nodes, its metrics and alarms, and its section of a
+//! support bundle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,12 +25,14 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-/// How long a node's status waits for a version that it is still loading.
-const SWITCH_TIME: Duration = Duration::from_secs(3);
-/// A machine that has just joined needs a moment for the package, and a server may be away for a moment.
+/// How long a status request waits for this node to finish loading a new version.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The grace period before an alarm is raised. A machine that has just joined needs time to fetch the package, and an
+/// external server may be briefly down.
 const DOUBT_MS: u64 = 10_000;
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
-/// Jobs are made to be tried again, so only an export that never succeeds raises the alarm.
+/// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so occasional failures are
+/// normal.
 const JOBS_FAILED_MIN: u64 = 10;
 const JOBS_FAILED_WITHIN: Duration = Duration::from_secs(10 * 60);
 
@@ -38,7 +41,7 @@ pub(crate) fn subject_of(alarm: &str) -> Subject {
     Subject::App(u32::from_be_bytes([a, b, c, d]))
 }
 
-/// In the order in which to take them.
+/// The steps that an admin must still take before the whole app runs, in order.
 fn steps_left(state: &State, Package { manifest, .. }: &Package) -> Vec<String> {
     let mut steps = Vec::new();
     for name in manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name)) {
@@ -74,6 +77,7 @@ impl Host {
         let state = self.control.state();
         let app = &state.sections.app;
         let Some(current) = app.current() else { return AppStatus { revision: app.revision, ..AppStatus::default() } };
+
         let (mut machines, unanswered) = self.machines(&state).await;
         sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
         let view = |it: &Deployed| AppVersion {
@@ -103,10 +107,11 @@ impl Host {
     }
 
     pub async fn log(&self, after: Cursor) -> LogView {
-        // An older release would not understand the question.
+        // No app has ever been deployed, so peers may run an older release that cannot decode the request.
         if self.control.state().sections.app.revision == 0 {
             return LogView::default();
         }
+
         let cluster = &self.cluster;
         let own = async { self.shared.log.page(cluster.who.node.0, &cluster.who.name, &after) };
         let (pages, unanswered) =
@@ -114,14 +119,15 @@ impl Host {
         LogView::merge(after, pages, unanswered)
     }
 
-    pub async fn answer(&self, question: AppQuestion) -> DiagnosisResponse {
+    pub async fn answer(&self, request: AppQuestion) -> DiagnosisResponse {
         let who = &self.cluster.who;
-        match question {
+        match request {
             AppQuestion::Status { revision } => answer(&self.machine_at(revision).await),
             AppQuestion::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
             AppQuestion::Tally { revision } => {
                 let current = self.current.borrow().clone();
-                let version = current.version.filter(|_| current.revision == revision && current.problem.is_none());
+                let version =
+                    if current.revision == revision && current.problem.is_none() { current.version } else { None };
                 answer(&version.map(|version| version.record.lock().total).unwrap_or_default())
             }
             AppQuestion::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
@@ -134,11 +140,11 @@ impl Host {
         }
     }
 
-    /// Asks all nodes, once they have followed this state.
+    /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in `state`.
     pub(crate) async fn machines(&self, state: &State) -> (Vec<AppMachine>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
-        let question = Question::App(AppQuestion::Status { revision });
-        self.cluster.ask_all(question, SWITCH_TIME + ASK_WITHIN, self.machine_at(revision)).await
+        let request = Question::App(AppQuestion::Status { revision });
+        self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.machine_at(revision)).await
     }
 
     pub fn package(&self) -> Option<Arc<Package>> {
@@ -146,7 +152,7 @@ impl Host {
     }
 
     async fn machine_at(&self, revision: u64) -> AppMachine {
-        self.reach(revision, SWITCH_TIME).await;
+        self.wait_for_revision(revision, SWITCH_TIMEOUT).await;
         self.machine()
     }
 
@@ -155,6 +161,7 @@ impl Host {
         let machine = self.cluster.who.name.clone();
         let problem = problem.map(|(why, _)| why);
         let Some(version) = version else { return AppMachine { machine, problem, ..AppMachine::default() } };
+
         let record = version.record.lock();
         let mut total = AppExport::default();
         record.exports.values().for_each(|export| total.add(export));
@@ -180,20 +187,23 @@ impl Host {
         let Some(package) = self.package().filter(|package| package.id == current.package) else {
             return vec!["unknown, because this machine does not run the version in force".to_owned()];
         };
+
         let paused = current.jobs.iter().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused));
         let paused =
             paused.chain(package.manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)));
         let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
+
         match Setup::plan(&package, state, self.cluster.time_ms()) {
             Ok(Setup { steps, notes, .. }) => {
-                differences.extend(steps.iter().map(|step| format!("applying it again {}", step.words)).chain(notes));
+                differences
+                    .extend(steps.iter().map(|step| format!("applying it again {}", step.description)).chain(notes));
             }
             Err(why) => differences.push(why),
         }
         differences
     }
 
-    /// Includes what this node cannot tell the others yet.
+    /// The names of the raised alarms, including local changes that are not yet in the control state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut all = app.alarms.clone();
         all.extend(self.unshared_alarms(app));
@@ -210,7 +220,7 @@ impl Subsystem for Host {
             gauge("ringfort_app_calls_total", "Calls of the app's running version.", calls),
             gauge("ringfort_app_failures_total", "Calls that threw, answered 500 or broke a limit.", failures),
             gauge("ringfort_app_restarts_total", "Processes that died or broke a limit.", restarts),
-            gauge("ringfort_app_call_microseconds_total", "Time of those calls, including their waits.", time_us),
+            gauge("ringfort_app_call_microseconds_total", "Total time of calls, including their waits.", time_us),
         ]
     }
 
@@ -221,6 +231,7 @@ impl Subsystem for Host {
             let finding = Finding::new(Code::AppFailing, me, cause, "Remove that cause; it tries again by itself.");
             return vec![Finding { doubt_ms: DOUBT_MS, ..finding }];
         }
+
         if let Some(why) = refusal {
             let cause = format!("The app still runs, but would not start again: {why}.");
             return vec![Finding::new(
@@ -230,6 +241,7 @@ impl Subsystem for Host {
                 "Trust its key again, or apply a package that this machine trusts.",
             )];
         }
+
         let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
         if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default())) {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
@@ -240,6 +252,7 @@ impl Subsystem for Host {
                 to_do,
             )];
         }
+
         let failing = record
             .failed_in_a_row
             .iter()
@@ -260,12 +273,14 @@ impl Subsystem for Host {
             let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
             Some(Finding::new(Code::AppAlarm, subject_of(name), cause, &alarm.to_do))
         };
+
         let app = &self.control.state().sections.app;
         let is_recent = |at_ms: u64| at_ms.abs_diff(self.cluster.time_ms()) < ROLLBACK_ALARM_MS;
         let rolled_back = app.rolled_back.iter().filter(|it| it.is_automatic && is_recent(it.at_ms)).map(|it| {
             let to_do = "Send a bundle to the vendor. This alarm ends when a package is applied, or after a day.";
             Finding::new(Code::AppFailing, Subject::App(0), format!("The app was rolled back {}.", it.why), to_do)
         });
+
         let held = self.is_held().then(|| {
             let cause = "A restore holds the app: it answers no device, and runs no timer or job.".to_owned();
             let to_do = "Take the steps that its page or `ringfort app status` lists, then start it.";
@@ -280,7 +295,7 @@ impl Subsystem for Host {
             let entries = self.shared.log.last();
             let public = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
-                Ok(entries.iter().map(|entry| entry.in_public(source)).collect::<Vec<_>>())
+                Ok(entries.iter().map(|entry| entry.redacted(source)).collect::<Vec<_>>())
             };
             let log =
                 worker::block("reading the app's log", public).await.unwrap_or_else(|error| vec![error.to_string()]);

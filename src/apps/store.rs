@@ -1,5 +1,5 @@
-//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data directory, so that it can
-//! start the app without a quorum.
+//! Keeps packages as files in an internal bucket. Each node also caches them in `app/` of its data directory, so that
+//! it can start the app without a quorum.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,7 +29,7 @@ use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// A younger package may belong to a deployment in progress.
+/// How long an unused package is kept. A newer one may belong to a deployment in progress.
 const UNUSED_KEPT_MS: u64 = 10 * 60_000;
 const PRUNED_AT_ONCE: usize = 1000;
 
@@ -69,23 +69,25 @@ impl PackageStore {
         if self.bucket().is_err() {
             self.control.order(caller, Command::App(AppCommand::Prepare)).await?;
         }
+
         let options = UploadOptions {
             size: Some(package.bytes.len() as u64),
             sha256: Some(package.id),
             ..UploadOptions::default()
         };
         let upload = self.files.begin_upload(caller, self.file(package.id)?, options).await?;
-        let (to, pieces) = mpsc::channel(1);
-        let _has_room = to.try_send(Ok(package.bytes.clone()));
-        drop(to);
-        Box::pin(upload.receive(pieces)).await?;
+        let (sender, chunks) = mpsc::channel(1);
+        let _has_room = sender.try_send(Ok(package.bytes.clone()));
+        drop(sender);
+        Box::pin(upload.receive(chunks)).await?;
+
         self.add_to_cache(package.id, package.bytes.clone()).await;
         Ok(())
     }
 
     fn bucket(&self) -> Result<Arc<FileBucket>, NodeError> {
         let id = self.control.state().buckets.get(BUCKET).map(|bucket| bucket.id);
-        id.and_then(|id| self.files.bucket_by_id(BUCKET, id)).ok_or_else(lost)
+        id.and_then(|id| self.files.bucket_by_id(BUCKET, id)).ok_or_else(package_lost)
     }
 
     fn file(&self, id: PackageId) -> Result<FileRef, NodeError> {
@@ -96,17 +98,19 @@ impl PackageStore {
         if self.bucket().is_err() {
             self.control.catch_up_if_possible().await;
         }
+
         let file = self.file(id)?;
-        let version = self.files.current(&file).await?.ok_or_else(lost)?;
+        let version = self.files.current(&file).await?.ok_or_else(package_lost)?;
         let mut download = self.files.download(file, version.clone(), 0..version.size);
         let mut bytes = Vec::new();
-        while let Some(piece) = download.next().await? {
-            bytes.extend_from_slice(&piece);
+        while let Some(chunk) = download.next().await? {
+            bytes.extend_from_slice(&chunk);
         }
-        if checksum::sha256(&[&bytes]) == id { Ok(bytes.into()) } else { Err(lost()) }
+        if checksum::sha256(&[&bytes]) == id { Ok(bytes.into()) } else { Err(package_lost()) }
     }
 
-    /// A full disk must not keep the app from running.
+    /// Writes a package to the local cache. A failure is only logged, because a full disk must not keep the app from
+    /// running.
     async fn add_to_cache(&self, id: PackageId, bytes: Bytes) {
         let dir = self.cache.clone();
         let doing = "caching a package";
@@ -119,7 +123,7 @@ impl PackageStore {
         }
     }
 
-    /// Tells by a package's name and time whether it can go.
+    /// Returns a predicate that decides from a package's file name and modification time whether it can be deleted.
     fn is_unused(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let used: Vec<_> =
             self.control.state().sections.app.versions.iter().map(|it| codec::hex(&it.package)).collect();
@@ -156,7 +160,7 @@ impl PackageStore {
     }
 }
 
-fn lost() -> NodeError {
+fn package_lost() -> NodeError {
     unsuitable("the cluster has lost the app's package; apply it again")
 }
 
@@ -168,6 +172,7 @@ impl AppPackages for PackageStore {
             if let Some(bytes) = worker::block("reading a package", cached).await? {
                 return Ok(bytes.into());
             }
+
             let bytes = self.download(id).await?;
             self.add_to_cache(id, bytes.clone()).await;
             Ok(bytes)
@@ -193,6 +198,7 @@ impl AppPackages for PackageStore {
             if let Some(current) = app.current() {
                 return Ok(current.package == package.id);
             }
+
             self.put(caller, &package).await?;
             let activate = AppCommand::Activate {
                 revision: app.revision,

@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
 use crate::call::{Call, CallError, Role, Work};
-use crate::host::{Api, does_not_load};
+use crate::host::{Api, load_error_message};
 use crate::log::Entry;
 use crate::package::Package;
 use crate::version::Version;
@@ -20,20 +20,24 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct TestResult {
     pub failure: Option<String>,
-    /// What the test itself has logged last.
+    /// The last lines that the test code has logged.
     pub log: Vec<String>,
 }
 
-/// `file` has the app's manifest, and the code of a test file.
+/// Lists the tests in `file`, a package that combines the app's manifest with the code of one test file.
 pub async fn names(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
     let shared = Shared { runs_tests: true, ..Shared::without_node() };
     let version = Version::new(Arc::clone(file), Arc::new(shared));
 
-    Process::start(&version, Role::Consumers).await.map_err(|failure| does_not_load(&failure, file))?.drain().await;
+    Process::start(&version, Role::Consumers)
+        .await
+        .map_err(|failure| load_error_message(&failure, file))?
+        .drain()
+        .await;
     Ok(version.methods.get().cloned().unwrap_or_default())
 }
 
-/// `api` responds to the requests of the test.
+/// Runs one test. `api` serves the test's requests.
 pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     let (failures, mut failed) = mpsc::channel(1);
     let shared = Arc::new(Shared { runs_tests: true, api: Some(api).into(), failures, ..Shared::without_node() });
@@ -55,8 +59,8 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
 
     let failure = tokio::select! {
         biased;
-        Err(failure) = Box::pin(run) => Some(does_not_load(&failure, file)),
-        Some((_, failure, _)) = failed.recv() => Some(failure.in_full(file)),
+        Err(failure) = Box::pin(run) => Some(load_error_message(&failure, file)),
+        Some((_, failure, _)) = failed.recv() => Some(failure.full_text(file)),
         Ok(outcome) = replied => match outcome {
             Ok(response) if response.body().is_empty() => None,
             Ok(response) => Some(translate(file, &String::from_utf8_lossy(response.body()))),

@@ -1,5 +1,5 @@
-//! One version of the app on this node. The processes of a role take calls from one queue, so calls simply wait while one is
-//! replaced. When the last sender of the queue is dropped, the processes finish their calls and end.
+//! One version of the app on this node. The engine processes of a role share one call queue, so calls simply wait while
+//! a process is replaced. When the queue's last sender is dropped, the processes finish their calls and exit.
 
 pub(crate) mod process;
 pub(crate) mod shared;
@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::call::{BARRED_TIME, Call, CallError, Outcome, QUEUE_TIME, Role, Work};
+use crate::call::{BARRED_TIME, Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
 use crate::failure::Failure;
 use crate::package::Package;
 use crate::version::process::Process;
@@ -38,46 +38,50 @@ use ringfort_runtime::{outcomes, worker};
 
 pub(crate) const QUEUE_CALLS_MAX: usize = 4096;
 const PROCESSES_MAX: usize = 4;
-/// Of one role, the replaced processes that still finish their jobs; also the jobs that run alone. Each may hold a full heap.
+/// The most replaced processes of one role that may still be finishing their jobs. It also limits the jobs that run in
+/// isolation. Each such process may hold a full heap.
 const EXTRA_PROCESSES_MAX: usize = 3;
-/// The least time between two starts in one place, and the pause after one that failed.
-const START_EVERY: Duration = Duration::from_millis(200);
+/// The minimum time between the start of a process and the start of its replacement.
+const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
+/// The delay after a process has failed to start.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Distinct failures of a version that get a report. More would push the node's own reports out.
+/// The most distinct failures of one version that get a crash report. More would evict the node's own reports.
 pub(crate) const REPORTS_MAX: usize = 16;
-/// Has the version. It tells the app's own responses from the node's refusals.
+/// A response header with the app's version. It distinguishes the app's responses from errors that the node generated.
 const FROM_APP: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
-/// Empty for a package without code.
+/// The call queue of each role. Empty for a package without code.
 pub(crate) type Queues = BTreeMap<Role, mpsc::Sender<Call>>;
 
-/// Of calls and of timers. Counted together, a device and its own object would be two senders.
+/// One tally for calls and one for timers. In a single tally, a failing device and its own object would count as two
+/// senders, and could cause a rollback.
 pub(crate) type Tallies = [Tally; 2];
 
 pub(crate) struct Version {
     pub(crate) package: Arc<Package>,
-    pub(crate) record: Mutex<Record>,
+    pub(crate) record: Mutex<VersionStats>,
     /// The app itself, as the sender of nested requests.
     caller: Caller,
     shared: Arc<Shared>,
     queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
-    /// `Class.method`, as the code has told when it loaded.
+    /// The `Class.method` names that the code reported when it loaded.
     pub(crate) methods: OnceLock<BTreeSet<String>>,
-    /// Devices whose call has broken a limit, and when.
+    /// The devices whose call has exceeded a limit, each with the time at which that happened.
     barred: Mutex<BTreeMap<u64, Instant>>,
-    /// For [`Self::run_alone`].
+    /// Limits the processes that [`Self::run_alone`] starts.
     isolated: Arc<Semaphore>,
 }
 
+/// This node's counters for one version, which feed the status, the alarms and the automatic rollback.
 #[derive(Default)]
-pub(crate) struct Record {
+pub(crate) struct VersionStats {
     pub(crate) total: Tallies,
-    /// Since the host last looked, for the alarm.
+    /// The counts of the current alarm period. The host resets them when the period ends.
     pub(crate) recent: Tally,
     pub(crate) exports: BTreeMap<String, AppExport>,
-    /// Of each export of a queue: its failures since its last success, and the time of the last.
+    /// For each queue export, the number of consecutive failures and the time of the last failure.
     pub(crate) failed_in_a_row: BTreeMap<String, (u64, Instant)>,
     pub(crate) restarts: u64,
     /// The roles whose last process did not start.
@@ -85,21 +89,24 @@ pub(crate) struct Record {
     pub(crate) pids: BTreeSet<u32>,
     /// The count and the public reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
-    /// How often jobs have failed for each reason that need not be the app's fault, and so gets no report.
+    /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
 }
 
-impl Record {
-    /// The reason leaves the site in bundles, so it must not quote any data.
+impl VersionStats {
+    /// Support bundles include `reason`, so it must not quote any data.
     pub(crate) fn count_unreported(&mut self, reason: String) {
         *self.unreported.entry(reason).or_default() += 1;
     }
 
-    /// A job has none: it mostly fails for a server or for one event, which no rollback mends.
+    /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail due to an external
+    /// server or one bad event, which a rollback does not fix.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
-        let [of_calls, of_timers] = &mut self.total;
+        let [call_tally, timer_tally] = &mut self.total;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
-        [if is_timer { of_timers } else { of_calls }, &mut self.recent].into_iter().filter(move |_| !role.runs_jobs())
+        [if is_timer { timer_tally } else { call_tally }, &mut self.recent]
+            .into_iter()
+            .filter(move |_| !role.runs_jobs())
     }
 }
 
@@ -108,9 +115,10 @@ impl Version {
         let manifest = &package.manifest;
         let name = format!("{APP_PREFIX}{}", manifest.name);
         let documents = manifest.documents.keys().map(|name| format!("{}{name}", rights::DOCUMENT));
-        // No area at all would mean all data, so there is always one that names nothing.
+        // An empty list of areas would grant access to all data, so always add one area that matches no bucket.
         let areas = manifest.buckets.keys().cloned().chain(documents).chain([name.clone()]);
         let only = areas.map(|bucket| Area { bucket, prefix: String::new() }).collect();
+
         let caller = Caller {
             name: name.into(),
             scopes: [Scope::Data].into(),
@@ -133,19 +141,22 @@ impl Version {
     /// Returns when the first process of each role is ready.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
         let manifest = &self.package.manifest;
-        // Half of the cores stay free for the store, whatever one role does.
-        let many = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
+        // One role uses at most half of the cores, so that the rest stay free for the store.
+        let pool_size =
+            std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
         let roles = [
-            (Role::Handlers, many, self.package.source.is_some()),
-            (Role::Methods, many, !manifest.objects.is_empty()),
+            (Role::Handlers, pool_size, self.package.source.is_some()),
+            (Role::Methods, pool_size, !manifest.objects.is_empty()),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
             (Role::Workers, 1, manifest.worker_exports().next().is_some()),
         ];
+
         let mut queues = Queues::new();
         for (role, processes, _) in roles.into_iter().filter(|(.., is_used)| *is_used) {
             let mut first = Some(Process::start(self, role).await?);
             self.record.lock().pids.extend(first.as_ref().map(Process::pid));
+
             let (calls, queue) = mpsc::channel(QUEUE_CALLS_MAX);
             self.queues.lock().insert(role, calls.downgrade());
             queues.insert(role, calls);
@@ -153,14 +164,14 @@ impl Version {
             for _ in 0..processes {
                 worker::spawn_for_request(
                     "app-engine",
-                    Arc::clone(self).keep_process(role, Arc::clone(&queue), first.take()),
+                    Arc::clone(self).supervise_process(role, Arc::clone(&queue), first.take()),
                 );
             }
         }
         Ok(queues)
     }
 
-    async fn keep_process(self: Arc<Self>, role: Role, queue: Arc<Queue>, mut ready: Option<Process>) {
+    async fn supervise_process(self: Arc<Self>, role: Role, queue: Arc<Queue>, mut ready: Option<Process>) {
         let mut draining = Vec::<JoinHandle<()>>::new();
         loop {
             let began = time::mono();
@@ -175,10 +186,13 @@ impl Version {
                     continue;
                 }
             };
+
             let pid = process.pid();
             self.record.lock().pids.insert(pid);
             self.record.lock().failing_starts.remove(&role);
-            // A queued job that is stuck behind a cancelled one runs again alone. Tasks and consumers have no such way out.
+
+            // Only queue workers can postpone a replacement: a queued job that a cancelled job blocks is rerun in
+            // isolation. Tasks and consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::Workers
                     || draining.iter().filter(|drain| !drain.is_finished()).count() < EXTRA_PROCESSES_MAX
@@ -192,21 +206,23 @@ impl Version {
                 return;
             }
             if !role.runs_jobs() && draining.len() > 1 {
-                // At most two processes exist in this place, because each may hold a full heap.
+                // Wait for the older process to exit, because each process may hold a full heap.
                 let _panic_is_reported = draining.remove(0).await;
             } else if draining.len() > EXTRA_PROCESSES_MAX {
-                // A job may take a day, and new ones must not wait for it. The newest process has the least work to lose.
+                // A job may run for a day, and new jobs must not wait for it. Abort the newest process, which has the
+                // least work to lose.
                 draining.pop().iter().for_each(JoinHandle::abort);
             }
-            tokio::time::sleep(START_EVERY.saturating_sub(began.elapsed())).await;
+            tokio::time::sleep(START_INTERVAL_MIN.saturating_sub(began.elapsed())).await;
         }
     }
 
     /// Runs a job in a process of its own, where a crash or a timeout can only be its fault.
     pub(crate) async fn run_alone(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
-        let permit =
-            timeout(QUEUE_TIME, Arc::clone(&self.isolated).acquire_owned()).await.map_err(|_late| CallError::Busy)?;
-        let process = Process::start(self, work.role()).await.map_err(|_like_its_siblings| CallError::NotRunning)?;
+        let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.isolated).acquire_owned())
+            .await
+            .map_err(|_late| CallError::Busy)?;
+        let process = Process::start(self, work.role()).await.map_err(|_start_failure| CallError::NotRunning)?;
 
         let (reply, replied) = oneshot::channel();
         worker::spawn("app-alone", async move {
@@ -232,6 +248,7 @@ impl Version {
             "jobs": Vec::from_iter(manifest.job_exports()),
         })
         .to_string();
+
         let mut message = Vec::new();
         wire::write(
             &mut message,
@@ -244,7 +261,7 @@ impl Version {
         message
     }
 
-    /// Answers a nested request of this call.
+    /// Serves a nested request that this call has made.
     pub(crate) fn request(
         &self,
         call: &Call,
@@ -252,31 +269,34 @@ impl Version {
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let over = || messages::refusal(504, "job_over", "this try has lost its turn or its time");
+        let job_over = || messages::refusal(504, "job_over", "this try has lost its turn or its time");
         let Work::Job { lease, .. } = &call.work else { return self.send(&call.work, method, path, content) };
         if call.reply.is_closed() {
-            return Box::pin(future::ready(over()));
+            return Box::pin(future::ready(job_over()));
         }
+
         let response = self.send(&call.work, method, path, content);
         let Some(mut lease) = lease.clone() else { return response };
-        Box::pin(async move { if lease.check().await.is_ok() { response.await } else { over() } })
+        Box::pin(async move { if lease.check().await.is_ok() { response.await } else { job_over() } })
     }
 
-    /// Nothing happens until the future is polled.
+    /// Routes a nested request to the API or to an external server. It is not sent until the future is polled.
     fn send(&self, work: &Work, method: &str, path: &str, content: Content<'_>) -> BoxFuture<'static, Response<Bytes>> {
         let invalid = || Box::pin(future::ready(messages::invalid_request()));
-        let of_server = path.strip_prefix(servers::PATH_PREFIX);
-        // A run of a method that loses to a rival must leave no trace.
-        if work.role() == Role::Methods && (method != "GET" || of_server.is_some()) {
+        let server_target = path.strip_prefix(servers::PATH_PREFIX);
+        // Methods may only read, because a run that loses a write conflict must have no side effects.
+        if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid();
         }
-        if let Some((target, servers)) = of_server.zip(self.shared.servers.as_ref()) {
+        if let Some((target, servers)) = server_target.zip(self.shared.servers.as_ref()) {
             return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
         }
+
         let Some((mut request, api)) = messages::request_of(method, path, content).zip(self.shared.api.read().clone())
         else {
             return invalid();
         };
+
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
@@ -291,7 +311,7 @@ impl Version {
     /// Gives a call that has had no effect to another process.
     pub(crate) fn requeue(&self, call: Call) {
         match self.queues.lock().get(&call.work.role()).and_then(|queue| queue.upgrade()?.try_reserve_owned().ok()) {
-            Some(place) => drop(place.send(call)),
+            Some(permit) => drop(permit.send(call)),
             None => call.refuse(CallError::Interrupted),
         }
     }
@@ -306,11 +326,13 @@ impl Version {
         self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
     }
 
-    /// A call that `met_obstacle` never counts against this version.
+    /// Records a call's outcome, and sends it to the caller. With `met_obstacle`, a failure does not count towards a
+    /// rollback.
     pub(crate) fn finish(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
             response.headers_mut().insert(FROM_APP, version);
         }
+
         let has_failed = match &outcome {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
@@ -328,7 +350,9 @@ impl Version {
             .tallies(call.work.role(), Some(&call))
             .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
         record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, took);
-        // A 500 is a failed method, which its own process reports. A job that was given up is refused everything.
+
+        // Skip status 500, which comes from a failed method whose own process reports the failure. Also skip abandoned
+        // jobs, because all their requests are refused.
         if let Err(CallError::Store { status }) = outcome
             && has_failed
             && status != 500
@@ -339,6 +363,7 @@ impl Version {
                 "{export} could not reach its data or a server ({status}); see `ringfort app logs`"
             ));
         }
+
         let awaits_restore =
             matches!(outcome, Err(CallError::Store { status: 503 })) && (self.shared.has_closed_buckets)();
         if call.work.role() == Role::Workers && !awaits_restore {
@@ -346,6 +371,7 @@ impl Version {
             let before = record.failed_in_a_row.remove(export).map_or(0, |(count, _)| count);
             record.failed_in_a_row.extend(has_failed.then(|| (export.to_owned(), (before + 1, time::mono()))));
         }
+
         drop(record);
         drop(call.work);
         let _client_left = call.reply.send(outcome);
@@ -357,11 +383,11 @@ impl Version {
             return self.note_death(role, failure, None);
         }
 
-        // This code has loaded here before.
+        // The same code has loaded on this node before, so the machine is at fault.
         self.note_fault_of_machine(failure);
     }
 
-    /// It needs an alarm, but no rollback.
+    /// Records a failure that the machine caused. It counts towards the alarm, but not towards a rollback.
     fn note_fault_of_machine(self: &Arc<Self>, failure: Failure) {
         self.note_failure(failure);
         let mut record = self.record.lock();
@@ -386,9 +412,10 @@ impl Version {
             // The app has just logged the error itself.
             Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
             Failure::Call(..) | Failure::Process(_) | Failure::Killed(_) => {
-                format!("the app failed: {}", wire::cut(&failure.in_full(&self.package), 2 * TEXT_BYTES_MAX))
+                format!("the app failed: {}", wire::cut(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX))
             }
         };
+
         let identity = failure.identity();
         let failures = &mut self.record.lock().failures;
         if let Some((count, _)) = failures.get_mut(&identity) {

@@ -15,14 +15,14 @@ pub struct AppStatus {
     pub name: Option<String>,
     /// Rises with each deployment, rollback and removal.
     pub revision: u64,
-    /// The version in force, then those that rollbacks reach.
+    /// The active version, followed by the earlier versions that are kept for rollbacks.
     pub versions: Vec<AppVersion>,
-    /// Until then a failing version is rolled back by itself.
+    /// Until this time, the version is rolled back automatically if it fails.
     #[schemars(transform = schema::time)]
     pub on_trial_until: Option<String>,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<String>,
-    /// A restore holds the app until `POST /v1/app/start`.
+    /// Whether a restore has put the app on hold. `POST /v1/app/start` starts it.
     #[serde(default)]
     pub held: bool,
     /// What an admin must do before all work of the app can run.
@@ -46,18 +46,18 @@ pub struct AppVersion {
     pub at: String,
 }
 
-/// The counts begin when the machine starts the version.
+/// The app's status on one machine. The counters reset when the machine starts a version.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AppMachine {
     pub machine: String,
     pub version: Option<String>,
     pub sha256: Option<String>,
-    /// Why it does not run the version in force.
+    /// Why the machine does not run the active version.
     pub problem: Option<String>,
     pub pids: Vec<u32>,
     pub calls: u64,
     pub failures: u64,
-    /// Processes that died or broke a limit.
+    /// The number of processes that died or exceeded a limit.
     pub restarts: u64,
     /// The time of all calls together, including their waits.
     pub time_us: u64,
@@ -76,11 +76,11 @@ pub struct AppExport {
     pub longest_us: u64,
 }
 
-/// The counts begin when the machine starts.
+/// Statistics of object timers since the machine started.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AppTimers {
     pub fired: u64,
-    /// By more than 2 s.
+    /// The number of timers that fired more than 2 s late.
     pub late: u64,
     /// How long the oldest due object has waited.
     pub lag_ms: u64,
@@ -96,9 +96,9 @@ pub struct AppClass {
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AppServer {
     pub name: String,
-    /// From the manifest; null if that does not declare it.
+    /// The server's description in the manifest; null if the manifest does not declare the server.
     pub about: Option<String>,
-    /// Its URL without the path; null until an admin sets it.
+    /// The server's URL without the path; null until an admin sets it.
     pub origin: Option<String>,
     pub has_secret: bool,
 }
@@ -137,7 +137,7 @@ impl AppExport {
 }
 
 impl AppStatus {
-    /// Of all machines together.
+    /// The statistics of each export, summed over all machines.
     #[must_use]
     pub fn exports(&self) -> Vec<AppExport> {
         let mut all = BTreeMap::<_, AppExport>::new();

@@ -1,5 +1,5 @@
-//! Takes the jobs of the app's queues, and gives each to its export. Every node has `at_once` workers for each such queue.
-//! A job uses a try only when a worker reports that the job itself has failed.
+//! Takes jobs from the app's queues, and passes each job to its queue's export. Every node runs `at_once` workers for
+//! each such queue. A job uses up a try only when a worker reports that the job itself has failed.
 
 mod attempt;
 mod dead;
@@ -28,13 +28,13 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
-/// The jobs of a machine that dies go to others after this time.
+/// If a machine dies, other machines can take its jobs after this time.
 const LEASE: Duration = Duration::from_secs(20);
-const WAIT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long a node that stops lets its jobs run.
-const STOP_TIME: Duration = Duration::from_secs(3);
-/// The bounds of the delay after Ringfort has refused a job.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a stopping node lets its running jobs continue.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The minimum and maximum retry delay after Ringfort has refused one of a job's requests.
 const REFUSED_DELAY_MS: [u64; 2] = [1_000, 30_000];
 /// Keeps a worker from racing through a backlog that cannot run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
@@ -45,11 +45,11 @@ pub struct Workers {
     stopping: Stopping,
     queues: Arc<Queues>,
     host: Arc<Host>,
-    /// Each running job holds it for reading.
+    /// Each running job holds a read lock, so that shutdown can wait for all jobs by taking the write lock.
     busy: tokio::sync::RwLock<()>,
 }
 
-/// The text stays with the job, so it may quote the app.
+/// Converts an outcome to a report for the queue. The error text is stored only in the job, so it needs no redaction.
 fn report_of(outcome: Result<(), Unfinished>, job: &JobView, now_ms: u64) -> Report {
     let [least_ms, most_ms] = REFUSED_DELAY_MS;
     match outcome {
@@ -57,7 +57,7 @@ fn report_of(outcome: Result<(), Unfinished>, job: &JobView, now_ms: u64) -> Rep
         Err(Unfinished::Failed(error)) => Report::Charge { error },
         Err(Unfinished::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
         Err(Unfinished::Refused(reason)) => {
-            // The job's age stands in for a count of its refusals.
+            // Refusals are not counted, so the back-off grows with the job's age instead.
             let age_ms = time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer { reason, delay_ms: (age_ms / 10).clamp(least_ms, most_ms) }
         }
@@ -76,30 +76,33 @@ impl Workers {
         }
     }
 
-    /// A worker outlives a deployment, so that its job can finish. It idles while the manifest has no place for it.
+    /// Starts the workers that the manifest declares. A worker outlives a deployment, so that its job can finish, and
+    /// idles while the current manifest does not need it.
     pub async fn run(self: Arc<Self>) {
         let mut switched = self.host.current.subscribe();
         let mut started = BTreeMap::<_, JoinHandle<()>>::new();
-        let mut for_dead = BTreeMap::<_, JoinHandle<()>>::new();
+        let mut dead_job_tasks = BTreeMap::<_, JoinHandle<()>>::new();
         loop {
             for (name, queue) in self.host.package().iter().flat_map(|package| &package.manifest.queues) {
                 if queue.worker_for_dead().is_some() {
                     let this = Arc::clone(&self);
                     let name = name.clone();
-                    let entry = for_dead.entry(name.clone());
+                    let entry = dead_job_tasks.entry(name.clone());
                     entry.or_insert_with(|| {
                         worker::keep("dead jobs", move || Arc::clone(&this).hand_over_dead(name.clone()))
                     });
                 }
-                for place in 0..queue.worker().map_or(0, |it| it.at_once) {
+
+                for index in 0..queue.worker().map_or(0, |it| it.at_once) {
                     let this = Arc::clone(&self);
                     let name = name.clone();
-                    let entry = started.entry((name.clone(), place));
+                    let entry = started.entry((name.clone(), index));
                     entry.or_insert_with(|| {
-                        worker::keep("queue worker", move || Arc::clone(&this).work(name.clone(), place))
+                        worker::keep("queue worker", move || Arc::clone(&this).work(name.clone(), index))
                     });
                 }
             }
+
             tokio::select! {
                 () = self.stopping.begun() => return,
                 _ = switched.changed() => {}
@@ -109,75 +112,81 @@ impl Workers {
 
     /// Lets running jobs report before this node stops.
     pub async fn finish_jobs(&self) {
-        let _else_their_leases_end = timeout(STOP_TIME + PAUSE, self.busy.write()).await;
+        let _leases_expire_on_timeout = timeout(STOP_TIMEOUT + RETRY_DELAY, self.busy.write()).await;
     }
 
     fn worker_of(&self, name: &str) -> Option<Worker> {
         self.host.package()?.manifest.queues.get(name)?.worker()
     }
 
-    async fn work(self: Arc<Self>, name: String, place: usize) {
+    async fn work(self: Arc<Self>, name: String, index: usize) {
         let mut switched = self.host.current.subscribe();
         while !self.stopping.has_begun() {
             switched.mark_unchanged();
-            let is_wanted = self.worker_of(&name).is_some_and(|it| place < it.at_once);
+            let is_wanted = self.worker_of(&name).is_some_and(|it| index < it.at_once);
             let end = async {
                 tokio::select! {
                     () = self.stopping.begun() => {}
                     _ = switched.changed() => {}
-                    () = sleep(WAIT), if is_wanted => {}
+                    () = sleep(LONG_POLL_TIMEOUT), if is_wanted => {}
                 }
             };
+
             if !is_wanted {
                 end.await;
             } else if let Err(error) = Box::pin(self.work_once(&name, end)).await {
                 tracing::debug!(%error, "the app cannot work on a queue now");
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }
 
     /// Whether this node should leave jobs to others, or for later.
-    fn stands_by(&self) -> bool {
+    fn is_on_standby(&self) -> bool {
         let has_problem = self.host.current.borrow().problem.is_some();
         has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()
     }
 
     async fn work_once(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
-        if self.stands_by() {
+        if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
 
         let queue = self.queues.named(name).await?;
-        let wish = TakeOptions {
+        let options = TakeOptions {
             group: None,
             lease_ms: time::millis(LEASE),
             limit: 1,
-            wait: WAIT,
+            wait: LONG_POLL_TIMEOUT,
             began: time::mono(),
             is_for_app: true,
         };
-        let mut jobs = self.queues.take(&queue, &wish).await?;
+        let mut jobs = self.queues.take(&queue, &options).await?;
         if jobs.is_empty() {
-            jobs = self.queues.wait(&Caller::local(), &queue, &wish, futures_util::FutureExt::map(end, Ok)).await?;
+            jobs = self.queues.wait(&Caller::local(), &queue, &options, futures_util::FutureExt::map(end, Ok)).await?;
         }
+
         let Some(mut job) = jobs.pop() else { return Ok(()) };
         let _busy = self.busy.read().await;
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
-        let latest_start = wish.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
+        let latest_start = options.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
         let run = attempt::run_of(name, &job)?;
         let call = async {
-            // That may have changed during the wait.
-            if self.stands_by() {
+            // Check again, because the node's state may have changed during the long poll.
+            if self.is_on_standby() {
                 return Err(Unfinished::Interrupted("the machine left it to others"));
             }
             self.call(name, Self::worker_of, &job, &run, latest_start).await
         };
         let outcome = tokio::select! {
             outcome = call => outcome,
-            () = self.keep_lease(&queue, &receipt) => Err(Unfinished::Interrupted("the machine could not extend the lease")),
-            () = async { self.stopping.begun().await; sleep(STOP_TIME).await } => Err(Unfinished::Interrupted("the machine stopped")),
+            () = self.keep_lease(&queue, &receipt) => {
+                Err(Unfinished::Interrupted("the machine could not extend the lease"))
+            }
+            () = async { self.stopping.begun().await; sleep(STOP_TIMEOUT).await } => {
+                Err(Unfinished::Interrupted("the machine stopped"))
+            }
         };
 
         if let Some(device) = job.device {
@@ -199,25 +208,25 @@ impl Workers {
         Ok(())
     }
 
-    /// Repeats a report until it is taken or refused.
+    /// Retries a report until the queue accepts or finally rejects it, or until the deadline.
     async fn report(&self, queue: &Queue, receipt: &Receipt, report: Report, until: Instant) -> Result<(), NodeError> {
         let repeat = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
                     ended @ (Ok(()) | Err(NodeError::StaleReceipt | NodeError::NoSuchBucket { .. })) => return ended,
-                    Err(_) => sleep(PAUSE).await,
+                    Err(_) => sleep(RETRY_DELAY).await,
                 }
             }
         };
         timeout_at(until, repeat).await.unwrap_or(Err(NodeError::Unknown))
     }
 
-    /// Returns when the job is lost, or is about to be.
+    /// Keeps extending a job's lease. Returns when the lease is lost or about to expire.
     async fn keep_lease(&self, queue: &Queue, receipt: &Receipt) {
         let mut extended = Instant::now();
         loop {
             sleep(LEASE / 4).await;
-            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE - PAUSE;
+            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE - RETRY_DELAY;
             if self.report(queue, receipt, Report::Extend { lease_ms: None }, until).await.is_err() {
                 return;
             }

@@ -1,4 +1,4 @@
-//! `ringfort app`.
+//! `ringfort app`: creates, tests, packs, deploys and inspects the cluster's app.
 
 mod objects;
 pub(crate) mod pack;
@@ -30,12 +30,12 @@ use ringfort_proto::control::secret::Secret;
 
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 
-/// `ringfort app`.
+/// The subcommands of `ringfort app`.
 #[derive(Subcommand, Debug)]
 pub enum AppCommand {
     /// Write a small working app with types and a test
     New {
-        /// Its directory, whose name becomes the app's
+        /// The directory to create, whose name becomes the app's name
         dir: PathBuf,
     },
     /// Run the app's tests, each against a temporary node; needs no cluster
@@ -103,9 +103,9 @@ pub enum AppCommand {
     Show(objects::Object),
     /// Give a server that the app calls its address at this site
     Server {
-        /// As in app.toml
+        /// The server's name in app.toml
         name: String,
-        /// The app's paths are appended to it; another URL drops the stored secret
+        /// The base URL for the app's requests; changing it drops the stored secret
         #[arg(value_name = "URL", required_unless_present = "remove")]
         address: Option<String>,
         /// A file with the secret that each request carries
@@ -114,7 +114,7 @@ pub enum AppCommand {
         /// The header of the secret [default: Authorization]
         #[arg(long, requires = "secret_file")]
         header: Option<String>,
-        /// Remove its address and secret
+        /// Remove the server's address and secret
         #[arg(long, conflicts_with_all = ["address", "secret_file"])]
         remove: bool,
     },
@@ -138,10 +138,12 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
             if *plan {
                 return Ok(());
             }
+
             let Plan { revision, changes, notes: known, .. } = read(&planned)?;
             if !yes && !changes.is_empty() {
                 prompt::confirm("Apply this package?", "yes")?;
             }
+
             let applied =
                 send(&client, Method::PUT, &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"), &package)
                     .await?;
@@ -164,7 +166,9 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Server { name, address, secret_file, header, .. } => {
             let path = format!("/v1/app/servers/{}", escape(name.as_bytes()));
             let Some(url) = address.clone() else { return client()?.ask(Method::DELETE, &path).await.map(drop) };
-            secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
+            if let Some(file) = secret_file.as_deref() {
+                secret::warn_if_open(file);
+            }
             let secret =
                 secret_file.as_deref().map(secret::read).transpose()?.map(|it| Secret::new(it.reveal().clone()));
             client()?.tell(Method::PUT, &path, &Address { url, header: header.clone(), secret }).await?;
@@ -187,6 +191,7 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
             format!("{} is a directory; make a package with `ringfort app pack`", file.display()),
         ));
     }
+
     let mut bytes = Vec::new();
     let read = Source::open(file)?.reader.take(PACKAGE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
     if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
@@ -218,12 +223,15 @@ fn print_status(status: AppStatus) {
     let (Some(name), [current, earlier @ ..]) = (&status.name, status.versions.as_slice()) else {
         return output::line("this cluster has no app; `ringfort app apply FILE` deploys one");
     };
+
     output::line(format_args!("{name} {} is in force, deployed at {}", current.version, current.at));
-    status
-        .on_trial_until
-        .iter()
-        .for_each(|at| output::line(format_args!("It is rolled back by itself if it fails before {at}")));
-    status.rolled_back.iter().for_each(|why| output::line(format_args!("Rolled back {why}")));
+    if let Some(at) = &status.on_trial_until {
+        output::line(format_args!("It is rolled back by itself if it fails before {at}"));
+    }
+    if let Some(why) = &status.rolled_back {
+        output::line(format_args!("Rolled back {why}"));
+    }
+
     let row = |it: &AppMachine| {
         let counts = [it.calls, it.failures, it.restarts].map(units::count);
         let names = [it.machine.clone(), it.version.clone().unwrap_or_else(|| "-".to_owned())];
@@ -232,6 +240,7 @@ fn print_status(status: AppStatus) {
     let head = ["MACHINE", "VERSION", "CALLS", "FAILURES", "RESTARTS", "MEAN TIME"].map(str::to_owned).to_vec();
     output::table(&std::iter::once(head).chain(status.machines.iter().map(row)).collect::<Vec<_>>());
     print_work(&status);
+
     let mut problems: Vec<_> = status.unanswered.iter().map(|it| format!("{}: {}", it.machine, it.why)).collect();
     for AppMachine { machine, problem, causes, .. } in &status.machines {
         problems.extend(problem.iter().map(|problem| format!("{machine}: {problem}")));
@@ -262,16 +271,17 @@ fn print_work(status: &AppStatus) {
         let head = ["EXPORT", "CALLS", "FAILURES", "MEAN TIME", "LONGEST"].map(str::to_owned).to_vec();
         output::table(&std::iter::once(head).chain(exports.iter().map(row)).collect::<Vec<_>>());
     }
+
     let timers = |AppMachine { machine, timers, .. }: &AppMachine| {
         format!(
             "{machine}: {} fired, {} of them over 2 s late; the lag is {} ms",
             timers.fired, timers.late, timers.lag_ms
         )
     };
-    print_list(
-        "Timers",
-        &status.machines.iter().filter(|_| !status.classes.is_empty()).map(timers).collect::<Vec<_>>(),
-    );
+    if !status.classes.is_empty() {
+        print_list("Timers", &status.machines.iter().map(timers).collect::<Vec<_>>());
+    }
+
     let server = |it: &AppServer| {
         let secret = if it.has_secret { ", with a secret" } else { "" };
         let about = it.about.as_deref().unwrap_or("This version does not declare it");
@@ -280,7 +290,7 @@ fn print_work(status: &AppStatus) {
     print_list("Servers", &status.servers.iter().map(server).collect::<Vec<_>>());
 }
 
-/// Further lines are indented, so that a device's text cannot pass for an entry.
+/// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an entry.
 pub(crate) fn line_in_words(Line { at, machine, version, level, text }: &Line) -> String {
     format!("{at} {machine} {version} {level}: {}", text.replace('\n', "\n  "))
 }
@@ -295,6 +305,7 @@ async fn logs(client: &Client, follow: bool, as_json: bool) -> Done {
         page.lines
             .iter()
             .for_each(|line| output::line(if as_json { json!(line).to_string() } else { line_in_words(line) }));
+
         if !follow {
             return Ok(());
         }

@@ -33,7 +33,7 @@ pub const LOG: &str = "/application/log";
 const FORM_BYTES_MAX: usize = 32 << 10;
 const LINES_SHOWN: usize = 300;
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
     ("start", "The app is started."),
     ("rollback", "The app is rolled back."),
@@ -78,7 +78,7 @@ async fn render(node: &Node, visit: &Visit, done: &'static str, problem: Option<
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    render(&node, &visit, page::done(&uri, DONE)?, None).await
+    render(&node, &visit, page::done(&uri, SUCCESS_MESSAGES)?, None).await
 }
 
 pub async fn log(State(node): State<Node>, visit: Visit) -> Answer {
@@ -100,10 +100,10 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
 }
 
 async fn receive(form: Upload) -> Result<Vec<u8>, NodeError> {
-    let mut pieces = form.file();
+    let mut chunks = form.file();
     let mut bytes = Vec::new();
-    while let Some(piece) = pieces.recv().await {
-        bytes.extend_from_slice(&piece.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
+    while let Some(chunk) = chunks.recv().await {
+        bytes.extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
         if bytes.len() > PACKAGE_BYTES_MAX {
             return Err(NodeError::Unsuitable(package::TOO_LARGE.to_owned()));
         }
@@ -113,7 +113,7 @@ async fn receive(form: Upload) -> Result<Vec<u8>, NodeError> {
 
 pub async fn order(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    match carry_out(&node, &visit, &form).await {
+    match execute_action(&node, &visit, &form).await {
         // No redirect, because the result may show a sink's secret once.
         Ok(Some(plan)) => page::render(&PlanPage {
             page: Page::new(&node, &visit, Section::Jobs, "Deployment"),
@@ -125,11 +125,12 @@ pub async fn order(State(node): State<Node>, visit: Visit, headers: HeaderMap, b
     }
 }
 
-async fn carry_out(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
+async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Option<Plan>, NodeError> {
     let deployments = &node.deployments;
     let stale = |_unreadable| NodeError::Unsuitable("load the page again; nothing was changed".to_owned());
     let revision = form.text("revision").parse().map(Some).map_err(stale);
     let is_confirmed = node.control.state().current_app().is_ok_and(|app| app.name == form.text("confirm").trim());
+
     match form.text("do") {
         "apply" => {
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };

@@ -1,13 +1,15 @@
-//! Shares a process among devices. After a long turn, a device's further turns wait as long as that one took, unless the
-//! process has nothing else to do. So other calls can finish meanwhile, also those that wait for the store in between.
-//! Many short turns cause no pause, but continue in the next round of the event loop.
+//! Shares an engine process fairly among devices. A turn is one uninterrupted run of JavaScript. After a long turn, the
+//! device's next turns wait for as long as that turn took, unless the process is otherwise idle. Other calls can finish
+//! during the pause, even if they wait for the store in between. Many short turns cause no pause, but are continued in
+//! the next round of the event loop.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Shorter turns run in the order of their arrival, which needs no copy of their input.
+/// A turn of at least this CPU time pauses its sender. Shorter turns run in arrival order, which avoids copying their
+/// input.
 const LONG_TURN: Duration = Duration::from_millis(5);
-/// The processor time of one sender's short turns in one round.
+/// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy)]
@@ -16,7 +18,7 @@ pub(crate) struct Origin {
     pub(crate) call: u64,
 }
 
-/// The waiting turns, by sender. Times are of the monotonic clock.
+/// The deferred turns, by sender. All times come from the monotonic clock.
 pub(crate) struct Backlog<T> {
     paused: BTreeMap<u64, Paused<T>>,
     round_cpu: BTreeMap<u64, Duration>,
@@ -25,7 +27,8 @@ pub(crate) struct Backlog<T> {
 
 struct Paused<T> {
     until: Duration,
-    /// By call and arrival. The oldest call finishes first, or all would run out of time together.
+    /// Keyed by call number, then by arrival. The oldest call runs first, because otherwise all calls would time out
+    /// together.
     turns: BTreeMap<(u64, u64), T>,
 }
 
@@ -52,7 +55,7 @@ impl<T> Backlog<T> {
         self.paused.entry(sender).or_insert(Paused { until, turns: BTreeMap::new() }).until = until;
     }
 
-    /// Returns false if the turn may run now.
+    /// Queues the turn if its sender is paused. Returns false if the turn may run now.
     pub(crate) fn defer(&mut self, origin: Origin, turn: impl FnOnce() -> T) -> bool {
         let Some(paused) = self.paused.get_mut(&origin.sender) else { return false };
 

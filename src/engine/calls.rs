@@ -11,24 +11,27 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::link::Output;
 use crate::sandbox;
-use crate::wire::{self, CALL_CPU, CALL_TIME, Cause, Content, JOB_CPU, TEXT_BYTES_MAX, Thrown, ToNode};
+use crate::wire::{self, CALL_CPU, CALL_TIMEOUT, Cause, Content, JOB_CPU, TEXT_BYTES_MAX, Thrown, ToNode};
 
-/// Longer than the limit of any task.
-const JOB_TIME: Duration = Duration::from_secs(400 * 24 * 3600);
-/// Setting the timer that ends a stuck process is a system call, so not every turn does it.
+/// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out itself.
+const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
+/// How much CPU time passes before the watchdog timer for a stuck process is reset. A reset is a system call, so not
+/// every turn does it.
 const REARM_AFTER_CPU: Duration = Duration::from_millis(50);
-/// A turn that takes longer no longer holds back the responses before it.
+/// Once a turn has used this much CPU time, buffered responses are flushed so that it does not delay them.
 const FLUSH_AFTER_CPU: Duration = Duration::from_millis(1);
-/// A longer wait for the store, or for the processor, is not the app's fault.
-const HINDRANCE: Duration = Duration::from_secs(1);
-/// Log lines and unhandled errors of one call. A loop must not flood the node.
-const NOTES_MAX: u32 = 200;
+/// A wait this long for the store or the CPU counts as a stall. A timeout after a stall is not blamed on the app.
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// The most log lines and unhandled errors that one call may send, so that a loop cannot flood the node.
+const LOG_MESSAGES_MAX: u32 = 200;
 
-/// An exception, and the status of the store's refusal if it is one that may pass.
+/// A value that JavaScript has thrown.
 #[derive(Default)]
 pub(crate) struct Exception {
     pub(crate) thrown: Thrown,
-    pub(crate) passing_status: Option<u16>,
+    /// The HTTP status, if the exception comes from a nested request and is not this call's fault: a transient error,
+    /// or the failure of a method that it called.
+    pub(crate) excused_status: Option<u16>,
 }
 
 #[derive(Default)]
@@ -37,10 +40,10 @@ pub(crate) struct Call {
     pub(crate) sender: Option<u64>,
     deadline: Duration,
     cpu: Cell<Duration>,
-    notes: Cell<u32>,
-    /// The last error that it gave to `console.error`.
+    log_messages: Cell<u32>,
+    /// The last error that the call passed to `console.error`.
     logged: RefCell<Option<Exception>>,
-    /// It broke a limit, so nothing of it may run again.
+    /// The call was cancelled, or it or another call of its device exceeded a limit. None of its code may run again.
     is_stopped: Cell<bool>,
 }
 
@@ -48,7 +51,7 @@ pub(crate) struct Call {
 struct Request {
     call: Rc<Call>,
     sent: Duration,
-    /// It goes to Ringfort itself, which usually replies at once.
+    /// The request goes to Ringfort itself, which usually replies at once, and not to an external server.
     is_internal: bool,
 }
 
@@ -56,22 +59,24 @@ struct Request {
 pub(crate) struct Calls {
     pub(crate) output: Output,
     pub(crate) runs_jobs: bool,
+    /// Set by the allocator when the heap exceeds its limit.
     pub(crate) overflowed: Rc<Cell<bool>>,
     open: BTreeMap<u64, Rc<Call>>,
     requests: BTreeMap<u64, Request>,
-    /// When the store was last slow or unavailable.
-    hindered: Option<Duration>,
-    /// The process has broken a limit, and begins no more calls.
+    /// When the store was last slow or unavailable, or a turn last waited long for other devices.
+    last_stall: Option<Duration>,
+    /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
-    /// By the microsecond at which they are due, which is also their id.
+    /// Pending timers, keyed by the microsecond at which they are due. That key is also the timer's id.
     timers: BTreeMap<u64, Rc<Call>>,
     current: Rc<Call>,
     turn_began: Duration,
-    /// This turn handles an error that may pass.
+    /// The current turn handles a transient error response.
     follows_error: bool,
+    /// The thread's CPU time when the watchdog timer was last reset.
     armed: Option<Duration>,
-    /// A limit that this turn has broken, with the exception that shows where.
-    broken: Option<(Cause, Thrown)>,
+    /// The limit that the current turn has exceeded, with the exception whose stack shows where.
+    exceeded: Option<(Cause, Thrown)>,
 }
 
 fn read(clock: ClockId) -> Duration {
@@ -94,7 +99,7 @@ impl Calls {
     }
 
     fn time_limit(&self) -> Duration {
-        if self.runs_jobs { JOB_TIME } else { CALL_TIME }
+        if self.runs_jobs { JOB_TIMEOUT } else { CALL_TIMEOUT }
     }
 
     pub(crate) fn cancel(&mut self, call: u64) {
@@ -104,12 +109,13 @@ impl Calls {
         }
     }
 
-    /// `None` if the call goes back to the node.
+    /// Registers a new call. A draining process hands the call back to the node instead, and returns `None`.
     pub(crate) fn open(&mut self, number: u64, sender: Option<u64>) -> Option<Rc<Call>> {
         if self.is_draining {
             self.output.send(&ToNode::Returned { call: number });
             return None;
         }
+
         let call =
             Rc::new(Call { number, sender, deadline: read(ClockId::Monotonic) + self.time_limit(), ..Call::default() });
         self.open.insert(number, Rc::clone(&call));
@@ -122,29 +128,30 @@ impl Calls {
             call.cpu.take();
         }
         self.current = call;
+
         if self.runs_jobs || self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
             self.armed = Some(self.turn_began);
             sandbox::die_after_cpu(self.cpu_limit() * 3 / 2);
         }
     }
 
-    /// QuickJS asks this every few thousand instructions.
+    /// The interrupt handler, which QuickJS calls every few thousand instructions.
     pub(crate) fn must_interrupt(&mut self) -> bool {
         let used = read(ClockId::ThreadCPUTime) - self.turn_began;
         if used >= FLUSH_AFTER_CPU {
             let _next_read_fails_too = self.output.flush();
         }
         if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
-            self.broken.get_or_insert((Cause::OutOfCpu, Thrown::default()));
+            self.exceeded.get_or_insert((Cause::OutOfCpu, Thrown::default()));
         }
-        self.broken_limit().is_some()
+        self.exceeded_limit().is_some()
     }
 
-    fn broken_limit(&mut self) -> Option<&mut Thrown> {
+    fn exceeded_limit(&mut self) -> Option<&mut Thrown> {
         if self.overflowed.take() {
-            self.broken.get_or_insert((Cause::OutOfMemory, Thrown::default()));
+            self.exceeded.get_or_insert((Cause::OutOfMemory, Thrown::default()));
         }
-        self.broken.as_mut().map(|(_, thrown)| thrown)
+        self.exceeded.as_mut().map(|(_, thrown)| thrown)
     }
 
     /// Returns the processor time of the turn.
@@ -153,13 +160,14 @@ impl Calls {
         self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
         self.follows_error = false;
 
-        self.broken_limit();
-        if let Some((cause, thrown)) = self.broken.take() {
+        self.exceeded_limit();
+        if let Some((cause, thrown)) = self.exceeded.take() {
             self.current.is_stopped.set(true);
             self.open.remove(&self.current.number);
             self.output.send(&ToNode::Failed { call: self.current.number, cause, thrown });
             self.is_draining = true;
-            // Each further call of that device could hold all others up again.
+
+            // Stop the device's other calls too, because each of them could stall the process again.
             let sender = self.current.sender;
             for (call, sibling) in self.open.extract_if(.., |_, it| sender.is_some() && it.sender == sender) {
                 sibling.is_stopped.set(true);
@@ -169,9 +177,10 @@ impl Calls {
         self.turn_began - began
     }
 
-    /// Returns false if this turn has broken no limit. Otherwise the exception is only a symptom.
+    /// Returns whether the current turn has exceeded a limit. If so, the exception is only a symptom, and just its
+    /// stack is kept.
     fn blame_limit(&mut self, exception: &Exception) -> bool {
-        let Some(known) = self.broken_limit() else { return false };
+        let Some(known) = self.exceeded_limit() else { return false };
         if known.stack.is_empty() {
             known.stack.clone_from(&exception.thrown.stack);
         }
@@ -183,7 +192,7 @@ impl Calls {
         if status == 500 {
             self.note_shared_error(number);
             let logged = call.logged.take().unwrap_or_default();
-            if let Some(status) = logged.passing_status {
+            if let Some(status) = logged.excused_status {
                 return self.output.send(&ToNode::Refused { call: number, status });
             }
             if !self.blame_limit(&logged) {
@@ -197,8 +206,9 @@ impl Calls {
         if (call == self.current.number && self.blame_limit(&exception)) || self.open.remove(&call).is_none() {
             return;
         }
+
         self.note_shared_error(call);
-        self.output.send(&match exception.passing_status {
+        self.output.send(&match exception.excused_status {
             Some(status) => ToNode::Refused { call, status },
             None => ToNode::Failed { call, cause: Cause::Threw, thrown: exception.thrown },
         });
@@ -211,8 +221,12 @@ impl Calls {
     }
 
     pub(crate) fn note_unhandled(&mut self, exception: Exception) {
-        if !self.blame_limit(&exception) && exception.passing_status.is_none() {
-            self.note(&ToNode::Failed { call: self.current.number, cause: Cause::Unhandled, thrown: exception.thrown });
+        if !self.blame_limit(&exception) && exception.excused_status.is_none() {
+            self.send_limited(&ToNode::Failed {
+                call: self.current.number,
+                cause: Cause::Unhandled,
+                thrown: exception.thrown,
+            });
         }
     }
 
@@ -227,21 +241,22 @@ impl Calls {
             room -= kept.len() + 1;
             Some(kept)
         });
-        self.note(&ToNode::Log { level, parts: fitting.collect() });
+        self.send_limited(&ToNode::Log { level, parts: fitting.collect() });
     }
 
-    fn note(&mut self, message: &ToNode<'_>) {
-        self.current.notes.update(|notes| notes.saturating_add(1));
-        match self.current.notes.get() {
-            ..NOTES_MAX => self.output.send(message),
-            NOTES_MAX => self
+    fn send_limited(&mut self, message: &ToNode<'_>) {
+        self.current.log_messages.update(|log_messages| log_messages.saturating_add(1));
+        match self.current.log_messages.get() {
+            ..LOG_MESSAGES_MAX => self.output.send(message),
+            LOG_MESSAGES_MAX => self
                 .output
                 .send(&ToNode::Log { level: "warn", parts: vec!["this call logs too much; the rest is dropped"] }),
             _ => {}
         }
     }
 
-    /// Returns false if the call has ended. Its device's limits would no longer apply.
+    /// Sends a nested request. Returns false if the call has already ended, because the request would then escape its
+    /// device's limits.
     pub(crate) fn request(
         &mut self,
         request: u64,
@@ -264,15 +279,16 @@ impl Calls {
         Some(&self.requests.get(&request)?.call)
     }
 
-    /// The senders of the calls that will soon have another turn. Others wait for a server or a timer.
+    /// The senders of the calls that wait for Ringfort, and so will soon run again. Other calls wait for an external
+    /// server or a timer.
     pub(crate) fn active_senders(&self) -> impl Iterator<Item = Option<u64>> {
         self.requests.values().filter(|request| request.is_internal).map(|request| request.call.sender)
     }
 
     /// Records how long a turn has waited for other devices.
     pub(crate) fn note_wait(&mut self, waited: Duration) {
-        if waited >= HINDRANCE {
-            self.hindered = Some(now());
+        if waited >= STALL_THRESHOLD {
+            self.last_stall = Some(now());
         }
     }
 
@@ -280,20 +296,27 @@ impl Calls {
         let Request { call, sent, .. } = self.requests.remove(&request)?;
         let now = read(ClockId::Monotonic);
         self.follows_error = matches!(status, 429 | 503 | 504 | 507);
-        if matches!(status, 503 | 504) || now - sent >= HINDRANCE {
-            self.hindered = Some(now);
+        if matches!(status, 503 | 504) || now - sent >= STALL_THRESHOLD {
+            self.last_stall = Some(now);
         }
         Some(call)
     }
 
-    /// `None` if no call lasts that long. Such a timer never fires.
+    /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout; such a timer never
+    /// fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
         let now = read(ClockId::Monotonic);
-        let due = now + Some(after).filter(|after| *after < self.time_limit())?;
+        if after >= self.time_limit() {
+            return None;
+        }
+
+        let due = now + after;
         let id = (u64::try_from(due.as_micros()).ok()?..).find(|id| !self.timers.contains_key(id))?;
-        // A chain of promises that calls share, such as a lock, outlives the call that began it.
-        let heir = self.open.values().next().filter(|_| self.current.deadline <= now);
-        self.timers.insert(id, Rc::clone(heir.unwrap_or(&self.current)));
+
+        // A promise chain that calls share, such as a lock, can outlive the call that started it. After that call's
+        // deadline, the oldest open call owns the timer.
+        let new_owner = if self.current.deadline <= now { self.open.values().next() } else { None };
+        self.timers.insert(id, Rc::clone(new_owner.unwrap_or(&self.current)));
         Some(id)
     }
 
@@ -301,20 +324,21 @@ impl Calls {
         self.timers.remove(&id);
     }
 
-    /// Fails the calls whose time is over, and returns the timers that are due.
+    /// Fails the calls that have timed out, and returns the timers that are due.
     pub(crate) fn take_due(&mut self, is_waiting: impl Fn(Option<u64>) -> bool) -> Vec<(u64, Rc<Call>)> {
         let now = read(ClockId::Monotonic);
         for (call, late) in self.open.extract_if(.., |_, call| call.deadline <= now) {
-            let is_excused = now - late.deadline >= HINDRANCE
+            let is_excused = now - late.deadline >= STALL_THRESHOLD
                 || is_waiting(late.sender)
-                || self.hindered.is_some_and(|at| at + CALL_TIME >= late.deadline)
-                || self.requests.values().any(|request| now - request.sent >= HINDRANCE);
+                || self.last_stall.is_some_and(|at| at + CALL_TIMEOUT >= late.deadline)
+                || self.requests.values().any(|request| now - request.sent >= STALL_THRESHOLD);
             self.is_draining |= !is_excused;
             self.output.send(&match is_excused {
                 true => ToNode::Refused { call, status: 504 },
                 false => ToNode::Failed { call, cause: Cause::OutOfTime, thrown: Thrown::default() },
             });
         }
+
         let next = || {
             Some(self.timers.first_entry().filter(|first| Duration::from_micros(*first.key()) <= now)?.remove_entry())
         };

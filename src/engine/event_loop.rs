@@ -13,7 +13,7 @@ use crate::heap::{Collector, Heap};
 use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
-/// Each module follows those that it imports.
+/// The JavaScript modules that are loaded before the app. Each module is listed after the modules that it imports.
 pub const PRELUDE: [(&str, &str); 29] = [
     ("native.js", include_str!("prelude/native.js")),
     ("missing.js", include_str!("prelude/missing.js")),
@@ -46,13 +46,14 @@ pub const PRELUDE: [(&str, &str); 29] = [
     ("host.js", include_str!("prelude/host.js")),
 ];
 
-/// The global through which QuickJS's tracker of rejections reaches the prelude.
+/// The name of the global function through which QuickJS reports promise rejections to the prelude.
 const ON_REJECTION: &str = "__ringfortRejection";
-/// The node refills the socket within this time. After it, a waiting turn delays nobody.
+/// The process counts as idle if the node sends nothing for this long. A deferred turn can then run early without
+/// delaying other calls.
 const IDLE_AFTER: Duration = Duration::from_millis(1);
 
-/// A turn that waits for those of other devices.
-enum Waiting {
+/// A turn that is deferred in favour of other devices.
+enum DeferredTurn {
     Frame(Vec<u8>),
     Timer(u64, Rc<Call>),
 }
@@ -60,8 +61,8 @@ enum Waiting {
 struct EventLoop<'js> {
     ctx: Ctx<'js>,
     calls: Rc<RefCell<Calls>>,
-    /// Each turn with the time since which it waits.
-    backlog: RefCell<Backlog<(Duration, Waiting)>>,
+    /// The deferred turns, each with the time at which it was deferred.
+    backlog: RefCell<Backlog<(Duration, DeferredTurn)>>,
     /// The exports of `host.js`.
     host: Object<'js>,
     fetch: Function<'js>,
@@ -73,6 +74,7 @@ pub(crate) fn run() -> io::Result<()> {
     let collector = Collector::default();
     let heap = Heap::new(Rc::clone(&calls.borrow().overflowed), collector.clone());
     let runtime = Runtime::new_with_alloc(heap).map_err(failed)?;
+
     let interrupted = Rc::clone(&calls);
     runtime.set_interrupt_handler(Some(Box::new(move || interrupted.borrow_mut().must_interrupt())));
     runtime.set_host_promise_rejection_tracker(Some(Box::new(|ctx, promise, reason, is_handled| {
@@ -81,6 +83,7 @@ pub(crate) fn run() -> io::Result<()> {
             ctx.catch();
         }
     })));
+
     let context = Context::full(&runtime).map_err(failed)?;
     context.with(|ctx| collector.attach(&ctx));
     let served = context.with(|ctx| match EventLoop::new(ctx.clone(), Rc::clone(&calls)) {
@@ -92,6 +95,7 @@ pub(crate) fn run() -> io::Result<()> {
             output.flush()
         }
     });
+
     // The process ends now, so freeing each object would be wasted.
     std::mem::forget(context);
     served
@@ -131,7 +135,7 @@ impl<'js> EventLoop<'js> {
 
             let due = self.calls.borrow_mut().take_due(|sender| self.backlog.borrow().has_turns_of(sender));
             for (timer, call) in due {
-                if !self.defer(origin_of(&call), || Waiting::Timer(timer, Rc::clone(&call))) {
+                if !self.defer(origin_of(&call), || DeferredTurn::Timer(timer, Rc::clone(&call))) {
                     self.fire(timer, call);
                 }
             }
@@ -160,12 +164,13 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    /// Returns false if the turn may run now.
-    fn defer(&self, origin: Option<Origin>, turn: impl FnOnce() -> Waiting) -> bool {
+    /// Moves the turn to the backlog if its sender is paused. Returns false if the turn may run now.
+    fn defer(&self, origin: Option<Origin>, turn: impl FnOnce() -> DeferredTurn) -> bool {
         origin.is_some_and(|origin| self.backlog.borrow_mut().defer(origin, || (now(), turn())))
     }
 
-    /// Runs the turns that are due, or the next one early. Each sender gets one long turn at most.
+    /// Runs the deferred turns that are due. An idle process ends the next pause early. Each sender gets at most one
+    /// long turn.
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let began = now();
         if is_idle {
@@ -180,9 +185,11 @@ impl<'js> EventLoop<'js> {
             self.calls.borrow_mut().note_wait(waited);
 
             match turn {
-                Waiting::Timer(timer, call) => self.fire(timer, call),
-                Waiting::Frame(frame) => match wire::read(&mut &*frame, usize::MAX)? {
-                    Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. }) if waited >= wire::CALL_TIME => {
+                DeferredTurn::Timer(timer, call) => self.fire(timer, call),
+                DeferredTurn::Frame(frame) => match wire::read(&mut &*frame, usize::MAX)? {
+                    Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. })
+                        if waited >= wire::CALL_TIMEOUT =>
+                    {
                         self.calls.borrow_mut().output.send(&wire::ToNode::Returned { call });
                     }
                     message => self.handle(message.ok_or(io::ErrorKind::InvalidData)?),
@@ -236,7 +243,8 @@ impl<'js> EventLoop<'js> {
         self.host.get(name)
     }
 
-    /// Most bodies are text, which then needs no second conversion.
+    /// Passes a body to JavaScript as a string if it is valid UTF-8. Most bodies are text, so this saves a second
+    /// conversion.
     fn body(&self, bytes: &[u8]) -> Result<Value<'js>> {
         match std::str::from_utf8(bytes) {
             Ok(text) => text.into_js(&self.ctx),
@@ -261,7 +269,7 @@ impl<'js> EventLoop<'js> {
         }
 
         let cpu = self.calls.borrow_mut().end_turn();
-        // After a broken limit, the device's other calls are only refused, which needs no pause.
+        // If the call exceeded a limit, the device's other calls are refused anyway, so it needs no pause.
         if let Some(sender) = call.sender
             && !call.is_stopped()
         {
@@ -274,8 +282,8 @@ fn origin_of(call: &Call) -> Option<Origin> {
     Some(Origin { sender: call.sender?, call: call.number })
 }
 
-fn frame_of(message: &ToEngine<'_>) -> Waiting {
+fn frame_of(message: &ToEngine<'_>) -> DeferredTurn {
     let mut frame = Vec::new();
     wire::write(&mut frame, message);
-    Waiting::Frame(frame)
+    DeferredTurn::Frame(frame)
 }

@@ -1,6 +1,6 @@
-//! Counts and limits the memory of JavaScript, and reads bytes from it. QuickJS's own limit throws an error that the app can
-//! catch, and leaves no memory for its stack.
-#![expect(unsafe_code, reason = "rquickjs offers its allocator, the bytes of an array and two setters only so")]
+//! The allocator that counts and limits JavaScript's memory, and the other unsafe calls into QuickJS. The built-in
+//! limit of QuickJS is not used, because the app can catch its error and it leaves no memory for a stack trace.
+#![expect(unsafe_code, reason = "rquickjs has no safe API for its allocator, array bytes and two setters")]
 
 use std::cell::Cell;
 use std::ptr::{NonNull, null_mut};
@@ -11,32 +11,33 @@ use rquickjs::{Ctx, Object, TypedArray, qjs};
 
 use crate::wire::HEAP_BYTES;
 
-/// Room beyond the limit, for the interrupt to arrive and for the other calls to finish.
+/// Headroom above the limit, so that the interrupt can arrive and the other calls can finish.
 const SPARE_BYTES: usize = 32 << 20;
 /// Near the limit, the heap grows by at least this much between two collections.
 const COLLECTION_STEP_BYTES: usize = 2 << 20;
 
 pub(crate) struct Heap {
     bytes: usize,
-    /// The least size since this heap last asked for a collection.
+    /// The smallest heap size since the last request for a garbage collection.
     floor_bytes: usize,
     collector: Collector,
     /// Set when an allocation crosses the limit or is refused.
     overflowed: Rc<Cell<bool>>,
 }
 
-/// Lets the heap start a collection of cycles. QuickJS waits for 1.5 times the live size, which may lie beyond the limit.
+/// Lets the allocator trigger a garbage collection. By itself QuickJS waits for 1.5 times the live size, which may
+/// exceed the limit.
 #[derive(Clone, Default)]
 pub(crate) struct Collector(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
 impl Collector {
-    /// `ctx` must be of the runtime that has the heap.
+    /// `ctx` must belong to the runtime that allocates from this collector's heap.
     pub(crate) fn attach(&self, ctx: &Ctx<'_>) {
         // SAFETY: the context is alive.
         self.0.set(NonNull::new(unsafe { qjs::JS_GetRuntime(ctx.as_raw().as_ptr()) }));
     }
 
-    /// The collection runs before the next object is created.
+    /// Requests a collection, which runs before the next object is created.
     fn request(&self) {
         if let Some(runtime) = self.0.get() {
             // SAFETY: the runtime is alive, because it is allocating. The call only sets a field.
@@ -63,9 +64,10 @@ impl Heap {
         if is_refused || (self.bytes..wanted).contains(&HEAP_BYTES) {
             self.overflowed.set(true);
         }
+
         let block = if is_refused { null_mut() } else { allocate() };
         if !block.is_null() {
-            // SAFETY: the block is of that allocator.
+            // SAFETY: `allocate` returned the block, so it comes from `RustAllocator`.
             self.bytes = self.bytes - old + unsafe { RustAllocator::usable_size(block) };
         }
         block
@@ -101,13 +103,14 @@ unsafe impl Allocator for Heap {
     }
 }
 
-/// A detached array is empty.
+/// Copies an array's bytes. A detached array yields no bytes.
 pub(crate) fn copy_of(array: &TypedArray<'_, u8>) -> Vec<u8> {
     // SAFETY: no JavaScript runs while the slice exists.
     unsafe { array.as_bytes() }.unwrap_or_default().to_vec()
 }
 
+/// Makes an object falsy and gives it the type "undefined", like a browser's `document.all`.
 pub(crate) fn make_undetectable(object: Object<'_>) {
-    // SAFETY: both are alive, and the call only sets a flag.
+    // SAFETY: the context and the object are alive, and the call only sets a flag.
     unsafe { qjs::JS_SetIsHTMLDDA(object.ctx().as_raw().as_ptr(), object.as_raw()) };
 }

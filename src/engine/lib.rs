@@ -1,5 +1,6 @@
-//! The engine runs an app's JavaScript in a confined child process, which holds no state and may die at any moment. Its
-//! standard input is a socket to its node, and [`wire`] has the messages. The node trusts none of them.
+//! The engine runs an app's JavaScript in a sandboxed child process, which holds no state and may die at any moment.
+//! Its standard input is a socket to its node, and [`wire`] defines the messages. The node treats them as untrusted
+//! input.
 
 use std::io;
 

@@ -11,7 +11,7 @@ use crate::wire::{self, ToNode};
 
 const READ_BYTES: usize = 64 << 10;
 
-/// Messages wait here, so that the calls of one read share one write.
+/// Buffers outgoing messages, so that the responses to one batch of calls go out in one write.
 #[derive(Default)]
 pub(crate) struct Output(Vec<u8>);
 
@@ -33,14 +33,15 @@ impl Output {
     }
 }
 
-/// Appends what arrives in time, if anything. Returns false once the node has closed the socket.
-pub(crate) fn receive(input: &mut Vec<u8>, within: Option<Duration>) -> io::Result<bool> {
+/// Appends the bytes that arrive before the timeout, if any. Returns false once the node has closed the socket.
+pub(crate) fn receive(input: &mut Vec<u8>, timeout: Option<Duration>) -> io::Result<bool> {
     let socket = io::stdin();
-    if let Some(within) = within.and_then(|within| Timespec::try_from(within).ok())
-        && retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::IN)], Some(&within)))? == 0
+    if let Some(timeout) = timeout.and_then(|timeout| Timespec::try_from(timeout).ok())
+        && retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::IN)], Some(&timeout)))? == 0
     {
         return Ok(true);
     }
+
     input.reserve(READ_BYTES);
     Ok(retry_on_intr(|| rustix::io::read(&socket, spare_capacity(input)))? > 0)
 }

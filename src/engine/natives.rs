@@ -1,5 +1,5 @@
-//! The functions that the prelude gets from Rust. `prelude/globals.d.ts` describes them. None runs JavaScript while it has
-//! borrowed the calls.
+//! The native functions that the prelude calls; `prelude/globals.d.ts` describes them. They must not run JavaScript
+//! while they borrow [`Calls`], because a nested borrow would panic.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ mod crypto;
 mod intl;
 mod web;
 
-/// A string in which U+FFFD has replaced each half of a surrogate pair.
+/// A JavaScript string in which U+FFFD replaces each lone surrogate.
 struct Text(String);
 
 impl<'js> FromJs<'js> for Text {
@@ -25,8 +25,10 @@ impl<'js> FromJs<'js> for Text {
         let mut text = String::with_capacity(encoded.len());
         for chunk in encoded.as_bytes().utf8_chunks() {
             text.push_str(chunk.valid());
-            // QuickJS writes a half as three invalid bytes, of which this is the first.
-            text.extend(chunk.invalid().starts_with(&[0xed]).then_some(char::REPLACEMENT_CHARACTER));
+            // QuickJS encodes a lone surrogate as three invalid bytes, of which 0xED is the first.
+            if chunk.invalid().starts_with(&[0xed]) {
+                text.push(char::REPLACEMENT_CHARACTER);
+            }
         }
         Ok(Self(text))
     }
@@ -46,7 +48,7 @@ impl<'js> FromJs<'js> for Bytes {
 
 impl<'js> rquickjs::IntoJs<'js> for Bytes {
     fn into_js(self, ctx: &Ctx<'js>) -> Result<Value<'js>> {
-        // A copy, so that it counts for the heap's limit.
+        // Copy the bytes into the JavaScript heap, so that they count towards its limit.
         Ok(TypedArray::<u8>::new_copy(ctx.clone(), self.0)?.into_value())
     }
 }
@@ -61,10 +63,11 @@ pub(crate) fn exception_of(ctx: &Ctx<'_>, error: Error) -> Exception {
     if error.is_exception() {
         return describe(&ctx.catch());
     }
-    Exception { thrown: Thrown { message: error.to_string(), ..Thrown::default() }, passing_status: None }
+    Exception { thrown: Thrown { message: error.to_string(), ..Thrown::default() }, excused_status: None }
 }
 
-/// An app can throw any value, and its getters can throw again.
+/// Extracts the class, message and stack of a thrown value. An app can throw any value, and its getters can throw
+/// again.
 pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
     let ctx = value.ctx();
     let member =
@@ -73,12 +76,14 @@ pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
         let text = value.and_then(|value| Text::from_js(ctx, value).inspect_err(|_| drop(ctx.catch())).ok());
         text.map(|text| wire::cut(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
     };
+
     let message = text(member("message").or_else(|| Some(value.clone())));
     let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")), export: None };
+
     let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
-    // The method's own process has reported its failure.
-    let may_pass = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";
-    Exception { thrown, passing_status: status.filter(may_pass) }
+    // `method_failed` is excused too, because the method's own process has already reported that failure.
+    let is_excused = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";
+    Exception { thrown, excused_status: status.filter(is_excused) }
 }
 
 fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
@@ -97,11 +102,13 @@ pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Ob
     native.set("requestsMax", REQUESTS_MAX.to_vec())?;
     let calls = Rc::clone(shared);
     native.set("senderOf", Func::from(move |call: u64| calls.borrow().sender_of(call)))?;
+
     let calls = Rc::clone(shared);
     let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
         content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))
     };
     native.set("respond", Func::from(respond))?;
+
     let calls = Rc::clone(shared);
     let request =
         move |ctx: Ctx<'js>, request: u64, call: u64, method: Text, path: Text, headers: Text, body: Bytes| {
@@ -109,20 +116,24 @@ pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Ob
             content.map(|content| calls.borrow_mut().request(request, call, (&method.0, &path.0), content))
         };
     native.set("request", Func::from(request))?;
+
     let calls = Rc::clone(shared);
     native.set("fail", Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)))?;
     let calls = Rc::clone(shared);
     native.set("noteUnhandled", Func::from(move |error: Exception| calls.borrow_mut().note_unhandled(error)))?;
     let calls = Rc::clone(shared);
     native.set("noteLogged", Func::from(move |error: Exception| calls.borrow().note_logged(error)))?;
+
     let calls = Rc::clone(shared);
     let log = move |level: Text, parts: Vec<Text>| {
         calls.borrow_mut().log(&level.0, &parts.into_iter().map(|part| part.0).collect::<Vec<_>>());
     };
     native.set("log", Func::from(log))?;
+
     let calls = Rc::clone(shared);
     let alarm = move |name: Text, is_on: bool| calls.borrow_mut().output.send(&ToNode::Alarm { name: &name.0, is_on });
     native.set("alarm", Func::from(alarm))?;
+
     let calls = Rc::clone(shared);
     let set_timer =
         move |ms: f64| calls.borrow_mut().set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default());

@@ -14,10 +14,12 @@ use seccompiler::{
 
 use crate::wire;
 
-/// A worker inherits a few descriptors that stay open across `exec`, all with low numbers.
-const INHERITED_MAX: i32 = 256;
+/// Descriptors below this number are closed. The node's worker process inherits a few that stay open across `exec`, all
+/// with low numbers.
+const INHERITED_FD_MAX: i32 = 256;
 
-const ALWAYS: &[libc::c_long] = &[
+/// The system calls that are allowed with any arguments.
+const ALLOWED_SYSCALLS: &[libc::c_long] = &[
     libc::SYS_brk,
     libc::SYS_clock_gettime,
     libc::SYS_exit_group,
@@ -34,38 +36,41 @@ const ALWAYS: &[libc::c_long] = &[
     libc::SYS_setitimer,
 ];
 
-/// The call whose JavaScript runs.
+/// The number of the call whose JavaScript is running, for the `SIGPROF` handler.
 pub(crate) static RUNNING: AtomicU64 = AtomicU64::new(0);
 
-/// Fails unless files and sockets are refused afterwards.
+/// Installs the seccomp filter, and verifies that opening files and sockets then fails.
 pub(crate) fn enter() -> io::Result<()> {
     // When memory runs out, the kernel should end this process and not the node.
     let _without_proc = std::fs::write("/proc/self/oom_score_adj", "1000");
+
     let program = filter().map_err(io::Error::other)?;
     let len = program.len().try_into().map_err(io::Error::other)?;
     let filter = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
-    // SAFETY: the process has one thread and owns no descriptor yet. The only handler is async-signal-safe. The kernel only
-    // reads the filter, whose instructions have its layout.
+
+    // SAFETY: the process has one thread and owns no descriptor yet. The only signal handler is async-signal-safe. The
+    // kernel only reads the filter, whose instructions have the layout of `sock_filter`.
     let is_installed = unsafe {
-        for descriptor in 3..INHERITED_MAX {
+        for descriptor in 3..INHERITED_FD_MAX {
             libc::close(descriptor);
         }
-        // These reach the whole service, and the node still needs its engine for the last requests.
+        // These signals go to every process of the service, but the node still needs its engine for the last requests.
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
             libc::signal(signal, libc::SIG_IGN);
         }
-        // Rust's handler for faults makes a call that the filter refuses, and would then loop.
+        // Rust's fault handler makes a system call that the filter refuses, and would then loop.
         for signal in [libc::SIGSEGV, libc::SIGBUS] {
             libc::signal(signal, libc::SIG_DFL);
         }
-        libc::signal(libc::SIGPROF, name_the_call_and_exit as *const () as libc::sighandler_t);
-        // The unit forbids the system call `seccomp`, which the library would use.
+        libc::signal(libc::SIGPROF, report_stuck_call_and_exit as *const () as libc::sighandler_t);
+        // Use `prctl`, because the systemd unit forbids the `seccomp` system call that `seccompiler` would use.
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
             && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const filter) == 0
     };
     if !is_installed {
         return Err(io::Error::last_os_error());
     }
+
     if std::fs::File::open("/").is_ok() || UnixDatagram::unbound().is_ok() {
         return Err(io::Error::other("the filter has no effect"));
     }
@@ -80,15 +85,17 @@ fn filter() -> Result<BpfProgram, BackendError> {
     let on_socket = SeccompRule::new(vec![bits(0, -1, libc::STDIN_FILENO)?])?;
     let plain_memory =
         SeccompRule::new(vec![bits(2, libc::PROT_EXEC, 0)?, bits(3, libc::MAP_ANONYMOUS, libc::MAP_ANONYMOUS)?])?;
-    let mut rules: BTreeMap<_, _> = ALWAYS.iter().map(|call| (*call, Vec::new())).collect();
+
+    let mut rules: BTreeMap<_, _> = ALLOWED_SYSCALLS.iter().map(|call| (*call, Vec::new())).collect();
     rules.insert(libc::SYS_read, vec![on_socket.clone()]);
     rules.insert(libc::SYS_write, vec![on_socket]);
     rules.insert(libc::SYS_mmap, vec![plain_memory]);
+
     let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
 }
 
-extern "C" fn name_the_call_and_exit(_signal: i32) {
+extern "C" fn report_stuck_call_and_exit(_signal: i32) {
     let frame = wire::stuck_frame(RUNNING.load(Ordering::Relaxed));
     // SAFETY: both calls are async-signal-safe, and the kernel only reads the frame.
     unsafe {
@@ -97,8 +104,8 @@ extern "C" fn name_the_call_and_exit(_signal: i32) {
     }
 }
 
-/// Ends this process after so much more processor time, unless this is called again. Nothing else stops a built-in
-/// function that ignores the interrupt.
+/// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again resets the
+/// watchdog. Nothing else stops a built-in function that ignores the interrupt.
 pub(crate) fn die_after_cpu(time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },

@@ -1,5 +1,5 @@
-//! The messages between a node and its engine, and the limits that both enforce. They are the same binary, so the format
-//! has no version.
+//! The messages between a node and its engine, and the limits that both enforce. Both run the same binary, so the
+//! format has no version.
 //!
 //! ```text
 //! frame = length u32, little-endian · the message in postcard
@@ -10,37 +10,40 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Processor time of one call. Wall time would blame the app for a busy machine.
+/// The CPU time limit of one call. A limit this low on wall time would blame the app for a busy machine.
 pub const CALL_CPU: Duration = Duration::from_secs(1);
-pub const CALL_TIME: Duration = Duration::from_secs(10);
-/// Processor time of a task or consumer between two awaits. The node ends such a call when its time is over.
+/// The wall time limit of one call, including its waits.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The CPU time limit of a job between two awaits. The node enforces the job's overall timeout.
 pub const JOB_CPU: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES: usize = 128 << 20;
-/// A response of the app, and a nested request or its reply. The largest value fits, also in base64.
+/// The body size limit of the app's responses, and of nested requests and their replies. The largest stored value fits,
+/// even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
-/// The path and headers of such a message.
+/// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
 pub const TOO_LARGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
-/// Nested requests that await their reply: to the store, to objects and to each server. More wait in the app's own heap. Each
-/// kind has places of its own, so that a slow server does not keep the app from the store.
+/// The most nested requests in flight to the store, to stored objects and to each external server, in that order.
+/// Further requests wait in the app's heap. The limits are separate, so that a slow server cannot block access to the
+/// store.
 pub const REQUESTS_MAX: [usize; 3] = [64, 512, 16];
-/// A message, a stack or a line of the log.
+/// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
-/// The name of the app's code in stacks.
+/// The module name of the app's code in stack traces.
 pub const MODULE: &str = "app.js";
-/// The call that stands for loading the code.
+/// The call number that is reserved for loading the code.
 pub const LOAD: u64 = 0;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Content<'m> {
-    /// Names and values in turn, each followed by a line feed. A character stands for one byte.
+    /// Alternating names and values, each followed by a line feed. Each character stands for one byte (Latin-1).
     pub headers: &'m str,
-    #[serde(serialize_with = "as_one_piece")]
+    #[serde(serialize_with = "serialize_as_bytes")]
     pub body: &'m [u8],
 }
 
-fn as_one_piece<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
+fn serialize_as_bytes<S: serde::Serializer>(bytes: &&[u8], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(bytes)
 }
 
@@ -52,7 +55,8 @@ pub enum ToEngine<'m> {
         code: &'m str,
         about: &'m str,
     },
-    /// Calls have rising numbers. `device` is a fleet and an id, and `sender` is its number.
+    /// An HTTP request for the app's `fetch` handler. Call numbers increase. `device` is the caller's fleet and id, and
+    /// `sender` is a number that identifies that device.
     Fetch {
         call: u64,
         sender: Option<u64>,
@@ -61,19 +65,19 @@ pub enum ToEngine<'m> {
         device: Option<(&'m str, &'m str)>,
         content: Content<'m>,
     },
-    /// A method, task or consumer. `input` and the response are JSON; see `prelude/exports.js`.
+    /// Runs a method or a job. `input` and the response are JSON; see `prelude/exports.js`.
     Invoke {
         call: u64,
         sender: Option<u64>,
         input: &'m str,
     },
-    /// Nobody waits for this job any more.
+    /// Stops a job whose result nobody waits for any more.
     Cancel {
         call: u64,
     },
-    /// A job may be silent for long, so the node asks whether the process lives.
+    /// A liveness check, which the node needs because a job may send nothing for a long time.
     Ping,
-    /// A drill, as that of `ringfort app test`, has moved the node's wall clock.
+    /// Fault injection or `ringfort app test` has moved the node's wall clock.
     MoveClock {
         by_ms: i64,
     },
@@ -86,7 +90,7 @@ pub enum ToEngine<'m> {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToNode<'m> {
-    /// The process has run no code, and ends.
+    /// The sandbox could not be set up. The process exits without running any code.
     Unconfined {
         why: &'m str,
     },
@@ -101,17 +105,17 @@ pub enum ToNode<'m> {
         cause: Cause,
         thrown: Thrown,
     },
-    /// The app did not handle a passing refusal of the store, which is no fault of the app.
+    /// The call ended through no fault of the app, typically because it did not catch a transient error of the store.
     Refused {
         call: u64,
         status: u16,
     },
-    /// The process has not begun this call: it has broken a limit, or the call has waited too long.
+    /// The call is handed back unstarted, because the process has exceeded a limit or the call has waited too long.
     Returned {
         call: u64,
     },
     Pong,
-    /// This call is about to fail as a direct result of an error that another call got. They may share a promise.
+    /// `call` is about to fail as a direct result of an error that the call `of` received. The two may share a promise.
     SharesError {
         call: u64,
         of: u64,
@@ -140,7 +144,7 @@ pub enum ToNode<'m> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
     Threw,
-    /// The response follows. Frameworks turn an exception into it.
+    /// The handler returned status 500, as frameworks do for an exception. The response follows in its own message.
     Status500,
     /// A timer or a promise that nobody awaits has failed. The call goes on.
     Unhandled,
@@ -149,13 +153,13 @@ pub enum Cause {
     OutOfTime,
 }
 
-/// Any of these texts may quote a device.
+/// A JavaScript exception. Any of its texts may contain device data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Thrown {
     pub class: String,
     pub message: String,
     pub stack: String,
-    /// The method or job. Only the node sets it.
+    /// The name of the method or job export that threw. Only the node sets it.
     #[serde(skip)]
     pub export: Option<String>,
 }
@@ -168,7 +172,7 @@ pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
     to.iter_mut().skip(start).zip(length.to_le_bytes()).for_each(|(byte, value)| *byte = value);
 }
 
-/// The frame of [`ToNode::Stuck`], with padding. A signal handler needs it, so it allocates nothing.
+/// Encodes [`ToNode::Stuck`] as a padded frame. A signal handler calls this, so it must not allocate.
 pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     let mut frame = [0; 16];
     frame[0] = 12;
@@ -188,7 +192,7 @@ pub fn read<'m, M: Deserialize<'m>>(from: &mut &'m [u8], bytes_max: usize) -> io
     postcard::from_bytes(message).map(Some).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// The longest start of a text that has at most so many bytes.
+/// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
 #[must_use]
 pub fn cut(text: &str, bytes_max: usize) -> &str {
     text.split_at(text.floor_char_boundary(bytes_max)).0

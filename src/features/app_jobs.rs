@@ -1,16 +1,16 @@
-//! What tasks and sinks need of the layer `apps`, which is above this one.
+//! The interface through which tasks and sinks run the app's code. The `apps` crate, one layer above, implements it.
 
 use futures_util::future::BoxFuture;
 
 use ringfort_runtime::lease::LeaseWatch;
 
 pub struct Job<'j> {
-    /// Of the task or sink.
+    /// The name of the task or sink.
     pub name: &'j str,
     pub export: &'j str,
     /// JSON: the run of a task, or the events of a sink.
     pub input: String,
-    /// Only a task has one. Its requests pass while it holds.
+    /// A task's lease, or `None` for a sink. The job's nested requests are served only while the lease is valid.
     pub lease: Option<LeaseWatch>,
 }
 
@@ -23,6 +23,6 @@ pub enum JobError {
 }
 
 pub trait AppJobs: Send + Sync {
-    /// Gives a task's note, or a consumer's answer. Dropping the future ends the call.
+    /// Runs the export, and returns a task's note or a sink consumer's response. Dropping the future cancels the call.
     fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>>;
 }

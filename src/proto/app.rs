@@ -1,5 +1,5 @@
-//! The cluster's one app, as the control state knows it: which package is in force, and which came before. The manifest is
-//! not here, because each node takes the app's rights from the package whose signature it has checked itself.
+//! The control state of the cluster's single app: the active package and its predecessors. The manifest is not stored
+//! here, because each node takes the app's permissions from a package whose signature it has verified itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,45 +16,49 @@ pub mod turn;
 
 /// The internal file bucket of packages. A key is a SHA-256 in hex.
 pub const BUCKET: &str = "~app";
-/// The version in force, and those that a rollback can reach.
+/// The most versions that are kept: the active one, and earlier ones for rollbacks.
 pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
 pub const SERVERS_MAX: usize = 16;
-/// Begins the name of a sink among the jobs of a version.
+/// The prefix that marks a sink's name in [`Deployed::jobs`].
 pub const CONSUMER: &str = "sink:";
-/// How long a new version is rolled back by itself.
+/// How long after its deployment a failing version is rolled back automatically.
 pub const TRIAL_MS: u64 = 10 * 60_000;
-/// A time further ahead than this came from a wrong clock.
+/// An alarm timestamp that is further in the future than this came from a wrong clock.
 const CLOCK_SKEW_MS: u64 = 5_000;
 
 pub type PackageId = [u8; 32];
-/// Fingerprints by fleet.
+/// The fingerprints of public keys, by fleet name.
 pub type FleetKeys = BTreeMap<String, BTreeSet<String>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct App {
-    /// Rises whenever the version in force changes. A command names the number that its sender saw.
+    /// Increases whenever the active version changes. Commands carry the revision that their sender saw, so that
+    /// concurrent changes are detected.
     pub revision: u64,
-    /// The last one is in force.
+    /// The kept versions, oldest first. The last one is active.
     pub versions: Vec<Deployed>,
+    /// Whether the active version may be rolled back automatically during its first [`TRIAL_MS`].
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<Rollback>,
-    /// Jobs that are paused because the version in force lacks them.
+    /// Jobs that are paused because the active version does not declare them.
     pub paused: BTreeSet<String>,
     pub alarms: BTreeMap<String, Switch>,
-    /// The keys that came from a manifest, and not from an admin. A rollback changes neither them nor this.
+    /// The fleet keys that came from a manifest, and not from an admin. A rollback changes neither the fleets' keys nor
+    /// this record.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
 
-/// What format level 3 adds to [`App`], whose stored form has no room for it.
+/// The app state that format level 3 adds. It is separate because the stored encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppSite {
-    /// A restore holds the app: none of its code runs until an admin starts it.
+    /// Whether a restore has put the app on hold. None of its code runs until an admin starts it.
     pub is_held: bool,
-    /// Buckets that any version could fill through `me.put` or `me.enqueue`. Its objects may still hold such puts.
+    /// Buckets that some version could write through `me.put` or `me.enqueue`. Stored objects may still hold
+    /// undelivered puts for them.
     pub outputs: BTreeSet<String>,
 }
 
@@ -68,14 +72,14 @@ pub struct Server {
 }
 
 impl Server {
-    /// Without the path, which may hold a secret.
+    /// The URL without its path, which may hold a secret.
     #[must_use]
     pub fn origin(&self) -> String {
         self.url.split('/').take(3).collect::<Vec<_>>().join("/")
     }
 }
 
-/// The export that a task's `call` or a sink's `to` names, if that is no URL.
+/// The export that a task's `call` or a sink's `to` names as `app:EXPORT`. `None` for other targets, such as URLs.
 #[must_use]
 pub fn export_of(target: &str) -> Option<&str> {
     target.strip_prefix("app:").filter(|name| is_export(name))
@@ -99,12 +103,12 @@ pub struct Deployed {
     pub version: String,
     pub package: PackageId,
     pub at_ms: u64,
-    /// The names of its tasks, sources and consumers.
+    /// The names of this version's tasks, sources and sink consumers.
     pub jobs: BTreeSet<String>,
     pub alarms: BTreeSet<String>,
 }
 
-/// What the app last said about one of its alarms. The latest word wins, on whichever node it was said.
+/// The state to which the app last set one of its alarms. The latest update wins, whichever node it came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Switch {
     pub is_on: bool,
@@ -121,19 +125,20 @@ pub enum AppCommand {
         version: Box<Deployed>,
         is_on_trial: bool,
         fleet_keys: FleetKeys,
-        /// From a backup; see [`App::paused`].
+        /// The paused jobs, if the app is restored from a backup; see [`App::paused`].
         paused: BTreeSet<String>,
     },
     RollBack {
         revision: u64,
         rollback: Rollback,
     },
-    /// Stops the app. All that it has set up stays.
+    /// Stops the app. The resources that it has created are kept.
     Remove {
         revision: u64,
     },
     SetAlarms(BTreeMap<String, Switch>),
-    /// Without a secret, a server keeps the one that it has while its URL stays. An empty one removes it.
+    /// Sets or removes a server's address. If no secret is given and the URL is unchanged, the stored secret is kept.
+    /// An empty secret removes it.
     SetServer {
         name: String,
         server: Option<Server>,
@@ -144,16 +149,16 @@ pub enum AppCommand {
     AddOutputs(BTreeSet<String>),
 }
 
-/// What nodes ask each other about the app. Variants are appended, never reordered.
+/// Requests about the app between nodes. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppQuestion {
     /// Fetch this package, check it, and try to load it.
     Stage(PackageId),
-    /// The answer waits a moment for this revision.
+    /// The node's status. The node first waits briefly to reach this revision.
     Status { revision: u64 },
-    /// The lines after these numbers, by node.
+    /// The log lines after these sequence numbers, which are keyed by node id.
     Log(BTreeMap<u64, u64>),
-    /// The counts of this revision.
+    /// The call and failure counts of this revision.
     Tally { revision: u64 },
     /// The last failed call of this object.
     Failure { class: String, id: String },
@@ -175,7 +180,7 @@ impl App {
         self.is_on_trial && self.current().is_some_and(|current| current.at_ms.abs_diff(now_ms) < TRIAL_MS)
     }
 
-    /// Whether a node's own last word about an alarm must replace the cluster's.
+    /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so must replace it.
     #[must_use]
     pub fn is_overruled(&self, alarm: &str, own: Switch, now_ms: u64) -> bool {
         let known = self.alarms.get(alarm).copied().unwrap_or_default();

@@ -20,14 +20,14 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const ANY: &str = "/app/{*path}";
-/// Routers with a base path expect their root here.
-const BARE: &str = "/app";
+const ANY_PATH: &str = "/app/{*path}";
+/// JavaScript routers with a base path expect their root route at this path, which has no trailing slash.
+const ROOT_WITHOUT_SLASH: &str = "/app";
 
 pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
-    for path in [ANY, APP, BARE] {
+    for path in [ANY_PATH, APP, ROOT_WITHOUT_SLASH] {
         for method in [Route::get, Route::post, Route::put, Route::patch, Route::delete] {
             let route = method(path, Need::AnyValues, SUMMARY, call)
                 .touching(Touches::Each)
@@ -51,25 +51,27 @@ fn describe() -> Described {
         (413, "The body is larger than the manifest allows", Content::Problem),
         (500, "The handler threw or broke a limit", Content::Problem),
         (504, "Whether the handler has finished is unknown", Content::Problem),
-        (507, "The handler met a full disk or change log", Content::Problem),
+        (507, "The handler hit a full disk or change log", Content::Problem),
     ])
 }
 
 async fn call(State(node): State<Node>, request: Request) -> Response {
-    begin(&node, request).await.into_response()
+    start_call(&node, request).await.into_response()
 }
 
-async fn begin(node: &Node, request: Request) -> Result<Response, Problem> {
+async fn start_call(node: &Node, request: Request) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
     let mut admitted = node.app.admit(&caller);
     if matches!(admitted, Err(CallError::NotRunning)) {
         admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller));
     }
+
     let body = body::whole(node, &head.headers, body, admitted.map_err(problem_of)?).await?;
     let url = host::origin(node, &head) + head.uri.path_and_query().map_or(APP, |path| path.as_str());
     let response = node.app.fetch(&caller, &head, url, body.bytes).map_err(problem_of)?;
-    // A slow app must not hold the slots that requests for keys need.
+
+    // A slow app must not hold the admission slots that key-value requests need.
     Ok(long_poll::without_slot(Box::pin(async {
         match response.await {
             Ok(mut response) => {
@@ -81,21 +83,23 @@ async fn begin(node: &Node, request: Request) -> Result<Response, Problem> {
     })))
 }
 
-/// No text of the app is passed on, because it may quote another device's data.
+/// Converts a failed call to a problem document. The app's error text is left out, because it may quote another
+/// device's data.
 fn problem_of(error: CallError) -> Problem {
-    let again = |problem| Problem { retry_after_s: Some(1), ..problem };
+    let retryable = |problem| Problem { retry_after_s: Some(1), ..problem };
     let unavailable = |why: &str| {
         let problem = Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "app_unavailable",
             format!("{why}; nothing was changed; try again"),
         );
-        Problem { outcome: Some("failed"), ..again(problem) }
+        Problem { outcome: Some("failed"), ..retryable(problem) }
     };
     let unfinished = |status, code, why: &str| Problem {
         outcome: Some("unknown"),
         ..Problem::new(status, code, format!("{why}; what it had written until then stays"))
     };
+
     match error {
         CallError::Refused(error) => (*error).into(),
         CallError::NoApp => {
@@ -117,7 +121,7 @@ fn problem_of(error: CallError) -> Problem {
             "the app failed, and `ringfort app logs` says why",
         ),
         CallError::Unknown => unfinished(StatusCode::GATEWAY_TIMEOUT, "app_unfinished", "the app did not answer"),
-        CallError::Store { status: 429 } => again(unfinished(
+        CallError::Store { status: 429 } => retryable(unfinished(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
             "the call met a limit, such as this device's volume",
@@ -125,7 +129,7 @@ fn problem_of(error: CallError) -> Problem {
         CallError::Store { status: 507 } => {
             unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk or change log")
         }
-        CallError::Store { .. } => again(unfinished(
+        CallError::Store { .. } => retryable(unfinished(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
             "the app could not reach its data or a server",

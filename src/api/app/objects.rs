@@ -1,5 +1,5 @@
-//! Calls, wakes and shows one object of the app. `ctx.call` comes here too. The id is not in the path, where clients and
-//! proxies would resolve its dots and slashes.
+//! Routes that call, wake and show one stored object of the app. `ctx.call` uses them too. The object's id is not in
+//! the path, because clients and proxies would normalize its dots and slashes.
 
 use std::sync::Arc;
 
@@ -47,14 +47,14 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe_turn().document::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))),
             Route::get("/v1/app/object", Need::Data, "An object's state and timer", show)
                 .touching(Touches::Each)
-                .described(|| with_refusals(describe::ok::<ObjectView>("The object")).taking(NAME)),
+                .described(|| with_error_responses(describe::ok::<ObjectView>("The object")).taking(OBJECT_PARAMETERS)),
         ],
         in_path: Vec::new(),
     }
 }
 
-const NAME: &[Parameter] = &[
-    parameter::query("class", "As in app.toml", Form::Text, "Meter").required(),
+const OBJECT_PARAMETERS: &[Parameter] = &[
+    parameter::query("class", "The class name in app.toml", Form::Text, "Meter").required(),
     parameter::query("id", "The object's id", Form::KEY, "m-1").required(),
 ];
 
@@ -67,7 +67,8 @@ pub struct MethodCall {
     #[serde(default, deserialize_with = "even_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// A repeat with the same method and key returns the first result, and does not run.
+    /// An idempotency key. A repeated call with the same method and key returns the first result without running the
+    /// method.
     pub once: Option<String>,
 }
 
@@ -85,17 +86,17 @@ pub struct MethodResult {
     pub result: Box<RawValue>,
 }
 
-fn with_refusals(described: Described) -> Described {
+fn with_error_responses(described: Described) -> Described {
     described.with(&[
         (400, "The request or its id cannot be read", Content::Problem),
         (404, "There is no such app, class, method or object", Content::Problem),
-        (409, "The stored value is no object, or has a later format", Content::Problem),
+        (409, "The stored value is not an object, or has a later format", Content::Problem),
         (414, "The id is longer than 1,024 bytes", Content::Problem),
     ])
 }
 
 fn describe_turn() -> Described {
-    with_refusals(describe::change()).with(&[
+    with_error_responses(describe::change()).with(&[
         (200, "State, timer and puts are committed", Content::json::<MethodResult>()),
         (500, "The method threw or broke a limit; nothing was changed", Content::Problem),
     ])
@@ -142,7 +143,8 @@ async fn run(
             .map(|json| ([(header::CONTENT_TYPE, "application/json")], format!(r#"{{"result":{json}}}"#)))
             .into_response()
     });
-    // A busy object must not hold the slots that requests for keys need.
+
+    // A busy object must not hold the admission slots that key-value requests need.
     if has_slot { long_poll::without_slot(response) } else { response.await }
 }
 
@@ -151,7 +153,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<ObjectView>, Problem> {
-    let query = parameter::parse(&uri, NAME)?;
+    let query = parameter::parse(&uri, OBJECT_PARAMETERS)?;
     let named = query.text("class")?.zip(query.text("id")?);
     let (class, id) = named.ok_or_else(|| Problem::bad_request("bad_query", "give `class` and `id`"))?;
     Ok(Json(node.objects.view(&caller, class, id).await?))

@@ -1,4 +1,5 @@
-//! The alarms of objects are in their rows, so they commit with the state. An index counts them. No alarm names an id.
+//! Counts and reports the alarms of stored objects. An object's alarms are part of its row, so they commit together
+//! with its state, and an index finds them. Alarm texts never contain an object's id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,16 +25,19 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_EVERY: Duration = Duration::from_secs(5);
+/// Counting stops at this many objects for each class and alarm.
 const COUNTED_MAX: usize = 100;
-const DIGEST_PAGE: usize = 1000;
+/// The number of object ids in one page of [`AppAlarms::objects`].
+const ID_PAGE_SIZE: usize = 1000;
+/// A longer timer lag raises the `AppBehind` alarm.
 const BEHIND_MS: u64 = 60_000;
-/// After a long stop, a cluster gets this time for its overdue timers.
+/// The grace period before that alarm is raised, so that a cluster can work off overdue timers after a long stop.
 const DOUBT_MS: u64 = 30_000;
 
-/// By class and alarm.
+/// The number of objects with a raised alarm, by class and alarm name.
 pub(super) type Counts = BTreeMap<(String, String), usize>;
 
-/// The first objects that have one alarm.
+/// The objects of one class that have raised one alarm. Only the first 100 ids are listed.
 pub struct Raised {
     pub class: String,
     pub alarm: String,
@@ -44,16 +48,17 @@ impl Objects {
     pub(super) async fn keep_counting_alarms(self: &Arc<Self>) {
         loop {
             tick::next(COUNT_EVERY).await;
-            // After an error the last count stays.
+            // If the query fails, keep the previous counts.
             if let Ok(raised) = self.raised().await {
-                raised.iter().filter(|it| it.alarm == STUCK).for_each(|stuck| self.look_again(stuck));
+                raised.iter().filter(|it| it.alarm == STUCK).for_each(|stuck| self.retry_stuck(stuck));
                 *self.alarms.lock() = raised.into_iter().map(|it| ((it.class, it.alarm), it.ids.len())).collect();
             }
         }
     }
 
-    /// No search finds a retry that a wrong clock has put off.
-    fn look_again(self: &Arc<Self>, Raised { class, ids, .. }: &Raised) {
+    /// Fires the timers of the stuck objects for which this node is the first owner. A wrong clock may have scheduled
+    /// their retries so far ahead that the scan for due rows does not find them.
+    fn retry_stuck(self: &Arc<Self>, Raised { class, ids, .. }: &Raised) {
         let keys = ids.iter().filter_map(|id| Some(self.locate(class, id).ok()?.key));
         for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {
             worker::spawn_for_request("due row", Arc::clone(self).fire(class.clone(), key));
@@ -64,14 +69,17 @@ impl Objects {
         let mut raised = Vec::new();
         let Some(package) = self.host.package() else { return Ok(raised) };
         for (class, declared) in &package.manifest.objects {
-            if !self.is_whole(&package.manifest, &declared.bucket)
+            if !self.has_class_indexes(&package.manifest, &declared.bucket)
                 || self.page(&declared.bucket, None, None, 1).await?.ids.is_empty()
             {
                 continue;
             }
+
             for alarm in package.manifest.alarms.keys().cloned().chain([STUCK.to_owned()]) {
                 let ids = self.page(&declared.bucket, Some(alarm.clone()), None, COUNTED_MAX).await?.ids;
-                raised.extend((!ids.is_empty()).then(|| Raised { class: class.clone(), alarm, ids }));
+                if !ids.is_empty() {
+                    raised.push(Raised { class: class.clone(), alarm, ids });
+                }
             }
         }
         Ok(raised)
@@ -90,7 +98,7 @@ impl Objects {
         Ok(IdPage { ids, next: found.next })
     }
 
-    fn is_whole(&self, manifest: &Manifest, bucket: &str) -> bool {
+    fn has_class_indexes(&self, manifest: &Manifest, bucket: &str) -> bool {
         let state = self.control.state();
         let both = state.buckets.get(bucket).map(|it| &state.schema(it.id).indexes).zip(manifest.indexes.get(bucket));
         both.is_some_and(|(has, needs)| {
@@ -106,7 +114,7 @@ impl Objects {
         manifest
             .objects
             .iter()
-            .filter(|(_, class)| !self.is_whole(manifest, &class.bucket))
+            .filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
             .map(|(name, _)| finding(name))
             .collect()
     }
@@ -131,8 +139,8 @@ impl AppAlarms for Objects {
             })
         };
 
-        let of_cluster = self.host.raised_alarms(&self.control.state().sections.app);
-        let mut all = Vec::from_iter(of_cluster.iter().filter_map(|name| describe(None, name)));
+        let cluster_alarms = self.host.raised_alarms(&self.control.state().sections.app);
+        let mut all = Vec::from_iter(cluster_alarms.iter().filter_map(|name| describe(None, name)));
         all.extend(self.alarms.lock().keys().filter_map(|(class, name)| describe(Some(class), name)));
         all
     }
@@ -141,7 +149,7 @@ impl AppAlarms for Objects {
         Box::pin(async move {
             let Some(class) = &alarm.class else { return Ok(IdPage { ids: vec![String::new()], next: None }) };
             let bucket = self.host.package().and_then(|it| Some(it.manifest.objects.get(class)?.bucket.clone()));
-            self.page(&bucket.ok_or(ObjectError::NotRunning)?, Some(alarm.name.clone()), after, DIGEST_PAGE).await
+            self.page(&bucket.ok_or(ObjectError::NotRunning)?, Some(alarm.name.clone()), after, ID_PAGE_SIZE).await
         })
     }
 }
@@ -152,14 +160,14 @@ impl Subsystem for Objects {
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge("ringfort_app_timers_total", "Timers of objects that fired on this machine.", timers.fired),
-            gauge("ringfort_app_late_timers_total", "Those that fired more than 2 s late.", timers.late),
+            gauge("ringfort_app_late_timers_total", "Timers that fired more than 2 s late.", timers.late),
             gauge("ringfort_app_timer_lag_milliseconds", "How long the oldest due object has waited.", timers.lag_ms),
         ]
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
-        let to_do = "None is lost. Mend other alarms first; `ringfort app status` shows how long `wake` takes.";
+        let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
         let finding = || Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
         Vec::from_iter((self.host.objects.timers().lag_ms > BEHIND_MS && !self.host.is_held()).then(finding))
     }
@@ -174,6 +182,7 @@ impl Subsystem for Objects {
                 COUNTED_MAX => format!("{count} or more objects of class `{class}`"),
                 _ => format!("{count} objects of class `{class}`"),
             };
+
             if name == STUCK {
                 let to_do = "Each is tried again. The console lists them under App, Objects, with their errors.";
                 return Some(
@@ -186,6 +195,7 @@ impl Subsystem for Objects {
                     .about([ResourceKind::Class.named(class)]),
                 );
             }
+
             let alarm = manifest.alarms.get(name)?;
             let cause = format!("App {}, alarm `{name}` of {objects}: {}", manifest.name, alarm.text);
             Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do).about([ResourceKind::Class.named(class)]))

@@ -1,4 +1,5 @@
-//! Carries out the steps of one [`Turn`].
+//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method, writes the row and delivers its
+//! puts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -10,11 +11,11 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
-use super::{INPUT_BYTES, Located, Objects, busy, unavailable};
+use super::{INPUT_BYTES, Objects, ResolvedObject, busy, unavailable};
 use crate::call::{CallError, Work};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
-use ringfort_engine::wire::{CALL_TIME, cut};
+use ringfort_engine::wire::{CALL_TIMEOUT, cut};
 use ringfort_features::queues::FREE_BYTES;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
@@ -30,16 +31,19 @@ use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// The request of a call has paid for about this much of its row.
+/// The part of a logged row that is not charged to the device's volume, because the call's request has already been
+/// charged about this much.
 const LOGGED_FREE_BYTES: usize = 512;
-/// With the sixteen results that a row remembers, this fits into a value. The prelude has lower limits.
+/// The size limit of a method's change. Together with the sixteen `once` results that a row keeps, it fits into one
+/// value. The prelude enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
 const DOUBT_MS_MAX: u64 = 5 * 60_000;
-/// Nothing records when the restore of a single bucket began.
+/// The delivery retry interval while a single bucket is restored. It is fixed, because such a restore does not record
+/// its start time.
 const BUCKET_RESTORE_PAUSE_MS: u64 = 30_000;
 
-/// For `prelude/object.js`.
+/// The input of a method call, as `prelude/object.js` reads it.
 #[derive(Serialize)]
 struct Input<'i> {
     class: &'i str,
@@ -68,7 +72,8 @@ fn weigh_put(put: &Put) -> usize {
     WRITE_WEIGHT + put.key.len() + put.text().len()
 }
 
-/// Names each job, so that a repeated delivery puts it once. A job that no queue would take must fail before the commit.
+/// Gives each enqueued job an idempotency key, so that a repeated delivery enqueues it only once. Also validates the
+/// jobs, because a job that its queue would reject must fail the call before the commit.
 fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_ms: u64) -> Result<Change, String> {
     for Put { key, value, job, .. } in &mut change.out {
         let Some(options) = job else { continue };
@@ -79,7 +84,7 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
         *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
-    // Other `once` keys can come again for a new call.
+    // Derive stable keys only if the `once` key is a job id. Other `once` keys may be reused for a new call.
     if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
         && JobId::parse(once).is_some()
     {
@@ -103,6 +108,7 @@ impl Objects {
             }
             let _caller_left = reply.take().map(|reply| reply.send(answer));
         };
+
         if let Err(error) = self.take_steps(call, job, began, &mut answer).await {
             answer(Err(error));
         }
@@ -117,6 +123,7 @@ impl Objects {
     ) -> Result<(), ObjectError> {
         let object = self.locate(&call.class, &call.id)?;
         self.cluster.wait_for_time().await.map_err(unavailable)?;
+
         let now_ms = || self.cluster.time_ms();
         let mut turn = Turn::new(call.trigger.clone(), object.format).within(job);
         let mut step = Step::Read;
@@ -135,7 +142,7 @@ impl Objects {
 
             step = match step {
                 Step::End => return Ok(()),
-                Step::Read if began.elapsed() > CALL_TIME => return Err(busy()),
+                Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
                 Step::Read => {
                     let value = self.keys.strong().read(&object.key).await.map_err(unavailable)?;
                     turn.read(value.as_ref().and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot)))), now_ms())
@@ -152,8 +159,8 @@ impl Objects {
                     turn.ran(outcome, now_ms())
                 }
                 Step::Deliver => {
-                    let (places, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
-                    turn.delivered_some(&places);
+                    let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
+                    turn.delivered_some(&delivered);
                     turn.wait_for_restore(self.restore_pause_ms(&turn.row().out));
                     turn.delivered(outcome, now_ms())
                 }
@@ -182,37 +189,39 @@ impl Objects {
         }
     }
 
-    /// What writing an object's row counts for a device's volume. A change log keeps every version of it.
-    fn weigh_row(&self, object: &Located, row: &Row, bytes: usize) -> u64 {
+    /// The bytes that writing an object's row charges to a device's volume. A bucket with a change log costs more,
+    /// because the log keeps every version of the row.
+    fn weigh_row(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
         if bytes <= LOGGED_FREE_BYTES {
             return 0;
         }
         let free_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
             LOGGED_FREE_BYTES
         } else {
-            // An app cannot keep these small.
+            // The remembered `once` results are free, because an app cannot keep them small.
             FREE_BYTES + row.done_bytes()
         };
         bytes.saturating_sub(free_bytes) as u64
     }
 
-    /// The same for its puts. A job also rewrites its group.
+    /// The bytes that a method's puts charge to a device's volume. Enqueuing a job also rewrites the row of its group.
     async fn weigh_puts(&self, puts: &[Put]) -> u64 {
         let mut bytes = 0;
         for put in puts {
             bytes += weigh_put(put);
             if let Some(group) = put.group() {
-                // The job can wait in the row for a queue that is unavailable, so that must not fail the call.
+                // An unavailable queue must not fail the call, because the job can wait in the object's row.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group)).await.unwrap_or(0);
             }
         }
         bytes as u64
     }
 
-    /// The inner error is the app's own.
+    /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
+    /// the method could not be run.
     async fn run_method(
         &self,
-        object: &Located,
+        object: &ResolvedObject,
         call: &ObjectCall,
         row: &Row,
         wake_at: Option<u64>,
@@ -222,6 +231,7 @@ impl Objects {
         let export = format!("{class}.{method}");
         let exists =
             object.current.version.as_ref().and_then(|it| it.methods.get()).is_some_and(|all| all.contains(&export));
+
         let time = self.cluster.time_or_own();
         let mut input = Input {
             class,
@@ -235,6 +245,7 @@ impl Objects {
             wake_at,
             alarms: &row.alarms,
         };
+
         match trigger {
             Trigger::Timer => self.host.objects.note_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
             Trigger::Wake if exists => {}
@@ -249,24 +260,28 @@ impl Objects {
                 )));
             }
         }
+
         let bytes: usize = [input.state, input.argument].iter().flatten().map(|json| json.get().len()).sum();
-        let _room = self.inputs.acquire_many(bytes.min(INPUT_BYTES).try_into().unwrap_or(0)).await;
+        let _permits = self.inputs.acquire_many(bytes.min(INPUT_BYTES).try_into().unwrap_or(0)).await;
         let run = || {
             let work =
                 Work::Method { export: export.clone(), input: serde_json::to_string(&input).unwrap_or_default() };
             let queued = object.current.queue(work, *sender);
             async { queued?.await }
         };
-        // A run that ended with its process has had no effect.
+
+        // Retry once if the process died, because a method has no effect until its change is committed.
         let outcome = match run().await {
             Err(CallError::Interrupted) => run().await,
             outcome => outcome,
         };
+
         match outcome.map(http::Response::into_body) {
             Ok(json) => self.change_of(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
-            // As a failure in its row, the timer backs off. Otherwise it would stay due, and keep others from their turn.
+            // Record this as a failure in the row, so that the timer backs off. Otherwise it would stay due and starve
+            // other timers.
             Err(CallError::Store { status: 503 })
                 if *trigger == Trigger::Timer && self.control.state().has_closed_buckets() =>
             {
@@ -286,9 +301,10 @@ impl Objects {
         json: &[u8],
         time: ClusterTime,
     ) -> Result<Result<Change, String>, ObjectError> {
-        let change = serde_json::from_slice(json).ok().filter(|_| json.len() <= CHANGE_BYTES_MAX);
+        let change = if json.len() <= CHANGE_BYTES_MAX { serde_json::from_slice(json).ok() } else { None };
         let change = change
             .ok_or_else(|| format!("{}.{} left a change that cannot be stored", call.class, call.trigger.method()));
+
         // The sender of a timer is the object itself.
         let device = match call.trigger {
             Trigger::Call { .. } | Trigger::Wake => call.sender.and_then(|number| self.job_queues.device_tag(number)),
@@ -310,21 +326,23 @@ impl Objects {
 
     async fn write(
         &self,
-        object: &Located,
+        object: &ResolvedObject,
         turn: &Turn,
         action: Action,
         condition: Condition,
     ) -> Result<String, NodeError> {
         let view = self.control.view();
         let update = self.keys.update_of(view.named(&object.bucket)?, &object.key, action, WriteOptions::default())?;
-        // If a full log kept delivered puts in the row, they would be delivered again and again.
+        // The cleanup write after the response ignores a full change log. Otherwise delivered puts would stay in the
+        // row and be delivered again and again.
         if !turn.is_answered() {
             self.keys.check_log_of(&object.key)?;
         }
         Ok(self.keys.write_strong_despite_a_full_log(&object.key, Update { condition, ..update }).await?.1)
     }
 
-    /// `None` unless all these puts wait for a restore. Each look at them is a write, so the pause grows with the restore.
+    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a restore. Each attempt
+    /// writes the row, so the delay grows with the restore's duration.
     fn restore_pause_ms(&self, puts: &[Put]) -> Option<u64> {
         let view = self.control.view();
         if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
@@ -335,27 +353,30 @@ impl Objects {
         Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_PAUSE_MS })
     }
 
-    /// Also returns the places of those that arrived. The jobs of a group go one after the other, up to the first failure.
-    async fn deliver_all(&self, object: &Located, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
-        let mut lines = BTreeMap::<_, Vec<_>>::new();
-        for (place, put) in puts.iter().enumerate() {
-            lines.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((place, put));
+    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
+    /// same key or job group are delivered in order, and stop at their first failure.
+    async fn deliver_all(&self, object: &ResolvedObject, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
+        let mut sequences = BTreeMap::<_, Vec<_>>::new();
+        for (index, put) in puts.iter().enumerate() {
+            sequences.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((index, put));
         }
+
         let arrived = &Mutex::new(BTreeSet::new());
-        let lines = lines.values().map(|line| async move {
-            for (place, put) in line {
+        let sequences = sequences.values().map(|sequence| async move {
+            for (index, put) in sequence {
                 self.deliver(object, put).await?;
-                arrived.lock().insert(*place);
+                arrived.lock().insert(*index);
             }
             Ok(())
         });
-        let outcome = join_all(lines).await.into_iter().collect();
+        let outcome = join_all(sequences).await.into_iter().collect();
         (std::mem::take(&mut arrived.lock()), outcome)
     }
 
-    async fn deliver(&self, object: &Located, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
+    async fn deliver(&self, object: &ResolvedObject, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
         let manifest = &object.package.manifest;
-        // Whoever can write a row must not reach further than a version of the app did.
+        // A client with write access could forge a row, so deliver only to buckets that some version of the app was
+        // allowed to write.
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control.state().sections.app_site.outputs.contains(bucket)
         } else if job.is_some() {
@@ -374,6 +395,7 @@ impl Objects {
             let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
             return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
         }
+
         let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
         let key = Key::new(key.as_str().into()).map_err(without_outcome)?;
         self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(without_outcome)

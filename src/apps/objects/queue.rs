@@ -1,4 +1,4 @@
-//! Orders the calls of one object. Devices take turns, and the calls of each keep their order.
+//! Serializes the calls of one stored object. Devices are served round-robin, and each device's calls keep their order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,20 +8,21 @@ use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard};
 #[derive(Default)]
 pub(super) struct CallQueue {
     object: Mutex<()>,
-    /// Only the call that holds its sender's lock waits for the object.
+    /// One lock for each sender. A call must hold it to wait for `object`, so a sender has at most one call in that
+    /// queue.
     senders: parking_lot::Mutex<BTreeMap<Option<u64>, Arc<Mutex<()>>>>,
 }
 
 impl CallQueue {
     pub(super) async fn lock(&self, sender: Option<u64>) -> (MutexGuard<'_, ()>, OwnedMutexGuard<()>) {
-        let of_sender = {
+        let sender_lock = {
             let mut senders = self.senders.lock();
             senders.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(senders.entry(sender).or_default())
         };
 
-        let of_sender = of_sender.lock_owned().await;
-        (self.object.lock().await, of_sender)
+        let sender_lock = sender_lock.lock_owned().await;
+        (self.object.lock().await, sender_lock)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Gives each due object a turn. Without a class in the manifest nothing here runs.
+//! Fires the timers of stored objects when they are due. This is idle if the manifest declares no object class.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use ringfort_proto::app::turn::Trigger;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_runtime::join::join_all;
 
-/// After a failure that could not be written to the row, as with a full disk.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The delay after a failure that could not be recorded in the object's row, for example because the disk is full.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Objects {
     /// Runs until the node stops.
@@ -24,6 +24,7 @@ impl Objects {
                 classes.iter().map(|(class, bucket)| (class.clone(), Arc::new(self.due.of(*bucket)))).collect();
             self.host.objects.finders.lock().clone_from(&finders);
             self.alarms.lock().retain(|(class, _), _| classes.contains_key(class));
+
             let searches = join_all(
                 finders
                     .iter()
@@ -31,22 +32,26 @@ impl Objects {
             );
             tokio::select! {
             () = self.stopping.begun() => return,
-            () = self.until_other_than(&classes) => {}
+            () = self.wait_for_class_change(&classes) => {}
             _ = searches, if !classes.is_empty() => {}
             () = Box::pin(self.keep_counting_alarms()), if !classes.is_empty() => {}
             }
         }
     }
 
-    /// Without those whose bucket is gone or being restored.
+    /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing or being restored.
     fn open_classes(&self) -> BTreeMap<String, BucketId> {
         let view = self.control.view();
-        let package = self.host.package().filter(|_| !view.state.is_app_held());
+        if view.state.is_app_held() {
+            return BTreeMap::new();
+        }
+
+        let package = self.host.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
         classes.filter_map(|(name, class)| Some((name.clone(), view.named(&class.bucket).ok()?.id))).collect()
     }
 
-    async fn until_other_than(&self, classes: &BTreeMap<String, BucketId>) {
+    async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
         let mut moved = self.control.moved();
         let mut switched = self.host.current.subscribe();
         while self.open_classes() == *classes {
@@ -59,11 +64,12 @@ impl Objects {
 
     pub(super) async fn fire(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
-        // Like one device, one object causes no rollback.
+        // Each object counts as its own sender, so that a single failing object, like a single device, causes no
+        // rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
         match self.route(&key, &Arc::new(ObjectCall { class, id, trigger: Trigger::Timer, sender })).await {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }

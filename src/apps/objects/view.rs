@@ -1,4 +1,4 @@
-//! One object, as operators see it.
+//! The operator's view of one stored object: its state, timer, alarms and last failure.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,9 +21,9 @@ pub struct ObjectView {
     pub class: String,
     pub id: String,
     pub bucket: String,
-    /// 0 if the object has never been stored.
+    /// The format number of the state, or 0 if the object has never been stored.
     pub format: u32,
-    /// Null if the object does not exist, but has left a failure or puts.
+    /// Null if the object does not exist, but still has a recorded failure or undelivered puts.
     #[schemars(with = "serde_json::Value")]
     pub state: Option<Json>,
     #[schemars(transform = schema::time)]
@@ -34,7 +34,7 @@ pub struct ObjectView {
     pub undelivered_puts: usize,
     pub alarms: Vec<String>,
     pub last_failure: Option<ObjectFailure>,
-    /// These machines may know of a later failure.
+    /// Machines that did not respond. They may know of a later failure.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -47,12 +47,15 @@ impl Objects {
             .and_then(|value| value.live(0))
             .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0));
         let row = row.ok_or(ObjectError::Refused(Refusal::Unreadable))?;
-        let question = Question::App(AppQuestion::Failure { class: class.to_owned(), id: id.to_owned() });
-        let own = async { self.host.objects.last_failure(class, id) };
-        let (failures, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, own).await;
-        let of_timer = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });
-        // Puts stay in the row for a moment after their delivery.
-        let is_late = of_timer.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
+
+        let request = Question::App(AppQuestion::Failure { class: class.to_owned(), id: id.to_owned() });
+        let local = async { self.host.objects.last_failure(class, id) };
+        let (failures, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, local).await;
+        let timer_failure = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });
+
+        // Delivered puts stay in the row for a moment, so report puts as undelivered only after a failure or when they
+        // are overdue.
+        let is_late = timer_failure.is_some() || row.due.is_some_and(|due| due < self.cluster.time_ms());
         let view = ObjectView {
             class: class.to_owned(),
             id: id.to_owned(),
@@ -60,12 +63,13 @@ impl Objects {
             format: row.format,
             state: row.state,
             wake_at: row.wake_at.map(time::rfc3339),
-            next_try: row.due.filter(|_| of_timer.is_some()).map(time::rfc3339),
+            next_try: if timer_failure.is_some() { row.due.map(time::rfc3339) } else { None },
             undelivered_puts: if is_late { row.out.len() } else { 0 },
             alarms: row.alarms.into_iter().collect(),
-            last_failure: failures.into_iter().flatten().chain(of_timer).max(),
+            last_failure: failures.into_iter().flatten().chain(timer_failure).max(),
             unanswered,
         };
+
         let is_known = view.state.is_some() || view.last_failure.is_some() || view.undelivered_puts > 0;
         if is_known { Ok(view) } else { Err(ObjectError::Refused(Refusal::Absent).into()) }
     }

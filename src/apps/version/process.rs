@@ -1,5 +1,5 @@
-//! One engine process: starts it, passes calls to it, and answers its nested requests. A process that breaks the protocol
-//! is killed.
+//! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A process that violates
+//! the protocol is killed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -26,12 +26,12 @@ use crate::messages;
 use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
-    self, CALL_TIME, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
+    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
 };
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
-/// Twice what can wait for one object.
+/// The most concurrent calls in one process. This is twice the number that may wait for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
 const ALL_REQUESTS_MAX: usize = REQUESTS_MAX[0] + REQUESTS_MAX[1] + SERVERS_MAX * REQUESTS_MAX[2];
 const SIGKILL: i32 = 9;
@@ -39,11 +39,12 @@ const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 const TICK: Duration = Duration::from_secs(2);
-/// The engine ends each call in time by itself. Ticks are counted, so that a frozen machine is not blamed on the app.
-const SILENT_TICKS_MAX: u64 = CALL_TIME.as_secs() / TICK.as_secs() + 1;
-/// On a busy machine, the processor time of a job takes far longer.
+/// A busy process that sends nothing for more ticks is killed, because a healthy engine times its calls out itself.
+/// Counting ticks instead of elapsed time avoids blaming the app for a frozen machine.
+const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK.as_secs() + 1;
+/// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far longer in wall time.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU.as_secs() / TICK.as_secs();
-const DRAIN_TIME: Duration = CALL_TIME.saturating_add(TICK);
+const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK);
 
 pub(crate) struct Process {
     version: Arc<Version>,
@@ -53,54 +54,56 @@ pub(crate) struct Process {
     input: Vec<u8>,
     output: Vec<u8>,
     written: usize,
-    calls: BTreeMap<u64, Open>,
+    calls: BTreeMap<u64, OpenCall>,
     last_call: u64,
-    requests: FuturesUnordered<BoxFuture<'static, (Sent, Response<Bytes>)>>,
-    /// Replies in `output`. They count as requests, or a process that does not read could fill the node.
+    requests: FuturesUnordered<BoxFuture<'static, (NestedRequest, Response<Bytes>)>>,
+    /// The end offset of each unsent reply in `output`. These replies count towards the request limit, because a
+    /// process that does not read could otherwise exhaust the node's memory.
     reply_ends: Vec<usize>,
     phase: Phase,
     ticks: Interval,
     silent_ticks: u64,
-    /// As the process knows it; see [`time::move_wall`].
+    /// The wall clock offset that was last sent to the process; see [`time::move_wall`].
     clock_moved_ms: i64,
     /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
     has_cancelled: bool,
     /// False while too many replaced processes still finish their jobs.
     is_replaceable: bool,
-    /// The latest ones, each with its call. Calls can share a promise, such as that of a sign-in, and then fail together.
+    /// The most recent obstacles, each with the number of the call that met it. Calls can share a promise, such as that
+    /// of a sign-in, and then fail together.
     obstacles: VecDeque<(u64, Obstacle)>,
 }
 
 /// A nested request.
 #[derive(Clone, Copy)]
-struct Sent {
+struct NestedRequest {
     request: u64,
     call: u64,
     is_write: bool,
 }
 
-struct Open {
+struct OpenCall {
     call: Call,
-    /// It has sent a nested request that may change something.
+    /// Whether the call has sent a nested request other than GET.
     may_have_written: bool,
-    /// Those of its writes that Ringfort has not refused.
+    /// The number of the call's writes that Ringfort has not refused.
     effects: u64,
     obstacle: Option<Obstacle>,
-    /// At the last tick nobody waited for this job. It has had its time to clean up.
-    was_over: bool,
+    /// Whether the job was already abandoned at the previous tick. If so, it has had time to clean up and is cancelled.
+    was_abandoned: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Loading,
     Serving,
-    /// Its version takes no more calls.
+    /// The process's version takes no more calls.
     Retired,
-    /// It has broken a limit or died, which is reported once.
+    /// The process has exceeded a limit or died. Only the first such failure is reported.
     Broken,
 }
 
-impl Open {
+impl OpenCall {
     fn note(&mut self, obstacle: Obstacle) {
         if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt())
             && !self.call.reply.is_closed()
@@ -110,7 +113,7 @@ impl Open {
         self.obstacle = Some(obstacle);
     }
 
-    /// The status, if its last obstacle was a refusal by Ringfort.
+    /// The HTTP status of the call's last obstacle, if that was a refusal by Ringfort.
     fn refusal(&self) -> Option<u16> {
         if let Some(Obstacle::Refusal { status, .. }) = self.obstacle { Some(status) } else { None }
     }
@@ -121,6 +124,7 @@ impl Process {
     pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
         let (child, socket) =
             spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
+
         let mut ticks = tokio::time::interval_at((time::mono() + TICK).into(), TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut process = Self {
@@ -143,6 +147,7 @@ impl Process {
             is_replaceable: true,
             obstacles: VecDeque::new(),
         };
+
         while process.phase == Phase::Loading {
             process.step(None).await?;
         }
@@ -153,7 +158,7 @@ impl Process {
         self.child.id().unwrap_or(0)
     }
 
-    /// Takes calls for as long as it can. Returns whether another process must follow it.
+    /// Takes calls from the queue until the process must stop. Returns whether it needs a replacement.
     pub(crate) async fn serve(&mut self, queue: &Queue, is_replaceable: impl Fn() -> bool) -> bool {
         while self.phase == Phase::Serving {
             self.is_replaceable = is_replaceable();
@@ -176,12 +181,13 @@ impl Process {
     pub(crate) async fn drain(mut self) {
         let began = time::mono();
         while !self.calls.is_empty()
-            && (began.elapsed() < DRAIN_TIME || (self.role.runs_jobs() && self.phase != Phase::Broken))
+            && (began.elapsed() < DRAIN_TIMEOUT || (self.role.runs_jobs() && self.phase != Phase::Broken))
         {
             if let Err(failure) = self.step(None).await {
                 self.end(failure);
             }
         }
+
         self.abandon_calls();
         let _already_dead = self.child.kill().await;
         while self.requests.next().await.is_some() {}
@@ -203,7 +209,7 @@ impl Process {
     }
 
     fn abandon_calls(&mut self) {
-        for Open { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
+        for OpenCall { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
             self.version.finish(
                 call,
                 Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }),
@@ -214,16 +220,17 @@ impl Process {
 
     /// Handles one event. An error means that the process is lost.
     async fn step(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
-        let room = OPEN_CALLS_MAX - self.calls.len();
+        let free_slots = OPEN_CALLS_MAX - self.calls.len();
         let mut new = Vec::new();
-        let take = async { Some(queue?.lock().await.recv_many(&mut new, room).await) };
+        let take = async { Some(queue?.lock().await.recv_many(&mut new, free_slots).await) };
         let unwritten = self.output.split_at(self.written).1;
         let (mut reader, mut writer) = self.socket.split();
         self.input.reserve(READ_BYTES);
-        // Writing comes after all that adds to the output, so that those messages share it.
+
+        // The write branch comes after the branches that add output, so that their messages are batched into one write.
         tokio::select! {
             biased;
-            Some(count) = take, if room > 0 => {
+            Some(count) = take, if free_slots > 0 => {
                 if count == 0 {
                     self.phase = Phase::Retired;
                 }
@@ -232,7 +239,8 @@ impl Process {
             }
             Some((sent, response)) = self.requests.next() => self.send_reply(sent, &response),
             written = writer.write(unwritten), if !unwritten.is_empty() => {
-                // After an error, the read finds the process's last words and its end.
+                // Discard the output after a write error. The read branch then receives the process's last messages and
+                // the EOF.
                 self.note_written(written.unwrap_or(self.output.len() - self.written));
             }
             read = reader.read_buf(&mut self.input) => match read {
@@ -247,17 +255,19 @@ impl Process {
     fn tick(&mut self) -> Result<(), Failure> {
         self.input.shrink_to(BUFFER_BYTES_KEPT);
         self.output.shrink_to(BUFFER_BYTES_KEPT);
+
         self.silent_ticks += u64::from(self.phase == Phase::Loading || !self.calls.is_empty());
         let has_jobs = self.role.runs_jobs() && !self.calls.is_empty();
         if has_jobs {
             for (&call, open) in &mut self.calls {
-                if std::mem::replace(&mut open.was_over, open.call.reply.is_closed()) {
+                if std::mem::replace(&mut open.was_abandoned, open.call.reply.is_closed()) {
                     wire::write(&mut self.output, &ToEngine::Cancel { call });
                     self.has_cancelled = true;
                 }
             }
             wire::write(&mut self.output, &ToEngine::Ping);
         }
+
         if self.silent_ticks > if has_jobs { JOB_SILENT_TICKS_MAX } else { SILENT_TICKS_MAX } {
             return Err(Failure::Process("its process stopped answering, and was killed".to_owned()));
         }
@@ -280,17 +290,18 @@ impl Process {
         if call.is_stale(now) {
             return call.refuse(CallError::Busy);
         }
-        // Such a job is about to be cancelled.
+
+        // An abandoned job is about to be cancelled, so leave the new job to the replacement process.
         if self.role.runs_jobs() && self.is_replaceable && self.calls.values().any(|open| open.call.reply.is_closed()) {
             self.has_cancelled = true;
             return self.version.requeue(call);
         }
 
-        // Any further open calls are marked already.
+        // Mark the new call and the latest open one as sharing the process. Older open calls are already marked.
         if self.has_cancelled || !self.calls.is_empty() {
             let other = self.calls.last_key_value().map(|(_, open)| &open.call);
             let attempts = other.into_iter().chain([&call]).filter_map(|call| call.work.attempt());
-            attempts.for_each(|attempt| attempt.had_neighbour.store(true, Ordering::Relaxed));
+            attempts.for_each(|attempt| attempt.shared_process.store(true, Ordering::Relaxed));
         }
 
         let by_ms = time::moved_ms();
@@ -302,11 +313,11 @@ impl Process {
         wire::write(&mut self.output, &call.message(self.last_call));
         self.calls.insert(
             self.last_call,
-            Open { call, may_have_written: false, effects: 0, obstacle: None, was_over: false },
+            OpenCall { call, may_have_written: false, effects: 0, obstacle: None, was_abandoned: false },
         );
     }
 
-    fn send_reply(&mut self, Sent { request, call, is_write }: Sent, response: &Response<Bytes>) {
+    fn send_reply(&mut self, NestedRequest { request, call, is_write }: NestedRequest, response: &Response<Bytes>) {
         if let Some(obstacle) = Obstacle::of(response) {
             if self.obstacles.len() == OPEN_CALLS_MAX {
                 self.obstacles.pop_front();
@@ -314,7 +325,7 @@ impl Process {
             self.obstacles.push_back((call, obstacle.clone()));
             if let Some(open) = self.calls.get_mut(&call) {
                 open.note(obstacle);
-                // The outcome of a 504 is unknown.
+                // A refused write had no effect, except after a 504, whose outcome is unknown.
                 open.effects -= u64::from(is_write && open.refusal().is_some_and(|status| status != 504));
             }
         }
@@ -328,9 +339,12 @@ impl Process {
         self.silent_ticks = 0;
         let mut input = std::mem::take(&mut self.input);
         let mut rest = input.as_slice();
-        while let Some(message) = wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX).map_err(|_garbage| broke_protocol())? {
+        while let Some(message) =
+            wire::read(&mut rest, FRAME_TO_NODE_BYTES_MAX).map_err(|_garbage| protocol_violation())?
+        {
             self.handle(message)?;
         }
+
         input.drain(..input.len() - rest.len());
         self.input = input;
         Ok(())
@@ -351,12 +365,12 @@ impl Process {
                 }
             }
             ToNode::Responded { content, .. } if is_loading => {
-                let methods = serde_json::from_slice(content.body).map_err(|_garbage| broke_protocol())?;
+                let methods = serde_json::from_slice(content.body).map_err(|_garbage| protocol_violation())?;
                 self.version.methods.get_or_init(|| methods);
                 self.phase = Phase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
-            ToNode::Stuck { call } => return Err(self.give_up(call)),
+            ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
             ToNode::Returned { call } => {
                 self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
             }
@@ -374,21 +388,21 @@ impl Process {
             ToNode::Request { request, call, method, path, content }
                 if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_REQUESTS_MAX =>
             {
-                let open = self.calls.get_mut(&call).ok_or_else(broke_protocol)?;
-                let sent = Sent { request, call, is_write: method != "GET" };
+                let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
+                let sent = NestedRequest { request, call, is_write: method != "GET" };
                 open.may_have_written |= sent.is_write;
                 open.effects += u64::from(sent.is_write);
                 let response = self.version.request(&open.call, method, path, content);
                 self.requests.push(Box::pin(async move { (sent, response.await) }));
             }
-            ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(broke_protocol()),
+            ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(protocol_violation()),
         }
         Ok(())
     }
 
     /// Ends a call that has not caught the error of a nested request.
     fn fail_by_obstacle(&mut self, call: u64, status: u16) {
-        let shares_error = |open: &&mut Open| open.obstacle.is_none() && status != 500;
+        let shares_error = |open: &&mut OpenCall| open.obstacle.is_none() && status != 500;
         if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).filter(shares_error).zip(self.obstacles.back()) {
             open.note(obstacle.clone());
         }
@@ -396,11 +410,11 @@ impl Process {
     }
 
     fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
-        let open = self.calls.get(&call).filter(|_| self.role != Role::Handlers);
+        let open = if self.role == Role::Handlers { None } else { self.calls.get(&call) };
         let failure =
             Failure::Call(cause, Thrown { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
-        let why = failure.in_one_line(&self.version.package);
-        let refusal = self.calls.get(&call).and_then(Open::refusal);
+        let why = failure.summary_line(&self.version.package);
+        let refusal = self.calls.get(&call).and_then(OpenCall::refusal);
         let error = match (self.role, cause, refusal) {
             (Role::Methods, Cause::Threw, Some(status)) => CallError::Store { status },
             // Another job may hold the memory.
@@ -409,12 +423,12 @@ impl Process {
         };
 
         match cause {
-            // Neither needs a crash report.
+            // A failure that follows a refusal by Ringfort needs no crash report.
             Cause::Status500 if refusal.is_some() => return,
             Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
             Cause::Threw => self.version.note_failure(failure),
-            // After a call that never ended, a promise that later calls need may be stuck too.
+            // A timeout also replaces the process, because a promise that later calls need may be stuck too.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.blame(call, failure),
         }
         self.finish(call, Err(error));
@@ -422,19 +436,23 @@ impl Process {
 
     fn blame(&mut self, call: u64, failure: Failure) {
         let device = self.calls.get(&call).and_then(|open| open.call.sender);
-        if let Some(device) = device.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) {
+        if let Some(device) = device
+            && !matches!(failure, Failure::Call(Cause::OutOfTime, _))
+        {
             self.version.bar(device);
         }
         self.note_broken(failure, Some(call));
     }
 
-    /// The process has ended because of this call. The others get a second try unless they may have written.
-    fn give_up(&mut self, call: u64) -> Failure {
+    /// Handles a process that exited because `call` ignored the interrupt. Its other calls are retried unless they may
+    /// have written.
+    fn handle_stuck_call(&mut self, call: u64) -> Failure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = Failure::Process(why.to_owned());
         if self.phase != Phase::Loading {
             self.blame(call, failure.clone());
         }
+
         self.finish(call, Err(CallError::Failed(why.to_owned())));
         self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
         failure
@@ -448,14 +466,14 @@ impl Process {
     }
 
     async fn cause_of_death(&mut self) -> Failure {
-        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return broke_protocol() };
+        let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return protocol_violation() };
         let Some(signal) = status.signal() else { return Failure::Process(format!("its process ended with {status}")) };
         let how = format!("its process ended by {}", crash::signal_in_words(signal));
         if signal == SIGKILL { Failure::Killed(how) } else { Failure::Process(how) }
     }
 }
 
-fn broke_protocol() -> Failure {
+fn protocol_violation() -> Failure {
     Failure::Process("its process sent an invalid message, and was killed".to_owned())
 }
 

@@ -18,27 +18,27 @@ use ringfort_proto::app::Switch;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcomes;
 
-/// Answers the app's nested requests.
+/// Serves the app's nested requests, which are the API requests that its code makes during a call.
 pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
-/// Marks a request as the app's own. Only code in this process can add it. The caller has the share of the device that has
-/// called the app.
+/// A request extension that marks a request as coming from the app. Only code in this process can add it. The caller
+/// carries the admission share of the device that called the app, so that device's limits apply.
 #[derive(Clone)]
 pub struct Nested(pub Caller);
 
 /// A new failure, with the last lines of the log before it.
 pub(crate) type Unreported = (Arc<Version>, Failure, Vec<Entry>);
 
-/// What outlasts a version.
+/// State and services that outlive a single version of the app.
 pub(crate) struct Shared {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
-    /// `None` while a package is only tried.
+    /// `None` if the code runs without a node, as in a trial load or a test.
     pub(crate) servers: Option<Arc<Servers>>,
     pub(crate) log: Log,
     pub(crate) outcomes: Arc<Outcomes>,
-    /// The app's last word on this node about each of its alarms.
+    /// The state to which the app last set each of its alarms on this node.
     pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
     pub(crate) failures: mpsc::Sender<Unreported>,
     /// The code is a test file of `ringfort app test`.

@@ -20,11 +20,11 @@ use ringfort_runtime::error::NodeError;
 const TOO_LATE: Unfinished = Unfinished::Interrupted("it could not start in time");
 
 pub(super) enum Unfinished {
-    /// Only this costs a try.
+    /// The job itself failed. Only this variant uses up a try.
     Failed(String),
-    /// Ringfort has refused one of its requests.
+    /// Ringfort refused one of the job's requests.
     Refused(String),
-    /// This machine could not run it to its end.
+    /// This machine could not run the job to completion.
     Interrupted(&'static str),
 }
 
@@ -46,7 +46,7 @@ pub(super) fn run_of(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeErro
 }
 
 impl Workers {
-    /// Dropping the future ends the call.
+    /// Runs the queue's export on a job. Dropping the future cancels the call.
     pub(super) async fn call(
         &self,
         queue: &str,
@@ -55,7 +55,7 @@ impl Workers {
         run: &Arc<JobRun>,
         latest_start: Instant,
     ) -> Result<(), Unfinished> {
-        // A job of a new version must not meet the old export.
+        // Wait for a pending version switch, so that a job from the new version does not run on the old export.
         self.host.wait_until_running().await?;
         let Worker { export, timeout_ms, .. } =
             worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(TOO_LATE)?;
@@ -63,7 +63,7 @@ impl Workers {
 
         let json = serde_json::to_string(job).map_err(|error| Unfinished::Failed(error.to_string()))?;
         let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
-        // Other jobs can hold the process up, so it checks the start again.
+        // Other jobs can delay the engine process, so the engine checks the start deadline again.
         let work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
             let start_by = time::system_ms().saturating_add(start_within_ms);
             let input = format!(r#"{{"export":"{export}","start_by":{start_by},"job":{json}}}"#);
@@ -86,7 +86,7 @@ impl Workers {
         let may_be_anothers_fault = match &outcome {
             Ok(Err(CallError::Interrupted | CallError::Unknown)) => !attempt.was_killed.load(Ordering::Relaxed),
             Ok(_) => false,
-            Err(_late) => attempt.had_neighbour.load(Ordering::Relaxed),
+            Err(_late) => attempt.shared_process.load(Ordering::Relaxed),
         };
         if may_be_anothers_fault {
             let expires_ms = job.expires_at.as_deref().filter(|_| job.died_at.is_none()).and_then(time::parse_rfc3339);
@@ -104,7 +104,7 @@ impl Workers {
             }
             (_, Some(refusal)) => Err(Unfinished::Refused(refusal.clone())),
             _ if attempt.was_killed.load(Ordering::Relaxed) => Err(Unfinished::Interrupted("its process was killed")),
-            // It may have called a method that is gone.
+            // The job may have called a method that the new version has removed.
             (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => {
                 Err(Unfinished::Interrupted("the app's version changed while it ran"))
             }

@@ -14,7 +14,7 @@ use ringfort_net::client::full;
 
 #[derive(Args, Debug, Clone)]
 pub struct Object {
-    /// As in app.toml
+    /// The class name in app.toml
     class: String,
     /// The object's id
     id: String,
@@ -26,37 +26,38 @@ pub struct Call {
     object: Object,
     /// The method's name
     method: String,
-    /// Its argument as JSON, such as 7, '"text"' or '{"wh":7}'
+    /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
     #[arg(allow_negative_numbers = true)]
     argument: Option<String>,
-    /// A repeat with this key returns the first result, and does not run
+    /// An idempotency key; a repeated call returns the first result without running the method
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
 }
 
-/// The JSON stays text, because a state can have more depth or odder strings than a parsed tree allows.
-async fn print<T: DeserializeOwned>(answer: Answer, as_json: bool, in_words: impl FnOnce(T)) -> Done {
-    let bytes = answer.bytes().await?;
+/// Prints a response. JSON output is passed through as text, because an object's state can be nested too deeply for
+/// `serde_json::Value`, or contain strings that it rejects.
+async fn print<T: DeserializeOwned>(response: Answer, as_json: bool, print_text: impl FnOnce(T)) -> Done {
+    let bytes = response.bytes().await?;
     let read = serde_json::from_slice(&bytes)
         .map_err(|error| Failure::new(Exit::BadData, format!("the answer is not understood: {error}")))?;
     if as_json {
         output::line(String::from_utf8_lossy(&bytes))
     } else {
-        in_words(read)
+        print_text(read)
     }
     Ok(())
 }
 
 async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: bool) -> Done {
     let body = full(serde_json::to_vec(document).unwrap_or_default());
-    let answer = client.send(Method::POST, path, &[("content-type", "application/json")], body).await?;
-    print(answer, as_json, |MethodResult { result }| output::line(result)).await
+    let response = client.send(Method::POST, path, &[("content-type", "application/json")], body).await?;
+    print(response, as_json, |MethodResult { result }| output::line(result)).await
 }
 
 pub(super) async fn call(client: &Client, Call { object, method, argument, once }: Call, as_json: bool) -> Done {
-    let no_json =
+    let invalid_json =
         |error| Failure::new(Exit::Usage, format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#));
-    let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(no_json)?;
+    let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(invalid_json)?;
     let call = MethodCall { class: object.class, id: object.id, method, argument, once };
     post(client, "/v1/app/call", &call, as_json).await
 }

@@ -1,4 +1,4 @@
-//! Turns an app's directory into a package. If the project has esbuild, that bundles its code.
+//! Turns an app's directory into a package. The code is bundled with esbuild if the project has it installed.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
 
-/// The vendor's sources stay out of the map. Texts stay unescaped, so that reports can find them in the code.
+/// The source map omits the vendor's source text. Non-ASCII characters stay unescaped, so that the redaction of reports
+/// can find string literals in the code.
 const ESBUILD_OPTIONS: [&str; 10] = [
     "--bundle",
     "--format=esm",
@@ -33,7 +34,7 @@ const ESBUILD_OPTIONS: [&str; 10] = [
 ];
 const INLINE_MAP: &str = "\n//# sourceMappingURL=data:application/json";
 
-fn bad(why: impl Into<String>) -> Failure {
+fn bad_data(why: impl Into<String>) -> Failure {
     Failure::new(Exit::BadData, why)
 }
 
@@ -43,13 +44,15 @@ fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 
 pub(super) fn keygen(private: &Path, public: &Path) -> Done {
     if let Some(taken) = [private, public].into_iter().find(|file| file.is_file() || private == public) {
-        return Err(bad(format!("{}: name two files that do not exist yet", taken.display())));
+        return Err(bad_data(format!("{}: name two files that do not exist yet", taken.display())));
     }
+
     let key = SigningKey::from_bytes(&rng::array().map_err(|error| Failure::io("randomness", &error))?);
     user_file::write_new_secret(private, encode_signing_key(&key).as_bytes())
         .map_err(|error| Failure::io(private.display(), &error))?;
     user_file::write(public, encode_verifying_key(&key.verifying_key()).as_bytes(), Privacy::Public)
         .map_err(|error| Failure::io(public.display(), &error))?;
+
     let private = private.display();
     let public = public.display();
     output::note(format_args!(
@@ -62,31 +65,36 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     let bytes = read(file)?;
     let as_text = || parse_signing_key(manifest::text_of("", &bytes).ok()?.trim().as_bytes()).ok();
     let key = parse_signing_key(&bytes).ok().or_else(as_text);
-    key.ok_or_else(|| bad(format!("{} is no private key of `ringfort app keygen`", file.display())))
+    key.ok_or_else(|| bad_data(format!("{} is no private key of `ringfort app keygen`", file.display())))
 }
 
 pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
     let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
-    host::try_loading(&package).await.map_err(bad)?;
+    host::try_loading(&package).await.map_err(bad_data)?;
+
     let Manifest { name, version, .. } = &package.manifest;
     let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
     let to = to.map_or(file_name.clone(), |to| if to.is_dir() { to.join(file_name) } else { to.to_owned() });
     user_file::write(&to, &package.bytes, Privacy::Public).map_err(|error| Failure::io(to.display(), &error))?;
+
     match as_json {
         _ if user_file::is_stdout(&to) => {}
-        true => output::json(
-            &json!({ "file": to.to_string_lossy(), "name": name, "version": version, "sha256": codec::hex(&package.id) }),
-        ),
+        true => output::json(&json!({
+            "file": to.to_string_lossy(),
+            "name": name,
+            "version": version,
+            "sha256": codec::hex(&package.id),
+        })),
         false => output::line(to.display()),
     }
     Ok(())
 }
 
-/// Fails for a package that every cluster would refuse because of its manifest.
+/// Builds the package. Fails if every cluster would refuse its manifest.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad)?;
+    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad_data)?;
     let code = match manifest.main.as_deref().or_else(|| dir.join(CODE).exists().then_some(CODE)) {
-        Some(main) => code_of(dir, main, |why| bad(manifest.wrong(&["main"], why)))?,
+        Some(main) => code_of(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?,
         None => {
             output::note("app.toml names no `main`, and there is no app.js, so this app only sets a site up");
             Entries::new()
@@ -97,8 +105,8 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
 
 /// The app's package with a test file as its code.
 pub(super) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad)?;
-    let code = code_of(dir, file, |why| bad(format!("{file}: {why}")))?;
+    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad_data)?;
+    let code = code_of(dir, file, |why| bad_data(format!("{file}: {why}")))?;
     Ok(assemble(dir, &manifest, code, None)?.with_code_named(file))
 }
 
@@ -112,16 +120,17 @@ fn assemble(
     for (file, path) in manifest.files() {
         entries.insert(
             package::path_of(file),
-            read(&dir.join(file)).map_err(|why| bad(manifest.wrong(&path, why.message)))?,
+            read(&dir.join(file)).map_err(|why| bad_data(manifest.error_at(&path, why.message)))?,
         );
     }
+
     let bytes = package::pack(&entries, key).map_err(|error| Failure::io("packing", &error))?;
-    let package = Package::open(bytes.into(), &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(bad)?;
-    setup::check(&package).map(|()| package).map_err(bad)
+    let package = Package::open(bytes.into(), &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(bad_data)?;
+    setup::check(&package).map(|()| package).map_err(bad_data)
 }
 
-/// The app's own esbuild, or that of its workspace. Anybody can write to a parent such as /tmp, so a parent counts only if it
-/// is a project of the same owner.
+/// Finds esbuild in the app's directory or its workspace. Anybody can write to a parent such as /tmp, so a parent
+/// counts only if it is a workspace with the same owner.
 fn find_esbuild(dir: &Path) -> Option<PathBuf> {
     let owner = dir.metadata().ok()?.uid();
     let is_trusted = |parent: &&Path| {
@@ -138,38 +147,43 @@ fn is_workspace(dir: &Path) -> bool {
     dir.join("pnpm-workspace.yaml").exists() || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
-fn code_of(dir: &Path, main: &str, wrong: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
-    let own = read(&dir.join(main)).map_err(|why| wrong(&why.message))?;
-    let whole = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;
-    let code = match find_esbuild(&whole) {
+fn code_of(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
+    let main_bytes = read(&dir.join(main)).map_err(|why| to_failure(&why.message))?;
+    let absolute_dir = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;
+    let code = match find_esbuild(&absolute_dir) {
         Some(esbuild) => bundle(&esbuild, dir, main)?,
-        None if main.ends_with(".js") || main.ends_with(".mjs") => manifest::text_of(main, &own).map_err(bad)?,
+        None if main.ends_with(".js") || main.ends_with(".mjs") => {
+            manifest::text_of(main, &main_bytes).map_err(bad_data)?
+        }
         None => {
-            return Err(wrong(
-                "TypeScript needs esbuild; run `npm install --save-dev esbuild` in the app's directory, or in its workspace if that has the same owner",
+            return Err(to_failure(
+                "TypeScript needs esbuild; run `npm install --save-dev esbuild` in the app's directory, or in its \
+                 workspace if that has the same owner",
             ));
         }
     };
-    let beside = dir.join(format!("{main}.map"));
+
+    let map_file = dir.join(format!("{main}.map"));
     let (code, map) = match code.rsplit_once(INLINE_MAP) {
         Some((code, map)) => {
             let map = map.split_once(";base64,").and_then(|(_charset, map)| codec::from_base64(map.trim()));
-            (code, Some(map.ok_or_else(|| wrong("its source map is damaged"))?))
+            (code, Some(map.ok_or_else(|| to_failure("its source map is damaged"))?))
         }
-        None => (&*code, beside.exists().then(|| read(&beside)).transpose()?),
+        None => (&*code, map_file.exists().then(|| read(&map_file)).transpose()?),
     };
     Ok([(CODE.to_owned(), code.into())].into_iter().chain(map.map(|map| (SOURCE_MAP.to_owned(), map))).collect())
 }
 
 fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {
-    let ended = Command::new(esbuild).arg(Path::new(".").join(main)).args(ESBUILD_OPTIONS).current_dir(dir).output();
-    let ended = ended.map_err(|error| Failure::io(esbuild.display(), &error))?;
-    let said = String::from_utf8_lossy(&ended.stderr);
-    if !ended.status.success() {
+    let result = Command::new(esbuild).arg(Path::new(".").join(main)).args(ESBUILD_OPTIONS).current_dir(dir).output();
+    let result = result.map_err(|error| Failure::io(esbuild.display(), &error))?;
+    let stderr = String::from_utf8_lossy(&result.stderr);
+    if !result.status.success() {
         let advice = "  Ringfort lacks Node's modules; use a Web API, or a package for browsers.";
-        let lines = said.trim_end().lines().map(|line| if line.contains("--platform=node") { advice } else { line });
-        return Err(bad(format!("esbuild failed:\n{}", Vec::from_iter(lines).join("\n"))));
+        let lines = stderr.trim_end().lines().map(|line| if line.contains("--platform=node") { advice } else { line });
+        return Err(bad_data(format!("esbuild failed:\n{}", Vec::from_iter(lines).join("\n"))));
     }
-    said.lines().for_each(output::note);
-    String::from_utf8(ended.stdout).map_err(|_binary| bad("esbuild wrote no UTF-8 text"))
+
+    stderr.lines().for_each(output::note);
+    String::from_utf8(result.stdout).map_err(|_binary| bad_data("esbuild wrote no UTF-8 text"))
 }

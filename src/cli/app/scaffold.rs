@@ -23,8 +23,9 @@ pub(super) fn write(dir: &Path) -> Done {
     if let Some(taken) = FILES.iter().map(|(file, _)| dir.join(file)).find(|path| path.exists()) {
         return Err(Failure::new(Exit::Usage, format!("{} exists; nothing was written", taken.display())));
     }
-    let whole = std::path::absolute(dir).map_err(failed)?;
-    let name = whole.file_name().unwrap_or_default().to_string_lossy().to_lowercase().replace(' ', "-");
+
+    let absolute_dir = std::path::absolute(dir).map_err(failed)?;
+    let name = absolute_dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase().replace(' ', "-");
     let name = if check_bucket_name(&name).is_ok() { &name } else { "example" };
     for (file, text) in FILES {
         let text = text.replace("name = \"example\"", &format!("name = \"{name}\""));

@@ -21,7 +21,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::time;
 use site::Site;
 
-const ENDINGS: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
+const TEST_FILE_SUFFIXES: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
 
 #[derive(Serialize)]
 struct Report {
@@ -36,7 +36,7 @@ pub(super) async fn run(dir: &Path, filter: &str, as_json: bool) -> Done {
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let stopped = || Err(Failure::new(Exit::TryAgain, "the tests were interrupted"));
 
-    // Dropping the run removes its node.
+    // On a signal, dropping the future removes the temporary node.
     let reports = tokio::select! {
         reports = Box::pin(run_all(dir, filter, as_json)) => reports?,
         _ = interrupt.recv() => return stopped(),
@@ -99,7 +99,7 @@ async fn run_one(dir: &Path, app: &Arc<Package>, file: &Arc<Package>, name: &str
     Ok(result)
 }
 
-/// The paths are relative to `root`, and sorted.
+/// Finds test files recursively. The returned paths are relative to `root`, and sorted.
 fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(root.join(below))? {
@@ -111,7 +111,7 @@ fn find_files(root: &Path, below: &Path) -> io::Result<Vec<PathBuf>> {
 
         if entry.file_type()?.is_dir() {
             found.extend(find_files(root, &below.join(entry.file_name()))?);
-        } else if ENDINGS.iter().any(|ending| name.ends_with(ending)) {
+        } else if TEST_FILE_SUFFIXES.iter().any(|ending| name.ends_with(ending)) {
             found.push(below.join(name));
         }
     }

@@ -1,4 +1,5 @@
-//! `/application/objects`: finds an object by its id, calls it and wakes it. Without an id it lists those that have alarms.
+//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists the objects that have
+//! alarms.
 
 use askama::Template;
 use axum::body::Body;
@@ -51,12 +52,14 @@ async fn render(node: &Node, visit: &Visit, form: Form, called: Result<Option<St
         result: None,
         wrong: String::new(),
     };
+
     let found = match shown.form.text("id") {
         "" => node.objects.raised().await.map(|raised| shown.raised = Some(raised)),
         id => node.objects.view(&visit.caller, shown.form.text("class"), id).await.map(|it| shown.object = Some(it)),
     };
+
     let problem = match called {
-        // The call may have removed the object.
+        // Ignore a failed lookup, because the call may have removed the object.
         Ok(Some(result)) => {
             shown.result = Some(result);
             None
@@ -83,6 +86,7 @@ fn trigger_of(form: &Form) -> Result<Trigger, NodeError> {
     if form.text("do") == "wake" {
         return Ok(Trigger::Wake);
     }
+
     let argument = Some(form.text("argument").trim()).filter(|text| !text.is_empty());
     if let Some(Err(error)) = argument.map(serde_json::from_str::<Json>) {
         return Err(NodeError::Unsuitable(format!("the argument is no JSON ({error}); nothing was changed")));

@@ -1,4 +1,4 @@
-//! The operations behind `prelude/crypto.js`.
+//! The native cryptographic operations that `prelude/crypto.js` calls.
 
 use std::num::NonZeroU32;
 
@@ -13,7 +13,7 @@ use x509_parser::public_key::PublicKey;
 
 use super::{Bytes, Text};
 
-/// The most that `crypto.getRandomValues` gives, and the longest derived key.
+/// The output limit of `crypto.getRandomValues` and of key derivation.
 const OUTPUT_BYTES_MAX: usize = 65_536;
 
 pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
@@ -28,7 +28,11 @@ pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
 }
 
 fn random(length: usize) -> Option<Bytes> {
-    let mut bytes = (length <= OUTPUT_BYTES_MAX).then(|| vec![0; length])?;
+    if length > OUTPUT_BYTES_MAX {
+        return None;
+    }
+
+    let mut bytes = vec![0; length];
     SystemRandom::new().fill(&mut bytes).ok().map(|()| Bytes(bytes))
 }
 
@@ -105,7 +109,11 @@ fn decrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Opti
 }
 
 fn derive(hash: Text, password: Bytes, salt: Bytes, iterations: u32, length: usize) -> Option<Bytes> {
-    let mut key = (length <= OUTPUT_BYTES_MAX).then(|| vec![0; length])?;
+    if length > OUTPUT_BYTES_MAX {
+        return None;
+    }
+
+    let mut key = vec![0; length];
     pbkdf2::derive(algorithms(&hash)?.1, NonZeroU32::new(iterations)?, &salt.0, &password.0, &mut key);
     Some(Bytes(key))
 }

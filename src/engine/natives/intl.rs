@@ -11,7 +11,7 @@ use rquickjs::{Ctx, Function, Object, Result};
 
 use super::Text;
 
-/// Each line is `["NAME",TABLE]`. `prelude/make-locales.js` writes it.
+/// The locale tables that `prelude/make-locales.js` generates. Each line is `["NAME",TABLE]`.
 const TABLES: &str = include_str!("../locales.ndjson");
 
 pub(super) fn add_to(native: &Object<'_>) -> Result<()> {

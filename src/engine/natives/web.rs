@@ -1,4 +1,4 @@
-//! The libraries behind the prelude's URLs and text codecs.
+//! The native functions for the prelude's URL parsing and text codecs.
 
 use encoding_rs::Encoding;
 use rquickjs::function::Func;
@@ -23,7 +23,7 @@ fn encoding(label: &Text) -> Option<&'static Encoding> {
 
 fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
     let (text, has_errors) = encoding(&label)?.decode_without_bom_handling(&bytes.0);
-    (!(is_fatal && has_errors)).then(|| text.into_owned())
+    if is_fatal && has_errors { None } else { Some(text.into_owned()) }
 }
 
 fn parse_url(input: Text, base: Option<Text>) -> Option<String> {
@@ -48,11 +48,11 @@ fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
     Some(parts(url))
 }
 
-/// No part of a URL can contain a line feed.
+/// Joins the URL's components with line feeds, which no component can contain.
 fn parts(mut url: Url) -> String {
     use quirks::{hash, host, hostname, href, origin, password, pathname, port, protocol, search, username};
 
-    // The crate follows an older edition of the standard.
+    // The `url` crate follows an older edition of the URL standard, which did not encode `^` in paths.
     if url.path().contains('^') && !url.cannot_be_a_base() {
         url.set_path(&url.path().replace('^', "%5E"));
     }

@@ -1,4 +1,5 @@
-//! A call of an object on its way to the key's first owner, and its answer. Variants are appended, never reordered.
+//! The request that forwards a stored object's call to the first owner of its key, and the response. Variants are
+//! appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,15 +10,16 @@ pub struct ObjectCall {
     pub class: String,
     pub id: String,
     pub trigger: Trigger,
-    /// The number of the device that has caused it.
+    /// A number that identifies the calling device or, for a timer, the object.
     pub sender: Option<u64>,
 }
 
+/// The result of a successful call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Called {
-    /// JSON.
+    /// The method's return value as JSON.
     pub result: String,
-    /// What the row and the puts count for the device's volume.
+    /// The bytes to charge to the device's volume for the row and the puts.
     pub put_bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! An object is one value of a strong bucket. It is JSON, so queries, exports and backups need nothing special.
+//! The row of a stored object: one value in a strong bucket. It is JSON, so queries, exports and backups need nothing
+//! special.
 
 use std::collections::BTreeSet;
 
@@ -10,47 +11,51 @@ use crate::queue::options::JobOptions;
 
 /// The index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
-/// The alarm of an object whose timer keeps failing. No alarm of a manifest begins so.
+/// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an underscore.
 pub const STUCK: &str = "_stuck";
 const STUCK_AFTER_TRIES: u32 = 4;
-/// An object remembers so many calls with a `once` key, and further recent ones as long as they fit.
+/// An object remembers at least this many calls with a `once` key. It keeps more if they are younger than
+/// [`DONE_RECENT_MS`] and fit into [`DONE_BYTES`].
 const DONE_MIN: usize = 16;
 const DONE_RECENT_MS: u64 = 10 * 60_000;
-/// A longer gap between two such calls counts as this long. Otherwise an outage, a restore or a jump of the clock would
-/// make an object forget the very calls that are about to be repeated.
+/// When the age of a remembered call is computed, each gap between two calls counts as at most this long. Otherwise an
+/// outage, a restore or a clock jump would make an object forget the very calls that are about to be retried.
 const DONE_GAP_MS_MAX: u64 = 2 * 60_000;
 const DONE_BYTES: usize = 64 << 10;
-const DONE_WEIGHT: usize = 40;
+const DONE_OVERHEAD_BYTES: usize = 40;
 /// How long a removed object remembers its calls.
 const DONE_KEPT_MS: u64 = 24 * 3_600_000;
 /// The node that has committed puts gets this time to deliver them.
 const DELIVERY_MS: u64 = 5_000;
 const FIRST_PAUSE_MS: u64 = 1_000;
 const PAUSE_MS_MAX: u64 = 10 * 60_000;
-/// Nothing tells an object that a full group has room again.
+/// The longest back-off after a failed delivery. It is short, because an object is not notified when a full job group
+/// has room again.
 const DELIVERY_PAUSE_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
 
-/// Times are milliseconds since 1970. An unknown field is an error, because writing the row back would drop it.
+/// The stored form of an object. Times are milliseconds since 1970. An unknown field is an error, because writing the
+/// row back would drop it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
-    /// When a node must next look at this row; see [`crate::due`].
+    /// When a node must next process this row; see [`crate::due`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub alarms: BTreeSet<String>,
-    /// The vendor's number for the shape of the state.
+    /// The vendor's version number for the schema of the state.
     pub format: u32,
     /// `None` if the object does not exist.
     pub state: Option<Json>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
-    /// Names the jobs of the next timer, so that they get the same ids if a restore repeats it. Needs format level 3.
+    /// The seed for the ids of the jobs that the next timer enqueues, so that they get the same ids if a restore
+    /// repeats the timer. Needs format level 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<Tag>,
-    /// Committed, and perhaps not delivered.
+    /// The outbox: puts that are committed, but may not have been delivered yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub out: Vec<Put>,
     /// The last calls with a `once` key, the oldest first.
@@ -64,10 +69,10 @@ pub struct Row {
 #[serde(deny_unknown_fields)]
 pub struct Put {
     pub bucket: String,
-    /// Of a job it is the `Idempotency-Key`.
+    /// The key to write or, for a job, its `Idempotency-Key`.
     pub key: String,
     pub value: Value,
-    /// The bucket is a queue.
+    /// Set if the put enqueues a job, in which case `bucket` is a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobOptions>,
 }
@@ -80,6 +85,7 @@ pub enum Value {
     Base64(String),
 }
 
+/// A completed call with a `once` key. A repeat of the call returns the stored result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Done {
@@ -90,7 +96,7 @@ pub struct Done {
 
 impl Done {
     fn bytes(&self) -> usize {
-        DONE_WEIGHT + self.once.len() + self.result.get().len()
+        DONE_OVERHEAD_BYTES + self.once.len() + self.result.get().len()
     }
 }
 
@@ -98,7 +104,7 @@ impl Done {
 #[serde(deny_unknown_fields)]
 pub struct TimerFailure {
     pub at: u64,
-    /// In a row.
+    /// The number of consecutive failures.
     pub tries: u32,
     pub error: String,
 }
@@ -128,23 +134,26 @@ impl Row {
 
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        // serde would take a list too.
-        serde_json::from_slice(bytes).ok().filter(|_| bytes.trim_ascii_start().starts_with(b"{"))
+        // Require a JSON object, because serde would also accept an array for a struct.
+        if !bytes.trim_ascii_start().starts_with(b"{") {
+            return None;
+        }
+        serde_json::from_slice(bytes).ok()
     }
 
-    /// `None` if the key can be deleted.
+    /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         let is_needed = self.state.is_some() || !self.out.is_empty() || !self.done.is_empty();
         is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Whether a clock that was ahead has put a delivery or a retry off.
-    pub(super) fn is_put_off(&self, now_ms: u64) -> bool {
+    /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
+    pub(super) fn is_due_too_late(&self, now_ms: u64) -> bool {
         let waits = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
         waits && self.due.is_some_and(|due| due > now_ms + 2 * PAUSE_MS_MAX)
     }
 
-    /// Sets the fields that follow from the others.
+    /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK`] alarm.
     pub(super) fn settle(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
         self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
         let mut bytes = 0;
@@ -165,13 +174,16 @@ impl Row {
         let retry = self.failure.as_ref().map_or(0, |failure| {
             failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
         });
+
         let due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry));
         // The back-off of a delivery does not delay a timer that has not failed itself.
         let untried = self.wake_at.filter(|at| self.failure.as_ref().is_some_and(|failure| *at > failure.at));
-        // Never in the past, where only a sweep would find it.
+        // `due` is never set in the past, where only a full sweep would find the row.
         self.due = due.into_iter().chain(untried).min().map(|due| due.max(now_ms));
 
         self.alarms.remove(STUCK);
-        self.alarms.extend(self.failure.iter().filter(|it| it.tries >= STUCK_AFTER_TRIES).map(|_| STUCK.to_owned()));
+        if self.failure.as_ref().is_some_and(|failure| failure.tries >= STUCK_AFTER_TRIES) {
+            self.alarms.insert(STUCK.to_owned());
+        }
     }
 }

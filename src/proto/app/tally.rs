@@ -4,10 +4,10 @@ use serde::{Deserialize, Serialize};
 
 const DEATHS_MAX: u64 = 5;
 const FAILURES_MAX: u64 = 10;
-/// One failure in so many calls is tolerated.
+/// A failure rate of up to one in this many calls is tolerated.
 const CALLS_PER_FAILURE: u64 = 50;
 
-/// The senders of some calls. A number stands for a device.
+/// Who sent a set of calls: nobody, exactly one device, or `Others` for several devices or any other caller.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum Senders {
     #[default]
@@ -32,9 +32,10 @@ impl Senders {
 pub struct Tally {
     pub calls: u64,
     pub failures: u64,
-    /// Processes that died or broke a limit.
+    /// The number of processes that died or exceeded a limit.
     pub deaths: u64,
     senders: Senders,
+    /// The senders of the calls that failed or ended a process.
     blamed: Senders,
 }
 
@@ -54,7 +55,7 @@ impl Tally {
         self.blamed.add(device);
     }
 
-    /// Learns whom another node has served and blamed.
+    /// Merges in the senders that another node has served and blamed.
     pub fn add_senders_of(&mut self, other: &Self) {
         self.senders.join(other.senders);
         self.blamed.join(other.blamed);
@@ -69,17 +70,19 @@ impl Tally {
         self.blames_one_device() && self.senders != self.blamed
     }
 
-    /// Why this version is worse than the one `before`, if it is.
+    /// Returns the reason if this version fails and is worse than the previous one, whose counts are `before`.
     #[must_use]
     pub fn verdict(&self, before: &Self) -> Option<String> {
         let Self { calls, failures, deaths, .. } = *self;
-        // Otherwise one device could undo an update, such as the one that shuts it out.
+        // Ignore the failures of a single device. It could otherwise force a rollback, even of the update that locks it
+        // out.
         if self.works_for_all_but_one() {
             return None;
         }
         if deaths >= DEATHS_MAX {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
+
         let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_worse = before.failures < FAILURES_MAX
             || before.works_for_all_but_one()

@@ -1,12 +1,13 @@
-//! One call or timer of an object. Any node may run it, and several may at once: the ETag of the row is the only fence.
+//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so at once: the row's
+//! ETag is the only fence.
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left.
 //! 2. Run the method on a copy of the state. It has no effect but its [`Change`].
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
-//! 4. Deliver the puts, answer, and clear them. If this node dies first, the row is due, and a timer delivers them.
+//! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a timer delivers them.
 //!
-//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog, because
-//! any other call may be the one that makes room.
+//! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog,
+//! because any other call may be the one that makes room.
 //!
 //! A driver may give up at any step. The call has then had no effect, unless a write was in doubt or has succeeded.
 
@@ -24,13 +25,14 @@ use ringfort_base::codec::{self, Blob};
 #[cfg(test)]
 mod tests;
 
-/// All undelivered puts of an object, as JSON. With the state and the remembered results they fit into a value.
+/// The size limit of an object's undelivered puts, as JSON. Together with the state and the remembered results, they
+/// fit into one value.
 const BACKLOG_BYTES_MAX: usize = 576 << 10;
 
 /// Sent between nodes: variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Trigger {
-    /// `argument` is JSON.
+    /// A method call. `argument` is JSON, and `once` is an idempotency key.
     Call { method: String, argument: Option<String>, once: Option<String> },
     /// A node thinks that the row is due.
     Timer,
@@ -38,7 +40,7 @@ pub enum Trigger {
     Wake,
 }
 
-/// The object as a method has left it.
+/// The object's new contents after a method has run, and the method's result.
 #[derive(Debug, Default, Deserialize)]
 pub struct Change {
     pub state: Option<Json>,
@@ -49,18 +51,18 @@ pub struct Change {
     /// A random [`Row::seed`] from the driver, in case the method has set a new timer.
     #[serde(skip)]
     pub seed: Option<Tag>,
-    /// From the driver: how much later it may be, while the clocks disagree.
+    /// How much later the true time may be while the nodes' clocks disagree. The driver sets it.
     #[serde(skip)]
     pub doubt_ms: u64,
 }
 
-/// What the driver does next. Each step has a method of [`Turn`] for its result.
+/// The I/O that the driver must perform next. It passes the result to the matching method of [`Turn`].
 #[derive(Debug)]
 pub enum Step {
     Read,
-    /// The puts of [`Turn::row`].
+    /// Deliver the puts in [`Turn::row`].
     Deliver,
-    /// On [`Turn::row`], with this timer.
+    /// Run the method on [`Turn::row`], with `wake_at` as the object's current timer.
     Run {
         wake_at: Option<u64>,
     },
@@ -85,9 +87,9 @@ pub enum Refusal {
 
 #[derive(Debug)]
 enum Phase {
-    /// Nothing of this turn is written.
+    /// This turn has not written anything yet.
     Preparing,
-    /// With the result of the method.
+    /// The change is being written and its puts delivered. Holds the method's result until then.
     Committing(Json),
     Answered,
 }
@@ -95,7 +97,7 @@ enum Phase {
 #[derive(Debug)]
 pub struct Turn {
     trigger: Trigger,
-    /// Of the code that runs.
+    /// The state format that the running code declares for this class.
     format: u32,
     row: Row,
     etag: Option<String>,
@@ -123,7 +125,7 @@ impl Trigger {
 }
 
 impl Turn {
-    /// Its first step is [`Step::Read`].
+    /// Creates a turn, whose first step is [`Step::Read`].
     #[must_use]
     pub fn new(trigger: Trigger, format: u32) -> Self {
         Self {
@@ -141,7 +143,8 @@ impl Turn {
         }
     }
 
-    /// The call of a job from a full group may add to a backlog, because the backlog may be waiting for that job.
+    /// Sets the job that makes this call. A job from a full group may add to the object's undelivered puts, because
+    /// those may be waiting for that job to finish.
     #[must_use]
     pub fn within(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
@@ -152,23 +155,25 @@ impl Turn {
         &self.row
     }
 
-    /// Ask before each step.
+    /// Takes the response for the caller, once it is ready. The driver calls this before each step.
     pub fn take_answer(&mut self) -> Option<Result<Json, Refusal>> {
         self.answer.take()
     }
 
-    /// Takes the stored value with its ETag.
+    /// Handles the result of [`Step::Read`]: the stored value with its ETag, if the key exists.
     pub fn read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
         self.is_dirty = false;
         self.blocked = None;
         self.restore_pause_ms = None;
+
         let Some(row) = bytes.map_or(Some(Row::default()), Row::decode) else {
             return self.finish(Err(Refusal::Unreadable), now_ms);
         };
         self.row = row;
         self.etag = etag;
-        self.is_dirty = self.row.is_put_off(now_ms);
+
+        self.is_dirty = self.row.is_due_too_late(now_ms);
         if self.trigger == Trigger::Timer && !self.is_dirty {
             if self.row.due.is_none_or(|due| due > now_ms) {
                 return self.finish(Ok(Json::default()), now_ms);
@@ -178,21 +183,22 @@ impl Turn {
         if self.row.out.is_empty() { self.begin(now_ms) } else { Step::Deliver }
     }
 
-    /// Whether a write now only records deliveries or a failure.
+    /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {
         matches!(self.phase, Phase::Answered)
     }
 
-    /// Forgets the puts at these places before [`Self::delivered`] gets a failure. Repeating a job would run it again.
-    pub fn delivered_some(&mut self, places: &BTreeSet<usize>) {
+    /// Removes the delivered puts at these indexes. Call this before [`Self::delivered`], so that a partial failure
+    /// does not deliver them again, which could run a job twice.
+    pub fn delivered_some(&mut self, indexes: &BTreeSet<usize>) {
         let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
-        self.row.out = puts.filter(|(place, _)| !places.contains(place)).map(|(_, put)| put).collect();
-        self.is_dirty |= !places.is_empty();
+        self.row.out = puts.filter(|(index, _)| !indexes.contains(index)).map(|(_, put)| put).collect();
+        self.is_dirty |= !indexes.is_empty();
     }
 
-    /// Call before [`Self::delivered`], with a pause if all remaining puts are for buckets that a restore keeps closed. That
-    /// is no failure of the object, and further puts may queue behind them.
+    /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call this before
+    /// [`Self::delivered`]. Such a wait is not a failure of the object, and further puts may be queued meanwhile.
     pub fn wait_for_restore(&mut self, pause_ms: Option<u64>) {
         self.restore_pause_ms = pause_ms;
     }
@@ -221,10 +227,11 @@ impl Turn {
     }
 
     fn begin(&mut self, now_ms: u64) -> Step {
-        let once = self.trigger.once().filter(|_| !Mutant::ForgetAOnceKey.is_on());
+        let once = if Mutant::ForgetAOnceKey.is_on() { None } else { self.trigger.once() };
         if let Some(done) = self.row.done.iter().find(|done| Some(&done.once) == once.as_ref()) {
             return self.finish(Ok(done.result.clone()), now_ms);
         }
+
         let exists = self.row.state.is_some();
         match self.trigger {
             Trigger::Timer if self.row.wake_at.is_none_or(|at| at > now_ms) => self.finish(Ok(Json::default()), now_ms),
@@ -244,10 +251,13 @@ impl Turn {
             wake_at = None;
             alarms.clear();
         }
+
         if let Err(refusal) = self.check_backlog(&out) {
             return self.fail(refusal, now_ms);
         }
-        if let Some(why) = self.blocked.clone().filter(|_| self.restore_pause_ms.is_none()) {
+        if self.restore_pause_ms.is_none()
+            && let Some(why) = self.blocked.clone()
+        {
             self.note_failure(&Refusal::Undelivered(why), now_ms);
         }
 
@@ -260,16 +270,17 @@ impl Turn {
         if is_call && is_same && out.is_empty() && once.is_none() {
             return self.finish(Ok(result), now_ms);
         }
+
         let mut done = std::mem::take(&mut old.done);
         done.extend(once.map(|once| Done { once, at: now_ms.saturating_add(doubt_ms), result: result.clone() }));
 
         let keeps_timer = is_call && wake_at == old.wake_at;
         let failure = old.failure.take().filter(|_| keeps_timer || self.blocked.is_some());
         let seed = match old.seed.zip(old.wake_at) {
-            Some((own, _)) if keeps_timer => Some(own),
-            Some((own, at)) if self.trigger == Trigger::Timer => {
-                name_jobs(&mut out, &format!("{} {at}", own.0));
-                Some(Tag(checksum::sha256_u64(&[&own.0.to_le_bytes()])))
+            Some((old_seed, _)) if keeps_timer => Some(old_seed),
+            Some((old_seed, at)) if self.trigger == Trigger::Timer => {
+                name_jobs(&mut out, &format!("{} {at}", old_seed.0));
+                Some(Tag(checksum::sha256_u64(&[&old_seed.0.to_le_bytes()])))
             }
             _ => seed,
         };
@@ -284,7 +295,11 @@ impl Turn {
     }
 
     fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
-        let Some(why) = self.blocked.as_ref().filter(|_| !new.is_empty()) else { return Ok(()) };
+        let Some(why) = &self.blocked else { return Ok(()) };
+        if new.is_empty() {
+            return Ok(());
+        }
+
         let waiting = &self.row.out;
         let bytes = serde_json::to_vec(&(waiting, new)).map_or(usize::MAX, |json| json.len());
         let must_wait = |put: &Put| waiting.iter().any(|it| it.bucket == put.bucket && it.group() == put.group());
@@ -298,7 +313,7 @@ impl Turn {
             Some(job) if is_in_same_queue(job) => Err(Refusal::Threw(
                 "the jobs of this queue enqueue more jobs into it than the object can keep".to_owned(),
             )),
-            // The other half is for the jobs that make room.
+            // Half of the limit is reserved for the jobs whose completion lets the backlog drain.
             Some(_) if bytes <= BACKLOG_BYTES_MAX / 2 => Ok(()),
             None if bytes <= BACKLOG_BYTES_MAX / 2 && self.restore_pause_ms.is_some() => Ok(()),
             _ if bytes <= BACKLOG_BYTES_MAX && !new.iter().any(must_wait) => Ok(()),
@@ -348,8 +363,11 @@ impl Turn {
         self.is_dirty = false;
         let due_before = self.row.due;
         self.row.settle(now_ms, self.restore_pause_ms);
-        // Steady calls must not postpone the timer that raises the alarm about a backlog.
-        if let Some(due) = due_before.filter(|_| self.blocked.is_some() && self.trigger != Trigger::Timer) {
+        // A steady stream of calls must not postpone the timer that raises the alarm about a backlog.
+        if let Some(due) = due_before
+            && self.blocked.is_some()
+            && self.trigger != Trigger::Timer
+        {
             self.row.due = self.row.due.min(Some(due.max(now_ms)));
         }
 
@@ -367,11 +385,11 @@ impl Turn {
     }
 }
 
-/// Names jobs after a unique `origin`, so that they keep their ids if a restore repeats it. The content is part of the
-/// name, because a worker would drop a different job under a known id.
+/// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a restore repeats the
+/// turn. The content is hashed too, because a worker would drop a different job that has a known id.
 pub fn name_jobs(puts: &mut [Put], origin: &str) {
-    for (place, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
-        let head = format!("{origin} {place} {}\n", put.bucket);
+    for (index, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
+        let head = format!("{origin} {index} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[head.as_bytes(), put.text().as_bytes()]));
     }
 }

@@ -25,6 +25,7 @@ impl State {
                     self.sections.app = app.into();
                     return Ok(applied);
                 }
+
                 let at_ms = version.at_ms;
                 app.is_on_trial = is_on_trial && app.current().is_some();
                 app.versions.push(*version);
@@ -99,7 +100,9 @@ impl State {
         if servers.len() >= SERVERS_MAX && !servers.contains_key(&name) {
             return Err(Reason::Full.because(format!("an app has at most {SERVERS_MAX} servers")));
         }
-        // Nobody must obtain the secret by pointing the name at a server of their own.
+
+        // Keep the stored secret only for the same URL, so that nobody can obtain it by pointing the name at their own
+        // server.
         if let Some(known) = servers.get(&name).filter(|known| known.url == server.url && server.secret.is_none()) {
             server = known.clone();
         }
@@ -107,7 +110,7 @@ impl State {
         Ok(servers.insert(name, server).map_or(Applied::Made, |_| Applied::Changed))
     }
 
-    /// `None` if the job is gone.
+    /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.
     fn is_job_paused(&self, job: &str) -> Option<bool> {
         match job.strip_prefix(CONSUMER) {
             Some(sink) => {
@@ -117,7 +120,7 @@ impl State {
         }
     }
 
-    /// Returns whether it has worked.
+    /// Pauses or resumes a job. Returns whether that succeeded.
     fn pause_job(&mut self, job: &str, paused: bool, at_ms: u64) -> bool {
         match job.strip_prefix(CONSUMER) {
             Some(sink) => self.apply_to_sinks(SinkCommand::Pause { name: sink.to_owned(), paused }).is_ok(),
@@ -136,11 +139,13 @@ impl State {
         Applied::Made
     }
 
-    /// Puts the last version of `app` in force, together with its jobs.
-    fn switch_app(&mut self, mut app: App, seen: u64, at_ms: u64) -> Result<Applied, Refused> {
-        if seen != self.sections.app.revision {
+    /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes those that it
+    /// declares again.
+    fn switch_app(&mut self, mut app: App, expected_revision: u64, at_ms: u64) -> Result<Applied, Refused> {
+        if expected_revision != self.sections.app.revision {
             return Err(Reason::Conflict.because("the app's version has changed meanwhile; see `ringfort app status`"));
         }
+
         let old_jobs = self.sections.app.current().map(|old| old.jobs.clone()).unwrap_or_default();
         let (jobs, alarms) = app.current().map(|new| (new.jobs.clone(), new.alarms.clone())).unwrap_or_default();
         app.paused.retain(|name| self.is_job_paused(name) == Some(true));
@@ -150,8 +155,9 @@ impl State {
             }
         }
         app.paused.retain(|name| !(jobs.contains(name) && self.pause_job(name, false, at_ms)));
+
         app.alarms.retain(|name, _| alarms.contains(name));
-        app.revision = seen + 1;
+        app.revision = expected_revision + 1;
         self.sections.app = app.into();
         Ok(Applied::Changed)
     }

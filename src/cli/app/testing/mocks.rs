@@ -1,4 +1,5 @@
-//! Stands in for all servers of the app, and lets the test respond to their requests.
+//! An HTTP server that mocks all external servers of the app. It passes each request to the test, which supplies the
+//! response.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -23,7 +24,7 @@ use crate::output::Failure;
 use ringfort_base::codec;
 
 pub(super) struct Mocks {
-    /// A server's name follows as the first segment.
+    /// The base URL. The first path segment after it names the mocked server.
     pub(super) url: String,
     listener: TcpListener,
     arrived: mpsc::Sender<Value>,
@@ -35,10 +36,10 @@ pub(super) struct Mocks {
 #[derive(Deserialize)]
 pub(super) struct MockResponse {
     id: u64,
-    /// 0 for `Response.error()`.
+    /// The HTTP status, or 0 for `Response.error()`, which closes the connection.
     status: u16,
     headers: Vec<(String, String)>,
-    /// Base64.
+    /// The body in base64.
     body: String,
 }
 
@@ -69,7 +70,9 @@ impl Mocks {
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => connections.push(http1::Builder::new().serve_connection(TokioIo::new(stream), service)),
+                    Ok((stream, _)) => {
+                        connections.push(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+                    }
                     Err(error) => return failed(error),
                 },
                 Some(_app_sees_any_error) = connections.next() => {}

@@ -28,7 +28,7 @@ use ringfort_proto::due;
 
 const POLL_EVERY: Duration = Duration::from_millis(25);
 const AHEAD_SECONDS_MAX: u64 = 3660 * 86_400;
-/// The most that a task allows.
+/// The largest value of a task's `late` setting.
 const TASK_LATE: &str = "400d";
 
 pub(super) struct Site {
@@ -57,7 +57,8 @@ impl Site {
             node.owner.tell(Method::PUT, &format!("/v1/app/servers/{server}"), &address).await?;
         }
 
-        // Otherwise the time of day would decide whether a jump of the clock runs a nightly task or misses it.
+        // Let the app's tasks start however late they are. Otherwise the time of day would decide whether a clock jump
+        // runs a nightly task or skips it.
         let Tasks { tasks } = node.owner.get("/v1/tasks").await?;
         for TaskView { name, mut definition, .. } in tasks {
             if definition.call.as_deref().and_then(export_of).is_some() {
@@ -105,7 +106,8 @@ impl Site {
         Ok(json_response(StatusCode::OK, &document))
     }
 
-    /// Returns the clock's whole lead in milliseconds, once the timers that are due have run.
+    /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's total offset in
+    /// milliseconds.
     async fn advance(&self, seconds: u64) -> Result<u64, Failure> {
         let add = |ahead: u64| ahead.checked_add(seconds).filter(|sum| *sum <= AHEAD_SECONDS_MAX);
         let before = self.ahead_seconds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
@@ -143,8 +145,8 @@ async fn forward(client: &Client, path: &str, request: &Request<Bytes>) -> Resul
     let mut response = client.send(request.method().clone(), path, &headers, full(request.body().clone())).await?;
 
     let mut body = Vec::new();
-    while let Some(piece) = response.piece().await? {
-        body.extend_from_slice(&piece);
+    while let Some(chunk) = response.piece().await? {
+        body.extend_from_slice(&chunk);
     }
     Ok(Response::from_parts(response.head.clone(), body.into()))
 }
