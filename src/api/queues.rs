@@ -47,9 +47,9 @@ use ringfort_runtime::telemetry::Operation;
 
 const QUEUE_PARAM: Param = Param::at("/v1/queue/{queue}");
 
-const LEASE_MS: u64 = 60_000;
+const DEFAULT_LEASE_MS: u64 = 60_000;
 
-fn of_workers<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Route {
+fn worker_route<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Route {
     Route::post(path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
 }
 
@@ -58,11 +58,11 @@ pub(crate) fn routes() -> Routes {
         endpoints: vec![
             Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put)
                 .counted_as(Operation::Put)
-                .answered_by(|node, request| directly(put, node, request))
+                .answered_by(|node, request| call_without_router(put, node, request))
                 .touching(Touches::Each)
                 .described(|| {
                     describe_step()
-                        .taking(PUT)
+                        .taking(PUT_PARAMETERS)
                         .body("application/octet-stream", describe::BYTES, json!("open"))
                         .optional()
                         .with(&[
@@ -70,54 +70,55 @@ pub(crate) fn routes() -> Routes {
                             (408, "The body came too slowly", Content::Problem),
                             (
                                 409,
-                                "The bucket is no queue, the Idempotency-Key belongs to another job, or a job has \
-                             filled its own group",
+                                "The bucket is not a queue, the Idempotency-Key belongs to another job, or a job has \
+                                 filled its own group",
                                 Content::Problem,
                             ),
                             (413, "The job is larger than 64 KiB", Content::Problem),
                             (429, "The group is full, or the device has reached a limit", Content::Problem),
                         ])
                 }),
-            of_workers("/v1/queue/{queue}/take", "Take jobs under a lease", take)
-                .answered_by(|node, request| directly(take, node, request))
+            worker_route("/v1/queue/{queue}/take", "Take jobs under a lease", take)
+                .answered_by(|node, request| call_without_router(take, node, request))
                 .described(|| {
-                    describe_step().taking(TAKE).with(&[(
+                    describe_step().taking(TAKE_PARAMETERS).with(&[(
                         200,
                         "The jobs; none if none is ready",
                         Content::json::<Jobs>(),
                     )])
                 })
                 .without_body(),
-            of_workers("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
-                .answered_by(|node, request| directly(report::<JobDone>, node, request))
+            worker_route("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
+                .answered_by(|node, request| call_without_router(report::<JobDone>, node, request))
                 .described(describe_report::<JobDone>),
-            of_workers("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
+            worker_route("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
                 .described(describe_report::<JobFailure>),
-            of_workers("/v1/queue/{queue}/release", "Give a job back, with its try", report::<JobRelease>)
+            worker_route("/v1/queue/{queue}/release", "Release a job without using a try", report::<JobRelease>)
                 .described(describe_report::<JobRelease>),
-            of_workers("/v1/queue/{queue}/extend", "Begin a lease anew", report::<JobExtension>)
+            worker_route("/v1/queue/{queue}/extend", "Renew a lease", report::<JobExtension>)
                 .described(describe_report::<JobExtension>),
         ],
-        in_path: IN_PATH.to_vec(),
+        in_path: PATH_PARAMETERS.to_vec(),
     }
 }
 
-const IN_PATH: &[Parameter] = &[parameter::path("queue", "A bucket of kind `queue`", Form::BUCKET_NAME, "commands")];
+const PATH_PARAMETERS: &[Parameter] =
+    &[parameter::path("queue", "A bucket of kind `queue`", Form::BUCKET_NAME, "commands")];
 const GROUP: Parameter =
-    parameter::query("group", "Its jobs keep their order", Form::TextUpTo(GROUP_NAME_BYTES_MAX), "door-7");
-const PUT: &[Parameter] = &[
+    parameter::query("group", "Jobs of one group keep their order", Form::TextUpTo(GROUP_NAME_BYTES_MAX), "door-7");
+const PUT_PARAMETERS: &[Parameter] = &[
     GROUP,
     parameter::query("delay", "The job waits this long", Form::DURATION, "1s"),
     parameter::query("ttl", "The job dies this long after the put", Form::DURATION, "1m"),
-    parameter::query("tries", "How often it is handed out at most; 5", Form::UpTo(TRIES_MAX as usize), "5"),
-    parameter::query("backoff", "The pause after its first failure, which then doubles; 1s", Form::DURATION, "1s"),
+    parameter::query("tries", "The maximum number of tries; default 5", Form::UpTo(TRIES_MAX as usize), "5"),
+    parameter::query("backoff", "The first retry delay, which then doubles; default 1s", Form::DURATION, "1s"),
     kv::ONCE,
 ];
-const TAKE: &[Parameter] = &[
+const TAKE_PARAMETERS: &[Parameter] = &[
     GROUP,
     parameter::query("wait", "Waits for a job, up to 5m", Form::DURATION, "100ms"),
-    parameter::query("lease", "The job goes to another worker after this time; 60s", Form::DURATION, "60s"),
-    parameter::query("limit", "The most jobs; 1", Form::UpTo(LIMIT_MAX), "1"),
+    parameter::query("lease", "The job goes to another worker after this time; default 60s", Form::DURATION, "60s"),
+    parameter::query("limit", "The maximum number of jobs; default 1", Form::UpTo(LIMIT_MAX), "1"),
 ];
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -136,12 +137,12 @@ pub struct JobRelease {
 #[serde(deny_unknown_fields)]
 pub struct JobFailure {
     pub receipt: String,
-    /// The job keeps its first KiB.
+    /// The error message. Only its first KiB is stored.
     pub error: Option<String>,
-    /// In place of the back-off.
+    /// The delay before the next try, instead of the job's back-off.
     #[schemars(transform = schema::duration)]
     pub delay: Option<String>,
-    /// With false the job is dead at once.
+    /// If false, the job is dead at once, even if it has tries left.
     pub retry: Option<bool>,
 }
 
@@ -149,30 +150,30 @@ pub struct JobFailure {
 #[serde(deny_unknown_fields)]
 pub struct JobExtension {
     pub receipt: String,
-    /// From now; by default as long as before.
+    /// The new length of the lease, counted from now. Defaults to its previous length.
     #[schemars(transform = schema::duration)]
     pub lease: Option<String>,
 }
 
 trait JobReport: DeserializeOwned + JsonSchema {
-    /// With its receipt.
-    fn read(self) -> Result<(String, Report), Problem>;
+    /// Converts the request body into the receipt and the report.
+    fn into_report(self) -> Result<(String, Report), Problem>;
 }
 
 impl JobReport for JobDone {
-    fn read(self) -> Result<(String, Report), Problem> {
+    fn into_report(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Done))
     }
 }
 
 impl JobReport for JobRelease {
-    fn read(self) -> Result<(String, Report), Problem> {
+    fn into_report(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Release))
     }
 }
 
 impl JobReport for JobFailure {
-    fn read(self) -> Result<(String, Report), Problem> {
+    fn into_report(self) -> Result<(String, Report), Problem> {
         let delay_ms = duration_ms("delay", self.delay.as_deref())?;
         Ok((
             self.receipt,
@@ -182,34 +183,34 @@ impl JobReport for JobFailure {
 }
 
 impl JobReport for JobExtension {
-    fn read(self) -> Result<(String, Report), Problem> {
+    fn into_report(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Extend { lease_ms: duration_ms("lease", self.lease.as_deref())? }))
     }
 }
 
-fn with_refusals(described: Described) -> Described {
+fn with_error_responses(described: Described) -> Described {
     described.with(&[
         (400, "The request cannot be read", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
-        (409, "The bucket is no queue", Content::Problem),
+        (409, "The bucket is not a queue", Content::Problem),
         (422, "A parameter or field is out of range", Content::Problem),
         (500, "The stored group is damaged", Content::Problem),
     ])
 }
 
 fn describe_step() -> Described {
-    with_refusals(describe::change())
+    with_error_responses(describe::change())
 }
 
 fn describe_report<R: JobReport>() -> Described {
     describe_step().document::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" })).with(&[
         (204, "A majority has the report on disk", Content::Nothing),
-        (409, "The receipt is no longer valid, or the bucket is no queue", Content::Problem),
+        (409, "The receipt is no longer valid, or the bucket is not a queue", Content::Problem),
     ])
 }
 
 /// Calls a handler without the router.
-fn directly<F: Future<Output: IntoResponse> + Send + 'static>(
+fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
     handler: fn(State<Node>, Extension<Caller>, Request) -> F,
     node: Node,
     mut request: Request,
@@ -218,7 +219,7 @@ fn directly<F: Future<Output: IntoResponse> + Send + 'static>(
     Box::pin(handler(State(node), Extension(caller), request).map(IntoResponse::into_response))
 }
 
-fn name_of(uri: &Uri) -> Result<String, Problem> {
+fn queue_name(uri: &Uri) -> Result<String, Problem> {
     QUEUE_PARAM.of(uri)
 }
 
@@ -228,8 +229,8 @@ async fn put(
     request: Request,
 ) -> Result<Json<JobPut>, Problem> {
     let (parts, body) = request.into_parts();
-    let name = name_of(&parts.uri)?;
-    let query = parameter::parse(&parts.uri, PUT)?;
+    let name = queue_name(&parts.uri)?;
+    let query = parameter::parse(&parts.uri, PUT_PARAMETERS)?;
     let duration = |name| duration_ms(name, query.text(name)?);
     let options = JobOptions {
         group: query.text("group")?.map(str::to_owned),
@@ -244,6 +245,7 @@ async fn put(
             .filter(|share| share.is_of_device())
             .and_then(|share| node.queues.device_tag(share.number().get())),
     };
+
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;
     let content_type = headers::content_type(&parts.headers)?;
     if !coding::split(&content_type).1.is_empty() {
@@ -251,6 +253,7 @@ async fn put(
     }
     headers::check_whole(&parts.headers)?;
     let once = headers::idempotency(&parts.headers, Some(&caller))?;
+
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
@@ -261,7 +264,12 @@ async fn put(
     Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), run).await?))
 }
 
-async fn for_a_worker(node: &Node, caller: &Caller, name: &str, group: Option<&str>) -> Result<Arc<Queue>, Problem> {
+async fn authorize_worker(
+    node: &Node,
+    caller: &Caller,
+    name: &str,
+    group: Option<&str>,
+) -> Result<Arc<Queue>, Problem> {
     check_access(caller, Need::WriteValues, name, group)?;
     let queue = node.queues.named(name).await?;
     check_access(caller, Need::ReadValues, name, group)?;
@@ -274,29 +282,36 @@ async fn take(
     request: Request,
 ) -> Result<Response, Problem> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
-    let name = name_of(&uri)?;
-    let query = parameter::parse(&uri, TAKE)?;
-    let wait = long_poll::wanted(&query, &headers)?.filter(|_| !caller.is_app());
-    let wish = TakeOptions {
+    let name = queue_name(&uri)?;
+    let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
+    let wait = long_poll::wanted(&query, &headers)?;
+    let wait = if caller.is_app() { None } else { wait };
+    let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
-        lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(LEASE_MS),
+        lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
         limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
         wait: wait.unwrap_or_default(),
         began: time::mono(),
         is_for_app: false,
     };
-    let queue = for_a_worker(&node, &caller, &name, wish.group.as_deref()).await?;
-    // Ignoring a `group` in the body would hand out the jobs of others.
+
+    let queue = authorize_worker(&node, &caller, &name, options.group.as_deref()).await?;
+    // Reject a body, because silently ignoring a `group` in it would hand out jobs of other groups.
     if !body::small(body, 16).await.is_ok_and(|sent| matches!(sent.trim_ascii(), b"" | b"{}")) {
         return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
     }
-    let jobs = node.queues.take(&queue, &wish).await?;
-    let answer =
+
+    let jobs = node.queues.take(&queue, &options).await?;
+    let respond =
         |jobs: Vec<_>| (Remark::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response();
-    let Some(wait) = wait.filter(|_| jobs.is_empty()) else { return Ok(answer(jobs)) };
-    Ok(long_poll::answer(&node.clone(), &caller.clone(), answer(jobs), async move {
+    let wait = match wait {
+        Some(wait) if jobs.is_empty() => wait,
+        _ => return Ok(respond(jobs)),
+    };
+
+    Ok(long_poll::answer(&node.clone(), &caller.clone(), respond(jobs), async move {
         let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };
-        Ok(answer(node.queues.wait(&caller, &queue, &wish, end).await?))
+        Ok(respond(node.queues.wait(&caller, &queue, &options, end).await?))
     }))
 }
 
@@ -306,15 +321,17 @@ async fn report<R: JobReport>(
     request: Request,
 ) -> Result<StatusCode, Problem> {
     let (parts, body) = request.into_parts();
-    let name = name_of(&parts.uri)?;
+    let name = queue_name(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
-    // Not `body::document`, which would refuse an error with a NUL in it.
+
+    // `body::document` is not used here, because it would reject an error message that contains a NUL.
     let (receipt, report) =
-        body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?.read()?;
-    let unknown =
+        body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?.into_report()?;
+    let invalid_receipt =
         || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
-    let receipt = Receipt::parse(&receipt).ok_or_else(unknown)?;
-    let queue = for_a_worker(&node, &caller, &name, receipt.id.group()).await?;
+    let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
+
+    let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
     node.queues.charge(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take)).await?;
     node.queues.report(&queue, &receipt, report).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -66,13 +66,13 @@ pub struct Put {
     /// The job dies this long after the put
     #[arg(long, value_name = "DURATION")]
     ttl: Option<String>,
-    /// How often it is handed out at most [default: 5]
+    /// The maximum number of tries [default: 5]
     #[arg(long)]
     tries: Option<String>,
-    /// The pause after its first failure, which then doubles [default: 1s]
+    /// The first retry delay, which then doubles [default: 1s]
     #[arg(long, value_name = "DURATION")]
     backoff: Option<String>,
-    /// A repeat with this key puts no second job
+    /// An idempotency key: repeating the put with it adds no second job
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
     /// The job's content type; by default JSON, text or bytes, whichever fits
@@ -96,14 +96,15 @@ pub struct Selection {
     all: bool,
 }
 
-fn path(queue: &str, rest: &str, parameters: &[(&str, Option<&str>)]) -> String {
+fn path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
     let given = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
-    format!("/v1/queue/{}{rest}?{}", escape(queue.as_bytes()), given.collect::<Vec<_>>().join("&"))
+    format!("/v1/queue/{}{suffix}?{}", escape(queue.as_bytes()), given.collect::<Vec<_>>().join("&"))
 }
 
-/// Not through a parsed tree, which would reorder the fields of a job and round its numbers.
-async fn jobs_in(answer: Answer) -> Result<Jobs, Failure> {
-    serde_json::from_slice(&answer.bytes().await?)
+/// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's fields and round its
+/// numbers.
+async fn parse_jobs(response: Answer) -> Result<Jobs, Failure> {
+    serde_json::from_slice(&response.bytes().await?)
         .map_err(|error| Failure::new(Exit::Internal, format!("the answer is not understood: {error}")))
 }
 
@@ -116,11 +117,11 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
         }
         QueueCommand::Ls { queue, .. } => count(&connect()?, queue.as_deref(), as_json).await,
         QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
-        QueueCommand::Retry(which) => order(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
-        QueueCommand::Drop(which) => order(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
+        QueueCommand::Retry(which) => change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
+        QueueCommand::Drop(which) => change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
         QueueCommand::Cancel { queue, id, group } => {
             let which = Selection { queue: queue.clone(), id: id.clone(), group: group.clone(), all: false };
-            order(&connect()?, &which, ("/cancel", "cancelled"), as_json).await
+            change_jobs(&connect()?, &which, ("/cancel", "cancelled"), as_json).await
         }
     }
 }
@@ -132,8 +133,9 @@ async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
     let body = kv::given(value.as_deref())?;
     let mut headers = vec![("content-type", content_type.as_deref().unwrap_or(type_of(&body)))];
     headers.extend(once.as_deref().map(|once| ("idempotency-key", once)));
-    let answer = client.send(Method::POST, &path, &headers, full(body)).await?.json().await?;
-    output::answer(&answer, as_json, |JobPut { id, duplicate }| {
+
+    let response = client.send(Method::POST, &path, &headers, full(body)).await?.json().await?;
+    output::answer(&response, as_json, |JobPut { id, duplicate }| {
         output::line(id);
         if duplicate {
             output::note("this job was put before");
@@ -142,44 +144,47 @@ async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
 }
 
 async fn count(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
-    let answer = match queue {
+    let response = match queue {
         Some(queue) => json!({ "queues": [client.ask(Method::GET, &path(queue, "", &[])).await?] }),
         None => client.ask(Method::GET, "/v1/queue").await?,
     };
+
     let row = |it: QueueView| {
         let displaced = if it.displaced > 0 { format!(" (and {} displaced)", it.displaced) } else { String::new() };
         let [ready, running, delayed, dead] =
             [it.ready, it.running, it.delayed, it.dead].map(|count| count.to_string());
         [it.name, ready, running, delayed, dead + &displaced, table::text(it.oldest)]
     };
-    let none = "There is no queue. Create one with `ringfort bucket create NAME --kind queue`.";
-    output::answer(&answer, as_json, |QueueList { queues, uncounted }| {
-        let none = if uncounted.is_empty() { none } else { "" };
-        table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, none);
+    let empty_message = "There is no queue. Create one with `ringfort bucket create NAME --kind queue`.";
+    output::answer(&response, as_json, |QueueList { queues, uncounted }| {
+        let empty_message = if uncounted.is_empty() { empty_message } else { "" };
+        table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, empty_message);
     })?;
-    let uncounted = output::read::<QueueList>(&answer)?.uncounted;
+
+    let uncounted = output::read::<QueueList>(&response)?.uncounted;
     let lines: Vec<_> =
         uncounted.iter().map(|(name, why)| format!("queue `{name}` cannot be counted: {why}")).collect();
     if lines.is_empty() { Ok(()) } else { Err(Failure::new(Exit::TryAgain, lines.join("\n"))) }
 }
 
-/// The jobs of a group, or else all dead ones.
+/// Lists the jobs of `group`, or all dead jobs of the queue if `group` is `None`.
 async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) -> Done {
     let mut all = Jobs::default();
     loop {
         let path = path(queue, group.map_or("/dead", |_| "/jobs"), &[("group", group), ("after", all.next.as_deref())]);
-        let page = jobs_in(client.send(Method::GET, &path, &[], full("")).await?).await?;
+        let page = parse_jobs(client.send(Method::GET, &path, &[], full("")).await?).await?;
         all.jobs.extend(page.jobs);
         all.next = page.next;
         if all.next.is_none() {
             break;
         }
     }
+
     let row = |job: JobView| {
         let body = String::from_utf8_lossy(&job.body().unwrap_or_default()).into_owned();
-        let start = body.chars().take(40).chain(body.chars().nth(40).map(|_| '…')).collect();
-        let more = job.cause.map(|cause| format!(": {cause}")).or(job.until.map(|until| format!(" until {until}")));
-        let state = job.state.map(|state| state + &more.unwrap_or_default());
+        let preview = body.chars().take(40).chain(body.chars().nth(40).map(|_| '…')).collect();
+        let detail = job.cause.map(|cause| format!(": {cause}")).or(job.until.map(|until| format!(" until {until}")));
+        let state = job.state.map(|state| state + &detail.unwrap_or_default());
         let tries = format!("{} of {}", job.nth_try, job.tries);
         [
             job.id,
@@ -188,36 +193,38 @@ async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) 
             tries,
             job.put_at,
             table::text(job.expires_at),
-            start,
+            preview,
             table::text(job.error),
         ]
     };
+
     if as_json {
         output::line(serde_json::to_string(&all).unwrap_or_default().replace(['\n', '\r', '\t'], " "));
     } else {
-        let none = group.map_or("No job is dead.", |_| "This group has no job.");
+        let empty_message = group.map_or("No job is dead.", |_| "This group has no job.");
         table::print_table(
             all.jobs,
             ["ID", "GROUP", "STATE", "TRIES", "PUT", "EXPIRES", "JOB", "LAST ERROR"],
             row,
-            none,
+            empty_message,
         );
     }
     Ok(())
 }
 
-async fn order(client: &Client, which: &Selection, (rest, done): (&str, &str), as_json: bool) -> Done {
+async fn change_jobs(client: &Client, which: &Selection, (suffix, verb): (&str, &str), as_json: bool) -> Done {
     let selection = JobSelection { id: which.id.clone(), group: which.group.clone(), all: which.all };
-    let answer = client.tell(Method::POST, &path(&which.queue, rest, &[]), &selection).await?;
-    output::answer(&answer, as_json, |JobsChanged { jobs, .. }| {
-        output::line(format_args!("{jobs} {} {done}", if jobs == 1 { "job" } else { "jobs" }));
+    let response = client.tell(Method::POST, &path(&which.queue, suffix, &[]), &selection).await?;
+    output::answer(&response, as_json, |JobsChanged { jobs, .. }| {
+        output::line(format_args!("{jobs} {} {verb}", if jobs == 1 { "job" } else { "jobs" }));
     })?;
-    match output::read(&answer)? {
+
+    match output::read(&response)? {
         JobsChanged { left: left @ 1.., .. } => {
             Err(Failure::new(Exit::TryAgain, format!("{left} stay dead, because their group is full")))
         }
         JobsChanged { jobs: 0, .. } if which.id.is_some() => {
-            Err(Failure::new(Exit::NoInput, format!("no job with this id can be {done}")))
+            Err(Failure::new(Exit::NoInput, format!("no job with this id can be {verb}")))
         }
         JobsChanged { .. } => Ok(()),
     }

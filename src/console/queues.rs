@@ -1,4 +1,4 @@
-//! `/queues`: the counts of all job queues. The page of one queue is that of its bucket.
+//! `/queues`: the job counts of all queues. A single queue is shown on its bucket's page, by `data::queue`.
 
 use askama::Template;
 use axum::extract::State;

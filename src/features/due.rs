@@ -26,9 +26,9 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::partition::skip_damaged;
 
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
-const PAGE: u32 = 500;
-/// Rows of one bucket that are handled at a time.
-const AT_ONCE: usize = 64;
+const PAGE_ROWS: u32 = 500;
+/// The most rows of one bucket that are handled concurrently.
+const CONCURRENT_ROWS_MAX: usize = 64;
 
 #[derive(Clone)]
 pub struct DueRows {
@@ -36,33 +36,34 @@ pub struct DueRows {
     cluster: Arc<Cluster>,
     store: Arc<DiskStore>,
     keys: Keys,
-    is_row: IsRow,
+    is_row: RowFilter,
 }
 
-/// Tells a key and its value from what somebody else has stored, which would stay due for ever.
-pub type IsRow = fn(&[u8], &[u8]) -> bool;
+/// Checks that a key and value are a row that the handler understands. Any other value with a `due` field is skipped,
+/// because it would stay due for ever.
+pub type RowFilter = fn(&[u8], &[u8]) -> bool;
 
-/// What a search of one bucket keeps between its rounds.
+/// Periodically searches one bucket for due rows, and tracks those that are being handled.
 pub struct Finder {
     rows: DueRows,
     bucket: BucketId,
-    places: Arc<Semaphore>,
-    taken: Arc<Mutex<BTreeSet<IndexKey>>>,
+    permits: Arc<Semaphore>,
+    in_flight: Arc<Mutex<BTreeSet<IndexKey>>>,
     /// When the oldest waiting row became due.
     oldest_ms: Mutex<Option<u64>>,
 }
 
-/// Lets a row be found again, also after a panic.
-struct Taken(Arc<Mutex<BTreeSet<IndexKey>>>, IndexKey);
+/// Removes a row from the in-flight set when dropped, even after a panic, so that it can be handled again.
+struct InFlightGuard(Arc<Mutex<BTreeSet<IndexKey>>>, IndexKey);
 
-impl Drop for Taken {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
 }
 
 impl DueRows {
-    pub fn new(runtime: &Runtime, keys: Keys, is_row: IsRow) -> Self {
+    pub fn new(runtime: &Runtime, keys: Keys, is_row: RowFilter) -> Self {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
@@ -77,38 +78,39 @@ impl DueRows {
         Finder {
             rows: self.clone(),
             bucket,
-            places: Arc::new(Semaphore::new(AT_ONCE)),
-            taken: Arc::default(),
+            permits: Arc::new(Semaphore::new(CONCURRENT_ROWS_MAX)),
+            in_flight: Arc::default(),
             oldest_ms: Mutex::default(),
         }
     }
 
-    /// The search for these times in one field, in the partitions that this node owns.
+    /// Builds an index search for rows whose `field` lies within `times`, in the partitions that this node owns.
     pub(crate) fn search_for(&self, bucket: BucketId, field: &str, times: &RangeInclusive<u64>) -> Option<Search> {
         let view = self.control.view();
         let numbers = view.bucket(bucket)?.numbers;
         let me = self.cluster.who.node;
         let partitions = Partitions::ALL.iter().filter(|it| view.assignment(*it).is_owner(me, numbers)).collect();
+
         let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
         let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
         let index = Index::new(bucket, &due::index_of(field));
         let partitions = self.store.fields().built(&index).common(partitions);
-        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE })
+        Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE_ROWS })
     }
 
-    /// `None` while the index is being built. Blocks.
+    /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the thread.
     pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
         loop {
             match self.store.search(search) {
                 IndexResponse::Found(found) => return Some(found),
-                // Their other owners find those rows.
+                // Skip the partitions that this node cannot search. Their other owners find those rows.
                 IndexResponse::Without(lost) => lost.iter().for_each(|it| search.partitions.remove(it)),
                 IndexResponse::Building(_) | IndexResponse::Progress(..) => return None,
             }
         }
     }
 
-    /// Returns the rows with their times, and the rest of the search. Blocks.
+    /// Reads one page of rows with their due times, and returns the search for the next page. Blocks the thread.
     fn page(&self, mut search: Search) -> Result<Page, NodeError> {
         let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
 
@@ -124,7 +126,9 @@ impl DueRows {
             rows.extend(due_ms.map(|due_ms| (key, due_ms)));
         }
 
-        found.reached.iter().for_each(|reached| search.span.pass(&reached.0));
+        if let Some(reached) = &found.reached {
+            search.span.pass(&reached.0);
+        }
         Ok(Page { rows, rest: found.reached.map(|_| search) })
     }
 }
@@ -140,20 +144,23 @@ impl Finder {
         self.oldest_ms.lock().map_or(0, |oldest_ms| self.rows.cluster.time_ms().saturating_sub(oldest_ms))
     }
 
-    /// Starts `handle` for each row that this node takes, the oldest first. Never returns.
+    /// Spawns `handle` for each due row that this node is responsible for, oldest first. Never returns.
     pub async fn run<F: Future<Output = ()> + Send + 'static>(&self, handle: impl Fn(&IndexKey) -> F + Sync) {
         let cluster = &self.rows.cluster;
         let mut cursor = Cursor::default();
         loop {
             tick::next(SEARCH_EVERY).await;
-            if cluster.time().is_none() || !cluster.is_serving() || self.round(&mut cursor, &handle).await.is_none() {
+            if cluster.time().is_none()
+                || !cluster.is_serving()
+                || self.search_once(&mut cursor, &handle).await.is_none()
+            {
                 cursor = Cursor::default();
             }
         }
     }
 
-    /// `None` if the search broke off.
-    async fn round<F: Future<Output = ()> + Send + 'static>(
+    /// Runs one search, and spawns handlers for its rows. Returns `None` if the search failed before its end.
+    async fn search_once<F: Future<Output = ()> + Send + 'static>(
         &self,
         cursor: &mut Cursor,
         handle: &(impl Fn(&IndexKey) -> F + Sync),
@@ -167,16 +174,17 @@ impl Finder {
                 page.await.inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now")).ok()?;
             rows.retain(|(_, due_ms)| due_ms <= times.end());
             *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
+
             for (key, due_ms) in rows {
                 cursor.hold(due_ms);
                 let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
-                if due::takes(due_ms, *times.end(), is_first_owner) && self.taken.lock().insert(key.clone()) {
+                if due::takes(due_ms, *times.end(), is_first_owner) && self.in_flight.lock().insert(key.clone()) {
                     let work = handle(&key);
-                    let taken = Taken(Arc::clone(&self.taken), key);
-                    let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
+                    let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);
+                    let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
                     worker::spawn_for_request("due row", async move {
                         work.await;
-                        drop((taken, place));
+                        drop((in_flight, permit));
                     });
                 }
             }

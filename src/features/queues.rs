@@ -1,5 +1,6 @@
-//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file puts jobs and takes the reports of workers; `take`
-//! finds jobs for them among the `offers` of the owners; `counts` feeds the console and the alarms; `orders` serves operators.
+//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports.
+//! `take` finds jobs for workers among the owners' `offers`, `counts` feeds the console and the alarms, and `orders`
+//! has the operators' commands.
 
 mod archive;
 mod counts;
@@ -56,7 +57,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 use view::JobPut;
 
-/// The bytes of a row that a device may have rewritten beside its volume.
+/// When a device's request rewrites a row, this many bytes do not count against its write quota.
 pub const FREE_BYTES: usize = 16 << 10;
 
 pub struct Queues {
@@ -72,11 +73,11 @@ pub struct Queues {
     watches: Arc<Watches>,
     indexes: Arc<Indexes>,
     due: DueRows,
-    all: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
-    /// The last count of each queue in the whole cluster.
-    counted: Mutex<BTreeMap<String, Counts>>,
-    /// The queues whose dead jobs the app handles in time. They raise no alarm.
-    handled: Mutex<BTreeSet<String>>,
+    by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
+    /// The latest cluster-wide job counts of each queue.
+    latest_counts: Mutex<BTreeMap<String, Counts>>,
+    /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job alarm.
+    dead_handled_by_app: Mutex<BTreeSet<String>>,
     puts: AtomicU64,
     takes: AtomicU64,
     failures: AtomicU64,
@@ -91,12 +92,12 @@ pub struct Queue {
     id: BucketId,
     offers: tokio::sync::Mutex<offers::Offers>,
     owners: Mutex<Arc<offers::Owners>>,
-    /// Waiting takers line up here, and only the first polls the owners.
-    line: tokio::sync::Mutex<take::Line>,
-    in_line: AtomicUsize,
-    /// Spreads takes over the owners.
-    turn: AtomicU64,
-    /// When a worker last asked this node for a job, by the cluster's time.
+    /// Long-polling takes wait for this lock, and only its holder polls the owners.
+    poller: tokio::sync::Mutex<take::Poller>,
+    waiting_takes: AtomicUsize,
+    /// A round-robin counter that spreads takes over the owners.
+    next_owner: AtomicU64,
+    /// When a worker last polled this node for a job, in cluster time.
     asked_ms: AtomicU64,
     scan: Arc<tokio::sync::Mutex<Option<counts::Scan>>>,
 }
@@ -107,7 +108,7 @@ impl Queue {
     }
 }
 
-/// Groups count as keys. A request without a group needs the whole queue.
+/// Checks the caller's access, treating a group like a key. A request without a group needs access to the whole queue.
 pub fn check_access(caller: &Caller, need: Need, queue: &str, group: Option<&str>) -> Result<(), NodeError> {
     let (target, why) = match group {
         _ if caller.is_app() => (Target::Prefix(b""), "this queue is outside"),
@@ -118,8 +119,8 @@ pub fn check_access(caller: &Caller, need: Need, queue: &str, group: Option<&str
     if caller.reaches(need, queue, target) { Ok(()) } else { Err(caller.out_of_reach(why)) }
 }
 
-/// The advice for a missing bucket would create one of the wrong kind.
-fn of_queue(name: &str, error: NodeError) -> NodeError {
+/// Turns `NoSuchBucket` into `NoSuchQueue`, because the former's message suggests creating a bucket of the wrong kind.
+fn as_queue_error(name: &str, error: NodeError) -> NodeError {
     if matches!(error, NodeError::NoSuchBucket { .. }) {
         NodeError::NoSuchQueue { name: name.to_owned() }
     } else {
@@ -127,8 +128,8 @@ fn of_queue(name: &str, error: NodeError) -> NodeError {
     }
 }
 
-fn unreadable() -> NodeError {
-    NodeError::Corrupt { detail: "a value in this queue is no group of jobs".to_owned() }
+fn corrupt_row_error() -> NodeError {
+    NodeError::Corrupt { detail: "a value in this queue is not a group of jobs".to_owned() }
 }
 
 impl Queues {
@@ -146,9 +147,9 @@ impl Queues {
             keys,
             watches,
             indexes,
-            all: Mutex::default(),
-            counted: Mutex::default(),
-            handled: Mutex::default(),
+            by_id: Mutex::default(),
+            latest_counts: Mutex::default(),
+            dead_handled_by_app: Mutex::default(),
             puts: AtomicU64::new(0),
             takes: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -157,8 +158,9 @@ impl Queues {
         }
     }
 
+    /// Returns the queue with this name. Fails if the bucket is missing or of another kind.
     pub async fn named(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
-        let view = self.control.view_with(name).await.map_err(|error| of_queue(name, error))?;
+        let view = self.control.view_with(name).await.map_err(|error| as_queue_error(name, error))?;
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
@@ -176,29 +178,30 @@ impl Queues {
             id,
             offers: Default::default(),
             owners: Mutex::default(),
-            line: Default::default(),
-            in_line: AtomicUsize::new(0),
-            turn: AtomicU64::new(0),
+            poller: Default::default(),
+            waiting_takes: AtomicUsize::new(0),
+            next_owner: AtomicU64::new(0),
             asked_ms: AtomicU64::new(self.cluster.time_ms()),
             scan: Arc::default(),
         };
-        Arc::clone(self.all.lock().entry(id).or_insert_with(|| Arc::new(new())))
+        Arc::clone(self.by_id.lock().entry(id).or_insert_with(|| Arc::new(new())))
     }
 
-    /// Without those that are being restored.
-    fn open(&self) -> Vec<Arc<Queue>> {
+    /// All queues except those that are being restored.
+    fn open_queues(&self) -> Vec<Arc<Queue>> {
         let view = self.control.view();
         let queues = view.state.visible_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
         queues.filter(|(name, _)| view.check_open(name).is_ok()).map(|(name, it)| self.queue(name, it.id)).collect()
     }
 
+    /// Applies a step to a row through consensus, and turns rejections into errors.
     async fn step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
         self.cluster.wait_for_time().await?;
         match self.keys.strong().step(key, step).await? {
             Reply::Full => Err(NodeError::GroupFull),
             Reply::Stale => Err(NodeError::StaleReceipt),
             Reply::NameReused => Err(Refusal::OpReused.into()),
-            Reply::Unreadable => Err(unreadable()),
+            Reply::Unreadable => Err(corrupt_row_error()),
             reply @ (Reply::Put(_)
             | Reply::Duplicate(_)
             | Reply::Taken(_)
@@ -209,7 +212,8 @@ impl Queues {
         }
     }
 
-    /// Each step rewrites its row, so a large row counts towards a device's volume. The `done` of its own job is always free.
+    /// Charges a large row to the calling device's write quota, because each step rewrites the whole row. `done` is the
+    /// take that is being reported as done; completing a job is always free.
     pub async fn charge(&self, caller: &Caller, queue: &str, key: &str, done: Option<Tag>) -> Result<(), NodeError> {
         let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else { return Ok(()) };
         if caller.is_app() && done.is_none() {
@@ -228,7 +232,8 @@ impl Queues {
         share.admit_write(row.len() - FREE_BYTES)
     }
 
-    /// What a put into this group rewrites beyond the free size. A local replica is exact enough, and saves a round.
+    /// The bytes beyond [`FREE_BYTES`] that a put into this group rewrites. Prefers the local replica, which is
+    /// accurate enough and saves a quorum read.
     pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
         let key = self.named(queue).await?.key(group)?;
         let excess = |value: Option<&Sibling>| {
@@ -248,20 +253,23 @@ impl Queues {
         (self.control.state().level() >= Level::THREE).then_some(Tag(number))
     }
 
-    /// `once` is an idempotency key together with its sender.
+    /// Enqueues a job. `once` is an idempotency key, scoped to its sender. `parent_run` is set if a running job of the
+    /// app makes the put.
     pub async fn put(
         &self,
         queue: &str,
         options: &JobOptions,
         (content_type, body): (String, &[u8]),
         once: Option<&[u8]>,
-        by: Option<&JobRun>,
+        parent_run: Option<&JobRun>,
     ) -> Result<JobPut, NodeError> {
         let queue = self.named(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
         let job = NewJob { name, ..options.job(content_type, body)? };
+
         self.disk.check_space()?;
-        if let Some(ttl_ms) = job.ttl_ms.filter(|_| job.since_ms.is_none())
+        if let Some(ttl_ms) = job.ttl_ms
+            && job.since_ms.is_none()
             && !self.cluster.wait_for_time().await?.can_measure(ttl_ms)
         {
             return Err(NodeError::ClockDisputed);
@@ -272,15 +280,15 @@ impl Queues {
             Some(group) => group.clone(),
             None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
-        let reply = match (by, options.device) {
-            (Some(run), _) => Box::pin(self.put_within(run, &queue, &key, job)).await?,
+        let reply = match (parent_run, options.device) {
+            (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
             (None, Some(device)) => self.step(&queue.key(&key)?, Step::PutByDevice(job, device)).await?,
             (None, None) => self.step(&queue.key(&key)?, Step::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
         self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
-        self.note_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
+        self.record_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
         Ok(JobPut { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
     }
 
@@ -301,79 +309,89 @@ impl Queues {
             Report::Extend { lease_ms } => lease_ms.map_or(Ok(()), options::check_lease)?,
             Report::Done | Report::Release | Report::Save(_) => {}
         }
-        let fails = matches!(report, Report::Fail { .. } | Report::Charge { .. });
-        let releases = matches!(report, Report::Release | Report::Defer { .. });
-        let ends = fails || matches!(report, Report::Done);
+
+        let is_failure = matches!(report, Report::Fail { .. } | Report::Charge { .. });
+        let is_release = matches!(report, Report::Release | Report::Defer { .. });
+        let ends_try = is_failure || matches!(report, Report::Done);
         let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
-        self.releases.fetch_add((releases && reply.is_a_change()).into(), Ordering::Relaxed);
-        self.failures.fetch_add((fails && reply.is_a_change()).into(), Ordering::Relaxed);
-        self.note_outcome(
+
+        self.releases.fetch_add((is_release && reply.is_a_change()).into(), Ordering::Relaxed);
+        self.failures.fetch_add((is_failure && reply.is_a_change()).into(), Ordering::Relaxed);
+        self.record_outcome(
             queue,
             "tries of jobs",
-            if fails { "failed" } else { OK },
-            (ends && reply.is_a_change()).into(),
+            if is_failure { "failed" } else { OK },
+            (ends_try && reply.is_a_change()).into(),
         );
         Ok(())
     }
 
     pub fn set_dead_are_handled(&self, name: &str, are_handled: bool) {
-        let mut handled = self.handled.lock();
-        handled.remove(name);
-        handled.extend(are_handled.then(|| name.to_owned()));
-    }
-
-    fn note_outcome(&self, queue: &Queue, activity: &'static str, result: &'static str, count: u64) {
-        self.outcomes.add(&Outcome::new(activity, ("queue", &queue.name), result), count);
-    }
-
-    /// Stores what time has done to a row.
-    async fn advance(self: Arc<Self>, key: IndexKey) {
-        if self.step(&key, Step::Advance).await.is_ok() {
-            let _else_it_is_found_again = Box::pin(self.tend_dead(&key)).await;
+        let mut dead_handled_by_app = self.dead_handled_by_app.lock();
+        if are_handled {
+            dead_handled_by_app.insert(name.to_owned());
+        } else {
+            dead_handled_by_app.remove(name);
         }
     }
 
-    /// Runs until the node stops. Without a queue it only waits for one.
+    fn record_outcome(&self, queue: &Queue, activity: &'static str, result: &'static str, count: u64) {
+        self.outcomes.add(&Outcome::new(activity, ("queue", &queue.name), result), count);
+    }
+
+    /// Advances a row to the current time, then archives or purges its dead jobs.
+    async fn advance(self: Arc<Self>, key: IndexKey) {
+        if self.step(&key, Step::Advance).await.is_ok() {
+            let _retried_by_next_search = Box::pin(self.archive_or_purge(&key)).await;
+        }
+    }
+
+    /// Handles due rows and counts jobs until the node stops. It is idle while no queue exists.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut control_changes = self.control.moved();
         loop {
-            let open = self.open();
-            self.all.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
-            self.counted.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            let open = self.open_queues();
+            self.by_id.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
+            self.latest_counts.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
+
             let finders: Vec<_> = open.iter().map(|queue| self.due.of(queue.id)).collect();
             let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance(key.clone())));
-            let is_the_same = || self.open().iter().map(|it| it.id).eq(open.iter().map(|it| it.id));
+            let queues_unchanged = || self.open_queues().iter().map(|it| it.id).eq(open.iter().map(|it| it.id));
             tokio::select! {
                 () = self.stopping.begun() => return,
-                () = async { while is_the_same() && moved.changed().await.is_ok() {} } => {}
+                () = async { while queues_unchanged() && control_changes.changed().await.is_ok() {} } => {}
                 _ = join_all(searches), if !open.is_empty() => {}
                 () = Box::pin(self.keep_counting(&open)), if !open.is_empty() => {}
             }
         }
     }
 
-    async fn ask(
+    async fn request_from(
         self: &Arc<Self>,
         node: NodeId,
         queue: BucketId,
         request: QueueRequest,
-        within: Duration,
+        timeout: Duration,
     ) -> QueueResponse {
         if node == self.cluster.who.node {
             return self.answer(queue, request).await;
         }
-        match self.cluster.request(node, Request::Queue(queue, request), within).await {
-            Some(Response::Queue(answer)) => *answer,
+        match self.cluster.request(node, Request::Queue(queue, request), timeout).await {
+            Some(Response::Queue(response)) => *response,
             _ => QueueResponse::NotNow,
         }
     }
 
     /// Handles a request from another node or this one.
     pub async fn answer(self: &Arc<Self>, id: BucketId, request: QueueRequest) -> QueueResponse {
-        let known = self.all.lock().get(&id).cloned();
-        let queue = known.or_else(|| self.open().into_iter().find(|queue| queue.id == id));
-        let Some(queue) = queue.filter(|_| self.cluster.is_serving()) else { return QueueResponse::NotNow };
-        let answer = match request {
+        let known = self.by_id.lock().get(&id).cloned();
+        let queue = known.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
+        let Some(queue) = queue else { return QueueResponse::NotNow };
+        if !self.cluster.is_serving() {
+            return QueueResponse::NotNow;
+        }
+
+        let response = match request {
             QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
             QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
             QueueRequest::Charge { device, bytes } => {
@@ -383,15 +401,16 @@ impl Queues {
                 Ok(QueueResponse::Charged)
             }
             QueueRequest::Count { partitions, is_wanted_now } => {
-                // A longer scan goes on and serves the next request. Without an answer this node would look silent.
+                // Respond before the requester times out, or this node would appear unresponsive. A slower scan
+                // continues in the background, and its result serves the next request.
                 let budget = OPERATION_BUDGET * 4 / 5;
                 let count =
-                    worker::spawn("counting jobs", Arc::clone(self).count_here(queue, partitions, is_wanted_now));
-                let counted = tokio::time::timeout(budget, count).await.ok().and_then(Result::ok);
-                counted.unwrap_or(Err(NodeError::TooSlow { budget })).map(QueueResponse::Counted)
+                    worker::spawn("counting jobs", Arc::clone(self).count_locally(queue, partitions, is_wanted_now));
+                let counts = tokio::time::timeout(budget, count).await.ok().and_then(Result::ok);
+                counts.unwrap_or(Err(NodeError::TooSlow { budget })).map(QueueResponse::Counted)
             }
         };
-        answer
+        response
             .inspect_err(|error| tracing::debug!(%error, "a queue cannot be read here"))
             .unwrap_or(QueueResponse::NotNow)
     }

@@ -1,5 +1,6 @@
-//! Decides where a node looks for due rows, and which of them it takes. A row of a strong bucket is due from the time in
-//! its field `due`. Each node searches its own index of that field, so a find is only advice: a quorum must confirm it.
+//! Decides which time range a node searches for due rows, and which of them it handles. A row of a strong bucket is due
+//! from the time in its field `due`. Each node searches its local index of that field, so a hit is only a hint that a
+//! quorum must confirm.
 
 use std::ops::RangeInclusive;
 
@@ -7,11 +8,12 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field, and of its index.
 pub const FIELD: &str = "due";
-/// Then the first owner may be frozen, or may have missed the write.
+/// Other owners handle a row that is overdue by this long, because its first owner may be frozen or may have missed the
+/// write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
-/// A row reaches the index some time after its `due` was chosen.
+/// Searches overlap by this much, because a row reaches the index some time after its `due` was chosen.
 const LOOK_BACK_MS: u64 = 5_000;
-/// Repair, handoff and imports bring rows that were due long ago.
+/// How often a search starts from time zero, because repair, handoff and imports add rows that were due long ago.
 const SWEEP_EVERY_MS: u64 = 60_000;
 
 #[must_use]
@@ -25,12 +27,14 @@ pub fn index_of(field: &str) -> Definition {
     Definition { field: format!("/{field}"), of_type: Type::Number }
 }
 
+/// Whether this node should handle a row now: the first owner does as soon as it is due, other owners after a delay.
 #[must_use]
 pub fn takes(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
     now_ms.checked_sub(due_ms).is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
-/// Keeps most searches away from the removed entries at the start of the index, which are slow to skip.
+/// Where the next search starts. It lets most searches avoid the tombstones at the start of the index, which are slow
+/// to skip.
 #[derive(Debug, Default)]
 pub struct Cursor {
     from_ms: u64,
@@ -38,7 +42,7 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// The times that the next search covers.
+    /// Returns the time range for the next search, and moves the cursor forward.
     pub fn advance(&mut self, now_ms: u64) -> RangeInclusive<u64> {
         if now_ms.abs_diff(self.swept_ms) >= SWEEP_EVERY_MS {
             *self = Self { from_ms: 0, swept_ms: now_ms };
@@ -47,7 +51,7 @@ impl Cursor {
         std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
     }
 
-    /// The next search must cover this time again.
+    /// Holds the cursor back, so that the next search covers `due_ms` again.
     pub fn hold(&mut self, due_ms: u64) {
         self.from_ms = self.from_ms.min(due_ms);
     }

@@ -1,4 +1,5 @@
-//! The page of a queue, in place of that of keys: its counts, its dead jobs or the jobs of one group, and a form for a new job.
+//! The bucket page of a queue. Instead of keys it shows the job counts, either the dead jobs or the jobs of one group,
+//! and a form for a new job.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -25,10 +26,10 @@ use ringfort_runtime::error::NodeError;
 pub const PUT: &str = "/data/{bucket}/put-job";
 pub const ORDER: &str = "/data/{bucket}/jobs";
 
-/// A page lists whole groups, so it asks for fewer until they have about this many dead jobs.
-const JOBS_ABOUT: usize = 40;
+/// The target number of dead jobs per page. A page lists whole groups, so it requests fewer groups until it fits.
+const PAGE_JOBS_TARGET: usize = 40;
 
-const DONE: &[(&str, &str)] = &[
+const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("made", "The queue is made."),
     ("put", "The job is in the queue."),
     ("retry", "Retried. A job that fails again returns here."),
@@ -43,19 +44,22 @@ pub(crate) struct QueuePage {
     bucket: String,
     url: String,
     counts: QueueView,
-    /// Empty on the page of dead jobs.
+    /// The group whose jobs are listed, or empty if the page lists dead jobs.
     group: String,
     jobs: Vec<JobView>,
     first: Option<String>,
     next: Option<String>,
+    /// The success message to display, or empty.
     done: &'static str,
+    /// The error message to display.
     wrong: Option<String>,
-    /// The fields of a refused job.
+    /// The submitted fields, to refill the form after an error.
     typed: Form,
-    /// Keeps a form that is sent twice from putting two jobs.
+    /// An idempotency key, so that submitting the form twice puts only one job.
     once: String,
 }
 
+/// Whether the bucket is a queue.
 pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Queue)
 }
@@ -63,9 +67,9 @@ pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
 /// `GET /data/{bucket}` of a queue.
 pub async fn show(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answer {
     let query = Query::parse(uri, &["group", "after", "done"])?;
-    let read =
+    let loaded =
         QueuePage::read(node, visit, bucket, query.text("group")?.unwrap_or_default(), query.text("after")?).await?;
-    page::render(&QueuePage { done: page::done_of(&query, DONE)?, ..read })
+    page::render(&QueuePage { done: page::done_of(&query, SUCCESS_MESSAGES)?, ..loaded })
 }
 
 impl QueuePage {
@@ -78,16 +82,18 @@ impl QueuePage {
     ) -> Result<Self, NodeError> {
         let url = data::bucket_url(&bucket);
         let queue = node.queues.named(&bucket).await?;
-        let mut groups = JOBS_ABOUT;
+
+        let mut groups = PAGE_JOBS_TARGET;
         let found = loop {
             if !group.is_empty() {
                 break node.queues.jobs_of(&queue, group).await?;
             }
             match node.queues.dead(&queue, after, groups).await? {
-                found if found.jobs.len() <= JOBS_ABOUT || groups == 1 => break found,
-                found => groups = (groups * JOBS_ABOUT / found.jobs.len()).max(1),
+                found if found.jobs.len() <= PAGE_JOBS_TARGET || groups == 1 => break found,
+                found => groups = (groups * PAGE_JOBS_TARGET / found.jobs.len()).max(1),
             }
         };
+
         Ok(Self {
             page: Page::new(node, visit, Section::Data, &bucket),
             counts: node.queues.view(&queue).await?,
@@ -104,11 +110,12 @@ impl QueuePage {
         })
     }
 
+    /// A short preview of the job's body.
     pub(crate) fn start_of(job: &JobView) -> String {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
-    /// On one line, because a command's error can have hundreds.
+    /// The job's last error on a single line, because a command's error output can have hundreds of lines.
     pub(crate) fn error_of(job: &JobView) -> String {
         let words: Vec<_> = job.error.as_deref().unwrap_or("None").split_whitespace().collect();
         words.join(" ").replace(char::is_control, "")
@@ -126,19 +133,20 @@ impl QueuePage {
     }
 }
 
-/// Goes back to the page of a group or of the dead jobs, or shows the problem.
-async fn answer(node: &Node, visit: &Visit, bucket: String, typed: Form, ended: Result<&str, Problem>) -> Answer {
-    match ended {
+/// On success, redirects to the page of the group or of the dead jobs. On failure, renders the page with the error.
+async fn respond(node: &Node, visit: &Visit, bucket: String, typed: Form, outcome: Result<&str, Problem>) -> Answer {
+    match outcome {
         Ok(done) => {
             let group = data::escape(typed.text("group").as_bytes());
             Ok(page::see_other(&format!("{}?group={group}&done={done}", data::bucket_url(&bucket))))
         }
         Err(problem) => {
-            let read = QueuePage::read(node, visit, bucket, "", None).await.map_err(|_also| problem.clone())?;
-            let once = Some(typed.text("once")).filter(|once| !once.is_empty()).map_or(read.once, str::to_owned);
+            let loaded =
+                QueuePage::read(node, visit, bucket, "", None).await.map_err(|_second_error| problem.clone())?;
+            let once = Some(typed.text("once")).filter(|once| !once.is_empty()).map_or(loaded.once, str::to_owned);
             page::render_refused(
                 &problem,
-                &QueuePage { wrong: Some(show::sentence(&problem.detail)), typed, once, ..read },
+                &QueuePage { wrong: Some(show::sentence(&problem.detail)), typed, once, ..loaded },
             )
         }
     }
@@ -148,19 +156,21 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, 8 * JOB_BYTES_MAX).await?;
-    let given = |name| Some(form.text(name)).filter(|text| !text.trim().is_empty());
-    let duration = |name| duration_ms(name, given(name).map(str::trim));
+    let non_empty = |name| Some(form.text(name)).filter(|text| !text.trim().is_empty());
+    let duration = |name| duration_ms(name, non_empty(name).map(str::trim));
+
     let put = async {
-        let no_number = |_| Problem::unprocessable("out_of_range", "tries: give a number; nothing was changed");
+        let not_a_number = |_| Problem::unprocessable("out_of_range", "tries: give a number; nothing was changed");
         let options = JobOptions {
-            group: given("group").map(str::to_owned),
+            group: non_empty("group").map(str::to_owned),
             delay: duration("delay")?,
             ttl: duration("ttl")?,
-            tries: given("tries").map(|tries| tries.trim().parse()).transpose().map_err(no_number)?,
+            tries: non_empty("tries").map(|tries| tries.trim().parse()).transpose().map_err(not_a_number)?,
             ..JobOptions::default()
         };
+
         let value = form.text("value").replace("\r\n", "\n");
-        let once = given("once").map(|once| format!("console {once} {options:?} {value}"));
+        let once = non_empty("once").map(|once| format!("console {once} {options:?} {value}"));
         let put = node
             .queues
             .put(
@@ -176,22 +186,26 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
         }
         Ok("put")
     };
-    let ended = Box::pin(put).await;
-    Box::pin(answer(&node, &visit, bucket, form, ended)).await
+
+    let outcome = Box::pin(put).await;
+    Box::pin(respond(&node, &visit, bucket, form, outcome)).await
 }
 
-/// The name of the pressed button is the order, and its value a job's id or `all`.
+/// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value is a job id or
+/// `all`.
 pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
+
     let orders = [("retry", Order::Retry), ("drop", Order::Drop), ("cancel", Order::Cancel)];
     let pressed = orders.into_iter().find(|(name, _)| !form.text(name).is_empty());
     let refusal = |why| Problem::unprocessable("unsuitable", why);
     let (name, order) = pressed.ok_or_else(|| refusal("choose a job first"))?;
     let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
     let selection = JobSelection { all: id.is_none(), id, group: None };
-    let ended = match Box::pin(node.queues.order(&visit.caller, &bucket, order, selection)).await {
+
+    let outcome = match Box::pin(node.queues.order(&visit.caller, &bucket, order, selection)).await {
         Ok(JobsChanged { left: 1.., .. }) => Err(refusal("some jobs stay dead, because their group is full")),
         Ok(JobsChanged { jobs: 0, .. }) => {
             Err(refusal("the job has changed since this page was loaded; nothing was done"))
@@ -199,5 +213,5 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
         Ok(_) => Ok(name),
         Err(error) => Err(error.into()),
     };
-    Box::pin(answer(&node, &visit, bucket, form, ended)).await
+    Box::pin(respond(&node, &visit, bucket, form, outcome)).await
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::try_join_all;
 
 use super::orders::{JobsChanged, row_of};
-use super::{Queue, Queues, unreadable};
+use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::codec::Blob;
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::causal::Dot;
@@ -22,26 +22,26 @@ use ringfort_proto::queue::step::{Order, Reply, Step, Which};
 use ringfort_proto::queue::{GROUP_JOBS_MAX, NO_GROUP, archive};
 use ringfort_runtime::error::NodeError;
 
-/// Rows that are written at a time.
-const AT_ONCE: usize = 32;
-const PAGE: usize = 256;
+/// The most archive rows that are written concurrently.
+const CONCURRENT_COPIES_MAX: usize = 32;
+const PAGE_ROWS: usize = 256;
 
-pub(super) struct Archived {
+pub(super) struct ArchivedJob {
     key: IndexKey,
     version: Dot,
     job: Job,
 }
 
-impl Archived {
+impl ArchivedJob {
     fn of(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
         Ok(row_of(value)?.dead.pop().zip(value).map(|(job, value)| Self { key, version: value.dot, job }))
     }
 }
 
 impl Queues {
-    /// Archives the overflow of a group, or deletes an archived job after its retention.
-    pub(super) async fn tend_dead(&self, key: &IndexKey) -> Result<(), NodeError> {
-        let name = str::from_utf8(key.user_key()).map_err(|_no_text| unreadable())?;
+    /// Archives the excess dead jobs of a group. If `key` is an archived job, deletes it once its retention has ended.
+    pub(super) async fn archive_or_purge(&self, key: &IndexKey) -> Result<(), NodeError> {
+        let name = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
         if name.starts_with(NO_GROUP) && archive::group_of(name).is_none() {
             return Ok(());
         }
@@ -49,37 +49,39 @@ impl Queues {
         let row = row_of(value.as_ref())?;
 
         if self.has_outlived_retention(key, &row)
-            && let Some(archived) = Archived::of(key.clone(), value.as_ref())?
+            && let Some(archived) = ArchivedJob::of(key.clone(), value.as_ref())?
         {
             self.purged.fetch_add(self.delete_archived(&archived).await?.into(), Ordering::Relaxed);
         }
 
-        for jobs in row.overflow().chunks(AT_ONCE) {
+        for jobs in row.overflow().chunks(CONCURRENT_COPIES_MAX) {
             try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
             self.step(key, Step::Evict(jobs.iter().map(Job::fingerprint).collect())).await?;
         }
         Ok(())
     }
 
-    /// Both the cluster's time and the recent history of this node's clock must say so.
+    /// Whether the row is an archived job whose retention has ended. Both the cluster time and the recent history of
+    /// this node's clock must agree, so that a clock jump deletes nothing early.
     pub(super) fn has_outlived_retention(&self, key: &IndexKey, row: &Row) -> bool {
-        let Some(died_ms) = row.died.filter(|_| key.user_key().starts_with(archive::PREFIX.as_bytes())) else {
+        if !key.user_key().starts_with(archive::PREFIX.as_bytes()) {
             return false;
-        };
+        }
+        let Some(died_ms) = row.died else { return false };
         archive::has_expired(died_ms, self.cluster.time_ms().min(self.clock.time_to_remove().now_ms(died_ms)))
     }
 
-    /// Like a report, this goes on below the disk's reserve.
+    /// Copies a dead job to the archive. Like a worker's report, this write is allowed when disk space is low.
     async fn copy_to_archive(&self, from: &IndexKey, group: &str, job: &Job) -> Result<(), NodeError> {
         let key = Key::new(archive::key_of(&JobId { job: job.id, key: group.to_owned() }).into())?;
-        let body = Blob(archive::row_of(job.clone()).encode().ok_or_else(unreadable)?.into());
+        let body = Blob(archive::row_of(job.clone()).encode().ok_or_else(corrupt_row_error)?.into());
         let action = Action::Put { content_type: JSON.to_owned(), body, ttl_ms: None };
         let write = Operation::Write { action, condition: Condition::None, name: None };
         self.keys.strong().write(&IndexKey::new(from.bucket(), &key), write).await.map(drop)
     }
 
     /// Returns false if the row has changed, as when its job was retried and has died again.
-    async fn delete_archived(&self, archived: &Archived) -> Result<bool, NodeError> {
+    async fn delete_archived(&self, archived: &ArchivedJob) -> Result<bool, NodeError> {
         let condition = Condition::Matches(vec![etag(archived.version)]);
         let delete = Operation::Write { action: Action::Delete, condition, name: None };
         match self.keys.strong().write(&archived.key, delete).await {
@@ -88,13 +90,13 @@ impl Queues {
         }
     }
 
-    pub(super) async fn archived(&self, queue: &Queue, id: &JobId) -> Result<Option<Archived>, NodeError> {
+    pub(super) async fn archived(&self, queue: &Queue, id: &JobId) -> Result<Option<ArchivedJob>, NodeError> {
         if id.group().is_none() {
             return Ok(None);
         }
         let key = queue.key(&archive::key_of(id))?;
         let value = self.keys.strong().read(&key).await?;
-        Archived::of(key, value.as_ref())
+        ArchivedJob::of(key, value.as_ref())
     }
 
     /// Visits each archived job below `prefix` with its group, until `visit` returns false.
@@ -103,12 +105,12 @@ impl Queues {
         queue: &Queue,
         prefix: String,
         after: Vec<u8>,
-        visit: &mut (dyn FnMut(&str, Archived) -> bool + Send),
+        visit: &mut (dyn FnMut(&str, ArchivedJob) -> bool + Send),
     ) -> Result<(), NodeError> {
         let mut outcome = Ok(());
-        let each = |key: &[u8], object: &Object| {
+        let visit_row = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
-            match queue.key(&key).and_then(|key| Archived::of(key, object.live(0).next())) {
+            match queue.key(&key).and_then(|key| ArchivedJob::of(key, object.live(0).next())) {
                 Ok(found) => archive::group_of(&key).zip(found).is_none_or(|(group, found)| visit(group, found)),
                 Err(error) => {
                     outcome = Err(error);
@@ -117,22 +119,22 @@ impl Queues {
             }
         };
         self.keys
-            .visit_objects(queue.id, Range { prefix: prefix.into(), after, way: Way::Forward }, PAGE, each)
+            .visit_objects(queue.id, Range { prefix: prefix.into(), after, way: Way::Forward }, PAGE_ROWS, visit_row)
             .await?;
         outcome
     }
 
     pub(super) async fn groups_in_archive(&self, queue: &Queue) -> Result<BTreeSet<String>, NodeError> {
         let mut groups = BTreeSet::new();
-        let mut note = |group: &str, _| {
+        let mut collect = |group: &str, _| {
             groups.insert(group.to_owned());
             true
         };
-        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut note).await?;
+        self.visit_archive(queue, archive::PREFIX.to_owned(), Vec::new(), &mut collect).await?;
         Ok(groups)
     }
 
-    /// Carries out an order for one key, together with its jobs in the archive.
+    /// Applies an [`Order`] to the row at `key` and to that group's archived jobs.
     pub(super) async fn order_with_archive(
         &self,
         queue: &Queue,
@@ -152,7 +154,7 @@ impl Queues {
     }
 
     async fn order_one(&self, queue: &Queue, id: &JobId, order: Order) -> Result<JobsChanged, NodeError> {
-        // The row comes first, so that a job which moves meanwhile is not missed.
+        // Try the group's row first, so that a job which is archived concurrently is not missed.
         let mut changed = self.order_step(queue, &id.key, Step::Order(order, Which::One(id.job))).await?;
         let Some(archived) = self.archived(queue, id).await? else { return Ok(changed) };
 
@@ -177,29 +179,31 @@ impl Queues {
         let mut after = Vec::new();
         loop {
             let mut page = Vec::new();
-            let mut collect = |of: &str, archived| {
-                page.extend((of == group).then_some(archived));
-                page.len() < PAGE
+            let mut collect = |job_group: &str, archived| {
+                if job_group == group {
+                    page.push(archived);
+                }
+                page.len() < PAGE_ROWS
             };
             self.visit_archive(queue, archive::prefix_of(group), after, &mut collect).await?;
 
             let deleted = try_join_all(page.iter().map(|archived| self.delete_archived(archived))).await?;
             dropped += deleted.into_iter().filter(|is_deleted| *is_deleted).count();
-            let Some(last) = page.get(PAGE - 1) else { return Ok(dropped) };
+            let Some(last) = page.get(PAGE_ROWS - 1) else { return Ok(dropped) };
             after = last.key.user_key().to_vec();
         }
     }
 
     /// Retries as many dead jobs as fit into the group, in the order of their puts.
     async fn retry_group(&self, queue: &Queue, group: &str) -> Result<JobsChanged, NodeError> {
-        // Jobs that move during the retry would lose their order.
+        // Finish archiving first, because jobs that are archived during the retry would lose their order.
         let key = queue.key(group)?;
-        self.tend_dead(&key).await?;
+        self.archive_or_purge(&key).await?;
 
         let mut oldest = BTreeMap::new();
         let mut dead = 0;
-        let mut collect = |of: &str, archived: Archived| {
-            if of == group {
+        let mut collect = |job_group: &str, archived: ArchivedJob| {
+            if job_group == group {
                 dead += 1;
                 oldest.insert((archived.job.put, archived.job.place, archived.job.id), Some(archived));
             }
@@ -212,6 +216,7 @@ impl Queues {
         if oldest.is_empty() {
             return self.order_step(queue, group, Step::Order(Order::Retry, Which::All)).await;
         }
+
         for job in row_of(self.keys.strong().read(&key).await?.as_ref())?.dead {
             dead += usize::from(oldest.entry((job.put, job.place, job.id)).or_default().is_none());
         }

@@ -1,5 +1,6 @@
-//! Counts the jobs of each queue, for the console, the alarms, the metrics and the bundle. Each node reads the partitions whose
-//! first live owner it is, if they have changed. A counter would need a second key in every step.
+//! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node scans the partitions
+//! for which it is the first live owner, skipping unchanged ones. A stored counter would make every step write a second
+//! key.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -32,28 +33,30 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
 const COUNT_EVERY: Duration = Duration::from_secs(5);
-/// A scan serves for so many times its duration: for a person who looks, and for the alarms.
-const KEPT_FOR: [u32; 2] = [5, 100];
-/// A person always gets a new count if it takes less than this.
-const QUICK: Duration = Duration::from_millis(200);
-/// Twice the longest wait of a take.
+/// A scan's result is cached for a multiple of the scan's duration: the first factor applies to interactive requests,
+/// the second to background counts for alarms.
+const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
+/// An interactive request bypasses the cache if the last scan took no longer than this.
+const FAST_SCAN: Duration = Duration::from_millis(200);
+/// A queue that no worker has polled for this long is unattended. This is twice the maximum wait of a take.
 const UNATTENDED_MS: u64 = 10 * 60_000;
-/// Rows that one scan hands to [`Queues::advance`].
-const ADVANCED_MAX: usize = 10_000;
+/// The most rows that one scan passes to [`Queues::advance`].
+const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
-/// An unchanged partition is read again after this time, for dead jobs whose retention has ended.
+/// An unchanged partition is rescanned after this time, to find dead jobs whose retention has ended.
 const UNCHANGED_MS_MAX: u64 = 3_600_000;
 
 /// The counts of one partition.
-struct Counted {
+struct PartitionCounts {
     counts: Counts,
-    /// They hold while the partition has this Merkle root, and the cluster's time is in this range.
+    /// The counts are valid while the partition has this Merkle root and the cluster time is within `valid_ms`.
     root: Option<u64>,
     valid_ms: Range<u64>,
 }
 
+/// The cached result of this node's latest scan of a queue.
 pub(super) struct Scan {
-    parts: BTreeMap<PartitionId, Counted>,
+    by_partition: BTreeMap<PartitionId, PartitionCounts>,
     partitions: Partitions,
     counts: Counts,
     ended: Instant,
@@ -61,11 +64,12 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    fn serves(&self, partitions: Partitions, is_wanted_now: bool) -> bool {
-        let [for_a_person, for_alarms] = KEPT_FOR.map(|times| self.ended.elapsed() < self.took * times);
+    fn is_reusable(&self, partitions: Partitions, is_wanted_now: bool) -> bool {
+        let [fresh_for_users, fresh_for_alarms] =
+            CACHE_TTL_FACTORS.map(|factor| self.ended.elapsed() < self.took * factor);
         let is_recent = self.ended.elapsed() < COUNT_EVERY / 2;
         self.partitions == partitions
-            && if is_wanted_now { for_a_person && self.took > QUICK } else { for_alarms || is_recent }
+            && if is_wanted_now { fresh_for_users && self.took > FAST_SCAN } else { fresh_for_alarms || is_recent }
     }
 }
 
@@ -76,7 +80,7 @@ impl Queues {
 
     pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> QueueList {
         let mut list = QueueList::default();
-        let mut queues = self.open();
+        let mut queues = self.open_queues();
         queues.retain(|queue| is_wanted(&queue.name));
         for queue in queues {
             match self.view(&queue).await {
@@ -91,7 +95,7 @@ impl Queues {
         loop {
             tick::next(COUNT_EVERY).await;
             for queue in queues {
-                let _else_the_last_count_stays = self.count(queue, false).await;
+                let _failure_keeps_last_count = self.count(queue, false).await;
             }
         }
     }
@@ -99,32 +103,39 @@ impl Queues {
     async fn count(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
-        let led = |node| owners.leads.get(&node).copied().unwrap_or_default();
-        // A member that leads nothing may still have workers.
-        let is_asked = |node: &_| !led(*node).is_empty() || self.keys.strong().reaches(*node);
-        let nodes: Vec<_> = view.state.members.keys().copied().filter(is_asked).collect();
+        let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
+        // Also query members that lead no partition, because workers may be polling them.
+        let should_query = |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
+        let nodes: Vec<_> = view.state.members.keys().copied().filter(should_query).collect();
         view.check_read_quorums(queue.id, &nodes)?;
-        let ask = |node| {
-            self.ask(node, queue.id, QueueRequest::Count { partitions: led(node), is_wanted_now }, OPERATION_BUDGET)
+
+        let request_counts = |node| {
+            self.request_from(
+                node,
+                queue.id,
+                QueueRequest::Count { partitions: led_by(node), is_wanted_now },
+                OPERATION_BUDGET,
+            )
         };
-        let mut all = Counts::default();
+        let mut sum = Counts::default();
         let mut counted = Partitions::default();
-        for (node, answer) in nodes.iter().zip(join_all(nodes.iter().copied().map(ask)).await) {
-            if let QueueResponse::Counted(counts) = answer {
-                all.add(counts);
-                counted.extend(led(*node));
-            } else if !led(*node).is_empty() {
+        for (node, response) in nodes.iter().zip(join_all(nodes.iter().copied().map(request_counts)).await) {
+            if let QueueResponse::Counted(counts) = response {
+                sum.add(counts);
+                counted.extend(led_by(*node));
+            } else if !led_by(*node).is_empty() {
                 return Err(NodeError::NotTold { node: *node, why: "it cannot count its part of the queue now" });
             }
         }
+
         if counted != Partitions::ALL || self.control.view().bucket(queue.id).is_none() {
             return Err(NodeError::Busy);
         }
-        self.counted.lock().insert(queue.name.clone(), all);
-        Ok(all)
+        self.latest_counts.lock().insert(queue.name.clone(), sum);
+        Ok(sum)
     }
 
-    pub(super) async fn count_here(
+    pub(super) async fn count_locally(
         self: Arc<Self>,
         queue: Arc<Queue>,
         partitions: Partitions,
@@ -134,29 +145,32 @@ impl Queues {
         let asked_ms = Some(queue.asked_ms.fetch_min(now_ms, Ordering::Relaxed));
         let this = Arc::clone(&self);
         let mut last = Arc::clone(&queue.scan).lock_owned().await;
-        if let Some(scan) = last.as_ref().filter(|scan| scan.serves(partitions, is_wanted_now)) {
+        if let Some(scan) = last.as_ref().filter(|scan| scan.is_reusable(partitions, is_wanted_now)) {
             return Ok(Counts { asked_ms, ..scan.counts });
         }
+
         let (counts, to_advance) = worker::block("counting jobs", move || {
             this.keys.wait_for_whole_index()?;
             let began = time::mono();
-            let mut parts = last.take().map(|scan| scan.parts).unwrap_or_default();
-            let (counts, to_advance) = this.scan(&queue, partitions, &mut parts)?;
-            *last = Some(Scan { parts, partitions, counts, ended: time::mono(), took: began.elapsed() });
+            let mut by_partition = last.take().map(|scan| scan.by_partition).unwrap_or_default();
+            let (counts, to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
+            *last = Some(Scan { by_partition, partitions, counts, ended: time::mono(), took: began.elapsed() });
             Ok((counts, to_advance))
         })
         .await?;
-        let mend = stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
-        worker::spawn_for_request("due row", mend);
+
+        let advance_rows = stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
+        worker::spawn_for_request("due row", advance_rows);
         Ok(Counts { asked_ms, ..counts })
     }
 
-    /// Also returns the rows that no search finds: those from a clock that was ahead, and expired ones of the archive. Blocks.
+    /// Counts the jobs in these partitions. Also returns rows to advance that the search for due rows misses: rows
+    /// written by a clock that was ahead, and expired archive rows. Blocks the thread.
     fn scan(
         &self,
         queue: &Queue,
         partitions: Partitions,
-        parts: &mut BTreeMap<PartitionId, Counted>,
+        by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
     ) -> Result<(Counts, Vec<IndexKey>), NodeError> {
         let mut counts = Counts::default();
         let mut to_advance = Vec::new();
@@ -171,13 +185,15 @@ impl Queues {
             }
 
             let time = self.cluster.time_or_own();
-            let root = totals.map(|totals| totals.root).filter(|_| time.doubt_ms == 0);
-            let part = match parts.remove(&partition) {
+            let root = if time.doubt_ms == 0 { totals.map(|totals| totals.root) } else { None };
+            let part = match by_partition.remove(&partition) {
                 Some(part) if root.is_some() && part.root == root && part.valid_ms.contains(&time.now_ms) => part,
-                Some(_) | None => Counted { root, ..self.scan_partition(queue, partition, time, &mut to_advance)? },
+                Some(_) | None => {
+                    PartitionCounts { root, ..self.scan_partition(queue, partition, time, &mut to_advance)? }
+                }
             };
             counts.add(part.counts);
-            parts.insert(partition, part);
+            by_partition.insert(partition, part);
         }
         Ok((counts, to_advance))
     }
@@ -188,7 +204,7 @@ impl Queues {
         partition: PartitionId,
         time: ClusterTime,
         to_advance: &mut Vec<IndexKey>,
-    ) -> Result<Counted, NodeError> {
+    ) -> Result<PartitionCounts, NodeError> {
         let mut counts = Counts::default();
         let mut valid_ms = time.now_ms..time.now_ms + UNCHANGED_MS_MAX;
 
@@ -196,7 +212,9 @@ impl Queues {
             match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
                 Some(Some(mut row)) => {
                     if row::is_in_the_future(row.at, time.now_ms) || self.has_outlived_retention(key, &row) {
-                        to_advance.extend((to_advance.len() < ADVANCED_MAX).then(|| key.clone()));
+                        if to_advance.len() < ROWS_TO_ADVANCE_MAX {
+                            to_advance.push(key.clone());
+                        }
                         valid_ms.end = 0;
                     }
                     row.advance_to(time);
@@ -208,29 +226,29 @@ impl Queues {
             }
             ControlFlow::Continue(())
         })?;
-        Ok(Counted { counts, root: None, valid_ms })
+        Ok(PartitionCounts { counts, root: None, valid_ms })
     }
 }
 
 impl Subsystem for Queues {
     fn levels(&self) -> Vec<(Series, u64)> {
-        let of_queue = |(name, it): (&String, &Counts)| {
+        let series_of_queue = |(name, it): (&String, &Counts)| {
             [(WAITING, it.ready), ("delayed", it.delayed)]
                 .map(|(result, count)| (Series::new("jobs", ("queue", name), result, Measure::ClusterLevel), count))
         };
-        self.counted.lock().iter().flat_map(of_queue).collect()
+        self.latest_counts.lock().iter().flat_map(series_of_queue).collect()
     }
 
     fn gauges(&self) -> Vec<Gauge> {
-        let mut all = Counts::default();
-        self.counted.lock().values().for_each(|counts| all.add(*counts));
-        let oldest_s = all.oldest_ms.map_or(0, |since| self.cluster.time_ms().saturating_sub(since) / 1000);
+        let mut sum = Counts::default();
+        self.latest_counts.lock().values().for_each(|counts| sum.add(*counts));
+        let oldest_s = sum.oldest_ms.map_or(0, |since| self.cluster.time_ms().saturating_sub(since) / 1000);
         let total = |count: &AtomicU64| count.load(Ordering::Relaxed);
         [
-            ("ringfort_jobs_ready", "Jobs in all queues of the cluster that wait for a worker.", all.ready),
-            ("ringfort_jobs_running", "Jobs that a worker holds.", all.running),
-            ("ringfort_jobs_delayed", "Jobs that wait for a delay or back-off.", all.delayed),
-            ("ringfort_jobs_dead", "Dead jobs.", all.dead),
+            ("ringfort_jobs_ready", "Jobs in all queues of the cluster that wait for a worker.", sum.ready),
+            ("ringfort_jobs_running", "Jobs that a worker holds.", sum.running),
+            ("ringfort_jobs_delayed", "Jobs that wait for a delay or back-off.", sum.delayed),
+            ("ringfort_jobs_dead", "Dead jobs.", sum.dead),
             (
                 "ringfort_jobs_oldest_seconds",
                 "The longest that the next job of a group has waited for a worker.",
@@ -246,18 +264,24 @@ impl Subsystem for Queues {
         .into()
     }
 
-    /// No alarm names a group, or quotes an error.
+    /// Raises alarms for dead jobs and unattended queues. They include neither group names nor job errors, which may be
+    /// personal data.
     fn findings(&self) -> Vec<Finding> {
-        let counted = self.counted.lock();
+        let counted = self.latest_counts.lock();
         let is_long_ago =
             |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms + UNATTENDED_MS <= self.cluster.time_ms());
+
         let mut dead = Vec::new();
         let mut unattended = Vec::new();
         for (name, it) in counted.iter() {
             let jobs = if it.dead == 1 { "job" } else { "jobs" };
-            let has_dead = it.dead > 0 && !self.handled.lock().contains(name);
-            dead.extend(has_dead.then(|| (name, format!("Queue `{name}` has {} dead {jobs}.", it.dead))));
-            dead.extend((it.unreadable > 0).then(|| (name, format!("Queue `{name}` has values that are no jobs."))));
+            let has_dead = it.dead > 0 && !self.dead_handled_by_app.lock().contains(name);
+            if has_dead {
+                dead.push((name, format!("Queue `{name}` has {} dead {jobs}.", it.dead)));
+            }
+            if it.unreadable > 0 {
+                dead.push((name, format!("Queue `{name}` has values that are not jobs.")));
+            }
             if it.running == 0 && is_long_ago(it.oldest_ms) && is_long_ago(it.asked_ms) {
                 unattended.push((
                     name,
@@ -265,12 +289,13 @@ impl Subsystem for Queues {
                 ));
             }
         }
+
         [
             (
                 Code::JobsDead,
                 dead,
-                "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those that are still wanted. \
-                 Beyond the last 32 of a group, they are deleted after 30 days.",
+                "See why on the queue's page or with `ringfort queue dead NAME`. Then drop them, or retry those \
+                 that are still wanted. Beyond the last 32 of a group, they are deleted after 30 days.",
             ),
             (
                 Code::QueueUnattended,
@@ -280,17 +305,27 @@ impl Subsystem for Queues {
         ]
         .into_iter()
         .filter(|(_, causes, _)| !causes.is_empty())
-        .map(|(code, causes, to_do)| { let (names, causes): (Vec<_>, Vec<_>) = causes.into_iter().unzip();
-Finding::new(code, Subject::Cluster, causes.join(" "), to_do).about(names.into_iter().map(|name| ResourceKind::Bucket.named(name))) })
+        .map(|(code, causes, remedy)| {
+            let (names, causes): (Vec<_>, Vec<_>) = causes.into_iter().unzip();
+            Finding::new(code, Subject::Cluster, causes.join(" "), remedy)
+                .about(names.into_iter().map(|name| ResourceKind::Bucket.named(name)))
+        })
         .collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         let queue = |(name, it): (&String, &Counts)| {
             let since = it.oldest_ms.map(time::rfc3339);
-            json!({ "bucket": name, "waiting": it.ready, "running": it.running, "delayed": it.delayed, "dead": it.dead, "since": since })
+            json!({
+                "bucket": name,
+                "waiting": it.ready,
+                "running": it.running,
+                "delayed": it.delayed,
+                "dead": it.dead,
+                "since": since,
+            })
         };
-        let queues: Vec<_> = self.counted.lock().iter().map(queue).collect();
+        let queues: Vec<_> = self.latest_counts.lock().iter().map(queue).collect();
         (!queues.is_empty()).then(|| BundlePart::new("queues", std::future::ready(json!({ "queues": queues }))))
     }
 }

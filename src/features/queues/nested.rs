@@ -1,4 +1,5 @@
-//! Requests from within a running job. A full group must neither wait for itself, nor make that job repeat its puts for ever.
+//! Handles the requests that a running job makes. A put into a full group needs care: the group must not deadlock on
+//! its own running job, and the job must not be retried for ever, repeating its earlier puts each time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use super::orders::row_of;
-use super::{Queue, Queues, unreadable};
+use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::control::rejection::Reason;
@@ -25,21 +26,21 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// How long a put waits after the reserve is used up.
-const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a put waits for room in a group whose [`Reserve`] is used up too.
+const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
-const CALLS_AT_ONCE: usize = 32;
+const CONCURRENT_CALLS_MAX: usize = 32;
 /// A run may write this much without a charge to its device, so that ordinary jobs cost no extra messages.
 const UNCHARGED_BYTES: u64 = 2048;
 
 /// One run of a job of the app.
 pub struct JobRun {
     pub job: RunningJob,
-    /// For its calls of objects. Unlimited, they could overload an object in every run.
-    calls: Semaphore,
-    /// A hash of each group to which it has added a job.
-    extended: Mutex<BTreeSet<Tag>>,
-    /// Of its earlier runs.
+    /// Limits the run's concurrent calls to app objects. Without a limit, every run could overload the same object.
+    call_permits: Semaphore,
+    /// A hash of each group to which this run has added a job.
+    target_groups: Mutex<BTreeSet<Tag>>,
+    /// The results that earlier runs of the job have saved.
     saved: Progress,
     progress: Mutex<Progress>,
     has_cancelled: AtomicBool,
@@ -51,8 +52,8 @@ impl JobRun {
     pub fn new(job: RunningJob, saved: Progress) -> Self {
         Self {
             job,
-            calls: Semaphore::new(CALLS_AT_ONCE),
-            extended: Mutex::default(),
+            call_permits: Semaphore::new(CONCURRENT_CALLS_MAX),
+            target_groups: Mutex::default(),
             progress: Mutex::new(saved.clone()),
             saved,
             has_cancelled: false.into(),
@@ -60,7 +61,7 @@ impl JobRun {
         }
     }
 
-    /// `None` if this run has added nothing.
+    /// The progress to save, or `None` if this run has added no result.
     pub fn unsaved_progress(&self) -> Option<Progress> {
         Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
     }
@@ -69,12 +70,14 @@ impl JobRun {
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// A cancel frees a `once` key, so later puts of this run must reach their group.
+    /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later puts of this run must
+    /// go to the group instead of returning a saved result.
     pub fn note_cancel(&self) {
         self.has_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Calls an object, unless an earlier run has done so. `once` is the class, id, method and key.
+    /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies the call by class,
+    /// object id, method and idempotency key.
     pub async fn call(
         &self,
         once: Option<[String; 4]>,
@@ -85,7 +88,7 @@ impl JobRun {
             return Ok(result.to_owned());
         }
 
-        let _permit = self.calls.acquire().await;
+        let _permit = self.call_permits.acquire().await;
         let result = call.await?;
         if let Some(request) = request {
             self.progress.lock().add(request, &result);
@@ -99,7 +102,7 @@ fn hash_of(request: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Counts the writes of a finished run against the volume of the job's device, at each node that the device uses.
+    /// Charges the writes of a finished run to the write quota of the job's device, at each node that the device uses.
     /// Only the device's later requests are refused: a refused job would hold up the other devices of its group.
     pub fn charge_run(self: &Arc<Self>, queue: &Queue, run: &JobRun, device: Tag) {
         let bytes = run.written_bytes.load(Ordering::Relaxed).saturating_sub(UNCHARGED_BYTES);
@@ -110,12 +113,13 @@ impl Queues {
         let queues = Arc::clone(self);
         let queue = queue.id;
         worker::spawn_for_request("charging a job", async move {
-            let send = |node| queues.ask(node, queue, QueueRequest::Charge { device, bytes }, ANSWER_BUDGET);
+            let send = |node| queues.request_from(node, queue, QueueRequest::Charge { device, bytes }, ANSWER_BUDGET);
             join_all(queues.cluster.serving().into_iter().map(send)).await;
         });
     }
 
-    /// Whether a put may be waiting for this job to end. For a worker outside the app, that is assumed of any group.
+    /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
+    /// the queue is unknown, so this is true of every job that has a group.
     pub async fn may_hold_up_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self.group_of(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
     }
@@ -129,7 +133,7 @@ impl Queues {
         row_of(self.keys.strong().read(key).await?.as_ref())
     }
 
-    pub(super) async fn put_within(
+    pub(super) async fn put_from_job(
         &self,
         run: &JobRun,
         queue: &Queue,
@@ -140,22 +144,22 @@ impl Queues {
         if let Some(id) = request.and_then(|request| run.saved.result_of(request))
             && !run.has_cancelled.load(Ordering::Relaxed)
         {
-            return id.try_into().map(Reply::Duplicate).map_err(|_no_id| unreadable());
+            return id.try_into().map(Reply::Duplicate).map_err(|_no_id| corrupt_row_error());
         }
 
         let key = queue.key(group)?;
-        let hash = hash_of(&(&queue.name, group));
+        let group_hash = hash_of(&(&queue.name, group));
         let began = time::mono();
         let mut reserve = Reserve::None;
 
         let reply = loop {
             match self.step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve)).await {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {
-                    reserve = self.reserve_for(run, &key, hash).await?
+                    reserve = self.reserve_for(run, &key, group_hash).await?
                 }
-                // Not a passing refusal, which would give the job its try back for ever.
+                // Return a permanent error. A transient one would refund the try, and the job would retry for ever.
                 Err(NodeError::GroupFull)
-                    if began.elapsed() > ROOM_TIMEOUT || run.job.holds_up(&queue.name, Some(group)) =>
+                    if began.elapsed() > GROUP_FULL_TIMEOUT || run.job.holds_up(&queue.name, Some(group)) =>
                 {
                     return Err(Reason::Full
                         .because("this job puts more jobs into a group than its reserve holds")
@@ -167,7 +171,7 @@ impl Queues {
         };
 
         if reply.is_a_change() && !group.starts_with(NO_GROUP) {
-            run.extended.lock().insert(hash);
+            run.target_groups.lock().insert(group_hash);
         }
         if let (Some(request), Reply::Put(id) | Reply::Duplicate(id)) = (request, &reply) {
             run.progress.lock().add(request, &String::from(*id));
@@ -175,13 +179,14 @@ impl Queues {
         Ok(reply)
     }
 
-    /// Fails with [`NodeError::GroupFull`] if the job can simply run later.
-    async fn reserve_for(&self, run: &JobRun, key: &IndexKey, hash: Tag) -> Result<Reserve, NodeError> {
-        if let Some(own) = self.group_of(&run.job).await?
-            && own.fill() >= self.read_row(key).await?.fill()
+    /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`] if the job can simply
+    /// run later.
+    async fn reserve_for(&self, run: &JobRun, key: &IndexKey, group_hash: Tag) -> Result<Reserve, NodeError> {
+        if let Some(own_group) = self.group_of(&run.job).await?
+            && own_group.fill() >= self.read_row(key).await?.fill()
         {
             return Ok(Reserve::Double);
         }
-        if run.extended.lock().contains(&hash) { Ok(Reserve::Single) } else { Err(NodeError::GroupFull) }
+        if run.target_groups.lock().contains(&group_hash) { Ok(Reserve::Single) } else { Err(NodeError::GroupFull) }
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps an owner's [`Window`] in step with its disk. That work is done when a taker asks, so a queue without one costs nothing.
+//! Keeps this node's [`Window`] of ready rows in sync with its store. The window is updated only on a take, so a queue
+//! without workers costs nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,21 +27,22 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
+/// How long [`Owners`] is cached.
 const OWNERS_KEPT_MS: u64 = 250;
-/// With more changed keys, a new search of the index costs less than reading them.
+/// If more keys than this have changed, refilling the window from the index is cheaper than reading each key.
 const CHANGES_MAX: usize = 2048;
-/// The index of a new queue is built within this time.
+/// How long a request waits for the index of a new queue to be built.
 const BUILD_WAIT_MS: u64 = 1500;
 
 #[derive(Default)]
 pub(super) struct Offers {
     window: Window,
     cursor: Option<Cursor>,
-    /// The layout for which the window was filled, if the index was whole.
+    /// The layout version for which the window was filled. `None` forces a refill, as when the index was incomplete.
     layout: Option<u64>,
 }
 
-/// All owners of a queue, each with the partitions whose first live owner it is.
+/// All owners of a queue, each with the partitions for which it is the first live owner.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
@@ -48,7 +50,7 @@ pub(super) struct Owners {
 }
 
 /// The arguments of [`Window::note`].
-type Held = (Blob, PartitionId, Option<(Head, u64)>);
+type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 
 impl Queues {
     pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
@@ -56,9 +58,9 @@ impl Queues {
         if owners.until_ms <= steady_ms() {
             let view = self.control.view();
             let mut leads = BTreeMap::<_, Partitions>::new();
-            for (known, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
+            for (bucket, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
                 let first = self.keys.strong().first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
-                for owner in view.assignment(partition).reads(known.numbers).owners.iter() {
+                for owner in view.assignment(partition).reads(bucket.numbers).owners.iter() {
                     let partitions = leads.entry(*owner).or_default();
                     if *owner == first.unwrap_or(self.cluster.who.node) {
                         partitions.insert(partition);
@@ -85,28 +87,30 @@ impl Queues {
         let began_ms = steady_ms();
         loop {
             let mut offers = queue.offers.lock().await;
-            let mut more = self.catch_up(queue.id, &mut offers, from_ms).await?;
+            let mut changes = self.catch_up(queue.id, &mut offers, from_ms).await?;
             let waited_ms = steady_ms() - began_ms;
             let next_in_ms = offers.window.next_in_ms(&self.moment(queue, from_ms + waited_ms));
             drop(offers);
+
             let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
             if left_ms == 0 {
                 return Ok(());
             }
-            let _nothing_changed = timeout(Duration::from_millis(left_ms), more.changed()).await;
+            let _nothing_changed = timeout(Duration::from_millis(left_ms), changes.changed()).await;
         }
     }
 
-    /// A damaged row counts as absent here. It raises its own alarm, and the other owners offer it.
-    fn held(&self, bucket: BucketId, key: &[u8]) -> Result<Held, NodeError> {
+    /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm, and the other
+    /// owners offer it.
+    fn read_local_row(&self, bucket: BucketId, key: &[u8]) -> Result<LocalRow, NodeError> {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
-        let held = value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::of(it.stamp, it.dot).0)));
-        Ok((Blob(key.to_vec().into()), index_key.partition(), held))
+        let stored = value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::of(it.stamp, it.dot).0)));
+        Ok((Blob(key.to_vec().into()), index_key.partition(), stored))
     }
 
-    /// Afterwards the window shows all that was durable here before. The result changes when more is.
+    /// Updates the window with every change that is durable on this node. The returned receiver signals later changes.
     async fn catch_up(
         self: &Arc<Self>,
         bucket: BucketId,
@@ -123,10 +127,10 @@ impl Queues {
         }
 
         for key in &changed.keys {
-            let (key, partition, held) = self.held(bucket, &key.0)?;
-            offers.window.note(key, partition, held);
+            let (key, partition, stored) = self.read_local_row(bucket, &key.0)?;
+            offers.window.note(key, partition, stored);
         }
-        // Only now, so that a failed read is repeated.
+        // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
         offers.cursor = Some(changed.next);
 
         while let Some(after) = offers.window.wanted(now_ms).cloned() {
@@ -136,12 +140,13 @@ impl Queues {
             let this = Arc::clone(self);
             let (end, rows) = worker::block("finding ready jobs", move || this.search(bucket, &after, now_ms)).await?;
             offers.window.extend_to(end);
-            rows.into_iter().for_each(|(key, partition, held)| offers.window.note(key, partition, held));
+            rows.into_iter().for_each(|(key, partition, stored)| offers.window.note(key, partition, stored));
         }
         Ok(changed.more)
     }
 
-    /// False if damage keeps a part from being built. That has its own alarm, and must not stop the rest of the queue.
+    /// Waits until the `ready` index is built. Returns false if damage keeps some partitions from being indexed, which
+    /// has its own alarm and must not stop the rest of the queue.
     async fn has_whole_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::index_of(READY));
         let until_ms = steady_ms() + BUILD_WAIT_MS;
@@ -155,24 +160,25 @@ impl Queues {
         }
     }
 
-    /// The next rows of the index, and how far they reach. Blocks.
+    /// Reads the next page of the `ready` index. Returns the position reached and the rows. Blocks the thread.
     fn search(
         &self,
         bucket: BucketId,
         (from_ms, after): &Position,
         now_ms: u64,
-    ) -> Result<(Position, Vec<Held>), NodeError> {
+    ) -> Result<(Position, Vec<LocalRow>), NodeError> {
         self.keys.wait_for_whole_index()?;
         let to_ms = now_ms + AHEAD_MS;
         let mut search = self.due.search_for(bucket, READY, &(*from_ms..=to_ms)).ok_or(NodeError::Busy)?;
         search.limit = PAGE;
         search.span.pass(&index::position_of_time(*from_ms, &after.0));
         let found = self.due.candidates(&mut search).ok_or(NodeError::Busy)?;
+
         let end = match &found.reached {
-            Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::unreadable)?,
+            Some(last) => index::time_and_key_of(&last.0).ok_or_else(super::corrupt_row_error)?,
             None => (to_ms + 1, Blob::default()),
         };
         let keys = found.positions.iter().filter_map(|position| index::key_of(&position.0));
-        Ok((end, keys.map(|key| self.held(bucket, key)).collect::<Result<_, _>>()?))
+        Ok((end, keys.map(|key| self.read_local_row(bucket, key)).collect::<Result<_, _>>()?))
     }
 }

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::view::{JobView, Jobs};
-use super::{Queue, Queues, check_access, unreadable};
+use super::{Queue, Queues, check_access, corrupt_row_error};
 use crate::indexes::query::Query;
 use ringfort_base::codec;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -24,20 +24,20 @@ use ringfort_runtime::error::NodeError;
 
 pub const PAGE_GROUPS_MAX: usize = 100;
 
-/// Exactly one of the three.
+/// Selects jobs. Set exactly one of `id`, `group` and `all`.
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct JobSelection {
     pub id: Option<String>,
     pub group: Option<String>,
-    /// Not for `cancel`.
+    /// Selects all dead jobs. Not allowed for `cancel`.
     pub all: bool,
 }
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobsChanged {
     pub jobs: usize,
-    /// They stay dead, because their group is full.
+    /// The number of jobs that stay dead because their group is full.
     pub left: usize,
 }
 
@@ -45,7 +45,7 @@ pub(super) fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value
         .and_then(|it| it.live(0))
         .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
-        .ok_or_else(unreadable)
+        .ok_or_else(corrupt_row_error)
 }
 
 fn invalid(why: &str) -> NodeError {
@@ -53,14 +53,15 @@ fn invalid(why: &str) -> NodeError {
 }
 
 impl JobsChanged {
-    fn add(&mut self, more: &Self) {
-        self.jobs += more.jobs;
-        self.left += more.left;
+    fn add(&mut self, other: &Self) {
+        self.jobs += other.jobs;
+        self.left += other.left;
     }
 }
 
 impl JobSelection {
-    /// The group that it needs access to, and its key with the jobs there. No key stands for all.
+    /// Returns the group for the access check, the row's key, and the selected jobs of that row. A key of `None` means
+    /// all rows.
     fn parse(self, order: Order) -> Result<(Option<String>, Option<String>, Which), NodeError> {
         match (self.id, self.group, self.all) {
             (Some(id), None, false) => {
@@ -85,27 +86,29 @@ impl Queues {
         options::check_group(group)?;
         let mut row = row_of(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
         row.advance_to(self.cluster.time_or_own());
+
         let states: Vec<_> = row.states().collect();
         let all = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
-            jobs: all.map(|(at, job)| JobView::of_stored(group, job, states.get(at).copied())).collect(),
+            jobs: all.map(|(index, job)| JobView::of_stored(group, job, states.get(index).copied())).collect(),
             next: None,
         })
     }
 
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
-        let id = JobId::parse(id).ok_or_else(unreadable)?;
+        let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
         let row = row_of(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
         Ok(row.dead.iter().any(|job| job.id == id.job) || self.archived(queue, &id).await?.is_some())
     }
 
-    /// The dead jobs of so many rows, the latest first.
+    /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
     pub async fn dead(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
         let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
         let after = after.filter(|text| !text.is_empty()).map(cursor).transpose()?;
         let query =
             Query { index: DIED.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
         let found = self.indexes.query(&queue.name, &query).await?;
+
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {
             let dead = row_of(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
@@ -120,6 +123,7 @@ impl Queues {
         Ok(Jobs { jobs, next: found.next.map(|next| codec::base64url(&next)) })
     }
 
+    /// Retries, drops or cancels the selected jobs, after checking the caller's access.
     pub async fn order(
         &self,
         caller: &Caller,
@@ -130,19 +134,25 @@ impl Queues {
         let (group, key, which) = selection.parse(order)?;
         check_access(caller, Need::Data, name, group.as_deref())?;
         let queue = self.named(name).await?;
-        // A program cancels jobs as often as it puts them, which the audit cannot hold. A group's name may be personal data.
+
+        // Cancels by programs are not audited, because they can be as frequent as puts. The audit entry omits the
+        // group's name, which may be personal data.
         if order != Order::Cancel && !caller.is_app() || caller.session.is_some() {
-            let (action, does) = match order {
+            let (action, description) = match order {
                 Order::Retry => (AuditAction::WriteData, "retries dead jobs"),
                 Order::Drop => (AuditAction::DeleteData, "drops dead jobs"),
                 Order::Cancel => (AuditAction::DeleteData, "cancels jobs"),
             };
-            let extent = match which {
+            let scope_text = match which {
                 Which::One(job) => format!("job {}", String::from(job)),
                 Which::All => key.as_ref().map_or("all", |_| "one group").to_owned(),
             };
             self.control
-                .note(caller, action.on(ResourceKind::Bucket, name), format!("{does} of bucket `{name}`: {extent}"))
+                .note(
+                    caller,
+                    action.on(ResourceKind::Bucket, name),
+                    format!("{description} of bucket `{name}`: {scope_text}"),
+                )
                 .await?;
         }
 
@@ -151,7 +161,7 @@ impl Queues {
             None => Box::pin(self.order_all(&queue, order)).await,
         };
         match outcome {
-            // These take several steps, so a part may be done.
+            // A retry or drop takes several steps, so it may have been applied in part.
             Err(error) if order != Order::Cancel && !matches!(error, NodeError::Corrupt { .. }) => {
                 Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })
             }
@@ -161,21 +171,21 @@ impl Queues {
 
     async fn order_all(&self, queue: &Queue, order: Order) -> Result<JobsChanged, NodeError> {
         let mut changed = JobsChanged::default();
-        let with_archive = self.groups_in_archive(queue).await?;
-        for group in &with_archive {
+        let archived_groups = self.groups_in_archive(queue).await?;
+        for group in &archived_groups {
             changed.add(&self.order_with_archive(queue, group, order, Which::All).await?);
         }
 
-        // Backwards, so that it does not meet the jobs again that die of this retry.
+        // Scan from newest to oldest, so that a retried job which dies again is not visited twice.
         let mut query = Query { index: DIED.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
         loop {
             let found = self.indexes.query(&queue.name, &query).await?;
             let mut keys: Vec<_> =
                 found.rows.iter().map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned()).collect();
-            keys.retain(|key| !with_archive.contains(key) && archive::group_of(key).is_none());
+            keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
             let steps = keys.iter().map(|key| self.order_step(queue, key, Step::Order(order, Which::All)));
-            try_join_all(steps).await?.iter().for_each(|more| changed.add(more));
+            try_join_all(steps).await?.iter().for_each(|other| changed.add(other));
             query.after = found.next;
             if query.after.is_none() {
                 return Ok(changed);

@@ -27,13 +27,13 @@ pub struct JobPut {
 pub struct JobView {
     pub id: String,
     pub group: Option<String>,
-    /// Only in the answer to a take.
+    /// Identifies this take in the worker's reports. Present only in the response to a take.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipt: Option<String>,
-    /// Counted from when the take was sent. Later than that, the TTL or the lease may be over.
+    /// The worker must start the job within this time after sending the take. Later, the TTL or lease may have expired.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_within_ms: Option<u64>,
-    /// The number of this try. In a list, the tries that it has used.
+    /// The number of this try. In a list, the number of tries that the job has used.
     #[serde(rename = "try")]
     pub nth_try: u32,
     pub tries: u32,
@@ -45,17 +45,17 @@ pub struct JobView {
     /// Only in lists: `ready`, `running`, `delayed` or `dead`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// The end of its delay, lease or back-off.
+    /// The end of the job's delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
     pub until: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::time)]
     pub died_at: Option<String>,
-    /// Of its death: `expired`, `failed` or `abandoned`.
+    /// Why the job died: `expired`, `failed` or `abandoned`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The last that a worker has reported.
+    /// The last error that a worker reported.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     pub content_type: String,
@@ -68,7 +68,7 @@ pub struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
     pub value_b64: Option<String>,
-    /// Only for the app's own workers.
+    /// The results that earlier runs have saved. Used only for jobs that the app itself runs.
     #[serde(skip)]
     pub progress: Progress,
     #[serde(skip)]
@@ -78,7 +78,7 @@ pub struct JobView {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 pub struct Jobs {
     pub jobs: Vec<JobView>,
-    /// The `after` of the next page of dead jobs.
+    /// Pass this as `after` to get the next page of dead jobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }
@@ -86,15 +86,15 @@ pub struct Jobs {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct QueueView {
     pub name: String,
-    /// They wait for a worker, or for the running job of their group.
+    /// Jobs that wait for a worker, or for the running job of their group.
     pub ready: u64,
     pub running: u64,
-    /// They wait for their delay or back-off, or for that of a job ahead of them.
+    /// Jobs that wait for their delay or back-off, or for that of a job ahead of them.
     pub delayed: u64,
     pub dead: u64,
     /// Dead jobs that release 0.4.0 deleted to make room for later ones of their group.
     pub displaced: u64,
-    /// Since when the oldest job has waited that a worker could take.
+    /// When the oldest job that a worker could take became ready.
     #[schemars(transform = schema::time)]
     pub oldest: Option<String>,
 }
@@ -151,9 +151,9 @@ impl JobView {
         }
     }
 
-    /// A dead job has no state.
+    /// The view of a job in a list. `state` is `None` for a dead job.
     pub(super) fn of_stored(key: &str, job: Job, state: Option<State>) -> Self {
-        let word = match state {
+        let state_name = match state {
             Some(State::Ready) => "ready",
             Some(State::Running) => "running",
             Some(State::Delayed) => "delayed",
@@ -164,13 +164,15 @@ impl JobView {
             Cause::Failed => "failed",
             Cause::Abandoned => "abandoned",
         });
+        let wait = if state == Some(State::Ready) { None } else { job.wait };
+
         Self {
             nth_try: job.taken,
             tries: job.tries,
             put_at: time::rfc3339(job.put),
             expires_at: job.expires_ms().map(time::rfc3339),
-            state: Some(word.to_owned()),
-            until: job.wait.filter(|_| state != Some(State::Ready)).map(Span::end).map(time::rfc3339),
+            state: Some(state_name.to_owned()),
+            until: wait.map(Span::end).map(time::rfc3339),
             died_at: job.death.map(|death| time::rfc3339(death.at)),
             cause: cause.map(str::to_owned),
             error: job.error,
@@ -178,7 +180,7 @@ impl JobView {
         }
     }
 
-    /// `None` if it is missing or damaged.
+    /// The job's payload, or `None` if it is missing or is invalid base64.
     #[must_use]
     pub fn body(&self) -> Option<Vec<u8>> {
         let text = self.text.as_deref().or(self.value.as_deref().map(RawValue::get));

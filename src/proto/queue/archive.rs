@@ -1,17 +1,17 @@
-//! Dead jobs that do not fit into the row of their group. Each gets a row of its own in the same bucket, so indexes, counts
-//! and backups treat it like a dead job without a group.
+//! The archive holds dead jobs that do not fit into the row of their group. Each gets its own row in the same bucket,
+//! so indexes, counts and backups treat it like a dead job without a group.
 //!
 //! ```text
 //! key = ~dead/GROUP/JOB
 //! ```
-//! A job is copied there first and evicted from its group afterwards, so a crash leaves it in both and never in neither.
+//! A job is copied to the archive before it is evicted from its group, so a crash may duplicate it but cannot lose it.
 
 use super::id::{JobId, Tag};
 use super::row::{Job, Row};
 use super::{DEAD_MAX, GROUP_BYTES_MAX};
 
 pub const PREFIX: &str = "~dead/";
-/// Counted from the job's death.
+/// How long an archived job is kept, counted from its death.
 pub const RETENTION_DAYS: u64 = 30;
 
 #[must_use]
@@ -24,7 +24,7 @@ pub fn key_of(id: &JobId) -> String {
     prefix_of(&id.key) + &String::from(id.job)
 }
 
-/// `None` for a key outside the archive.
+/// The group of an archived job, or `None` for a key outside the archive.
 #[must_use]
 pub fn group_of(key: &str) -> Option<&str> {
     Some(key.strip_prefix(PREFIX)?.rsplit_once('/')?.0)
@@ -33,7 +33,7 @@ pub fn group_of(key: &str) -> Option<&str> {
 #[must_use]
 pub fn row_of(job: Job) -> Row {
     let mut row = Row { at: job.death.map_or(0, |death| death.at), dead: vec![job], ..Row::default() };
-    row.settle();
+    row.update_derived_fields();
     row
 }
 
@@ -48,7 +48,8 @@ impl Job {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Changes if the job is retried and dies again, so that a late eviction cannot remove it.
+    /// A hash of the whole job. It changes if the job is retried and dies again, so a delayed eviction cannot remove
+    /// the newer dead job.
     #[must_use]
     pub fn fingerprint(&self) -> Tag {
         Tag(xxhash_rust::xxh3::xxh3_64(self.to_json().as_bytes()))

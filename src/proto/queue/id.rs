@@ -1,4 +1,4 @@
-//! The ids and receipts that clients see. Both include the key, so that no request needs the group beside them.
+//! The job ids and receipts that clients see. Both include the row's key, so a request need not name the group as well.
 
 use std::fmt;
 
@@ -9,7 +9,8 @@ use crate::kv::causal::Dot;
 use crate::kv::object::Stamp;
 use ringfort_base::codec;
 
-/// A hash of the version that a put or a take has made. It is a text in JSON, where 64 bits are too many for a number.
+/// A 64-bit identifier. For a job or a take, it is a hash of the row version that the put or take wrote. JSON carries
+/// it as a hex string, because JSON numbers cannot safely hold 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "&str", into = "String")]
 pub struct Tag(pub u64);
@@ -26,7 +27,10 @@ impl TryFrom<&str> for Tag {
     type Error = &'static str;
 
     fn try_from(text: &str) -> Result<Self, Self::Error> {
-        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(Self).ok_or("not 16 hexadecimal digits")
+        match u64::from_str_radix(text, 16) {
+            Ok(number) if text.len() == 16 => Ok(Self(number)),
+            _ => Err("not 16 hexadecimal digits"),
+        }
     }
 }
 
@@ -42,22 +46,23 @@ pub struct JobId {
     pub key: String,
 }
 
+/// Identifies one take of a job. The worker sends it back with each report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     pub take: Tag,
     pub id: JobId,
 }
 
-/// The job from within which a request comes.
+/// The running job on whose behalf a request is made.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RunningJob {
-    /// Known only for the app's own workers.
+    /// The job's queue, which is known only for jobs that the app itself runs.
     pub queue: Option<String>,
     pub id: JobId,
 }
 
 impl RunningJob {
-    /// Whether that group may be waiting for this job to end.
+    /// Whether `group` in `queue` may be blocked until this job ends.
     #[must_use]
     pub fn holds_up(&self, queue: &str, group: Option<&str>) -> bool {
         group == Some(&self.id.key) && self.queue.as_ref().is_none_or(|own| own == queue)

@@ -1,4 +1,5 @@
-//! What a producer may choose for a job, with the defaults and limits. The row of an object stores it for `me.enqueue`.
+//! The options of a job, with their defaults and limits. When an app object calls `me.enqueue`, these options are
+//! stored in the object's row.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,8 +9,8 @@ use super::step::NewJob;
 use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, NO_GROUP};
 
 pub const TRIES_MAX: u32 = 1000;
-const TRIES: u32 = 5;
-const BACKOFF_MS: u64 = 1000;
+const DEFAULT_TRIES: u32 = 5;
+const DEFAULT_BACKOFF_MS: u64 = 1000;
 const TIME_MS_MAX: u64 = 366 * 86_400_000;
 
 /// Times are in milliseconds.
@@ -21,13 +22,14 @@ pub struct JobOptions {
     pub ttl: Option<u64>,
     pub tries: Option<u32>,
     pub backoff: Option<u64>,
-    /// When an object enqueued it. `delay` and `ttl` count from then, however late the job reaches its queue.
+    /// When an app object enqueued the job. `delay` and `ttl` count from then, however late the job reaches its queue.
     pub since: Option<u64>,
     /// See [`super::row::Job::device`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
 }
 
+/// A validation error: the invalid option, and the rule that it breaks.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {rule}")]
 pub struct Unfit {
@@ -35,15 +37,15 @@ pub struct Unfit {
     pub rule: &'static str,
 }
 
-fn check(holds: bool, field: &'static str, rule: &'static str) -> Result<(), Unfit> {
-    if holds { Ok(()) } else { Err(Unfit { field, rule }) }
+fn check(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), Unfit> {
+    if is_valid { Ok(()) } else { Err(Unfit { field, rule }) }
 }
 
 pub fn check_group(group: &str) -> Result<(), Unfit> {
-    let fits = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
+    let is_valid = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
         && !group.starts_with(NO_GROUP)
         && !group.contains(char::is_control);
-    check(fits, "group", "it has 1 to 256 bytes, no control character, and does not begin with `~`")
+    check(is_valid, "group", "it has 1 to 256 bytes, no control character, and does not begin with `~`")
 }
 
 pub fn check_time(field: &'static str, ms: Option<u64>) -> Result<(), Unfit> {
@@ -55,19 +57,21 @@ pub fn check_lease(lease_ms: u64) -> Result<(), Unfit> {
 }
 
 impl JobOptions {
+    /// Validates the options and the body, and fills in the defaults.
     pub fn job(&self, content_type: String, body: &[u8]) -> Result<NewJob, Unfit> {
         self.group.as_deref().map_or(Ok(()), check_group)?;
         check(body.len() <= JOB_BYTES_MAX, "job", "it has at most 64 KiB; store the rest in a bucket")?;
         check_time("delay", self.delay)?;
         check_time("ttl", self.ttl)?;
         check_time("backoff", self.backoff)?;
+
         let delay_ms = self.delay.unwrap_or(0);
         check(
             self.ttl.is_none_or(|ttl| ttl > delay_ms),
             "ttl",
             "it counts from the put, so it must be above 0 and above `delay`",
         )?;
-        let tries = self.tries.unwrap_or(TRIES);
+        let tries = self.tries.unwrap_or(DEFAULT_TRIES);
         check((1..=TRIES_MAX).contains(&tries), "tries", "it is between 1 and 1000")?;
 
         Ok(NewJob {
@@ -77,7 +81,7 @@ impl JobOptions {
             delay_ms,
             ttl_ms: self.ttl,
             tries,
-            backoff_ms: self.backoff.unwrap_or(BACKOFF_MS),
+            backoff_ms: self.backoff.unwrap_or(DEFAULT_BACKOFF_MS),
             name: None,
         })
     }

@@ -1,5 +1,5 @@
-//! The results of a job's completed requests with a `once` key. Objects and groups forget such keys after minutes, while a
-//! job can wait for days between two runs.
+//! Saves the results of the requests that a job has completed with an idempotency key (`once`), so that its next run
+//! does not repeat them. Objects and groups forget such keys after minutes, while a job can wait for days between runs.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use super::id::Tag;
 use super::row::escaped_bytes;
 
 const BYTES_MAX: usize = 32 << 10;
-/// The hash and the punctuation of one entry, as JSON.
+/// The JSON overhead of one entry: its hash and punctuation.
 const ENTRY_BYTES: usize = 22;
 
-/// By a hash of the request. Storing it needs format level 3.
+/// Results, keyed by a hash of their request. Storing them needs format level 3.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress(BTreeMap<Tag, String>);
 
@@ -27,7 +27,7 @@ impl Progress {
         self.0.get(&request).map(String::as_str)
     }
 
-    /// Does nothing if the result does not fit.
+    /// Records a result, unless that would exceed `BYTES_MAX`.
     pub fn add(&mut self, request: Tag, result: &str) {
         if self.bytes() + ENTRY_BYTES + escaped_bytes(result) <= BYTES_MAX {
             self.0.insert(request, result.to_owned());

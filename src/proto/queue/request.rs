@@ -7,23 +7,23 @@ use super::row::{Row, State};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// `now_ms` is the taker's time, which also decides its step.
+/// `now_ms` is the cluster time at the node that serves the take, whose time also applies to the take's step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     Offer {
         now_ms: u64,
         limit: usize,
     },
-    /// Answers when the node has a row to offer, or after a second.
+    /// A long poll that returns when the node has a row to offer, or after a second.
     Wait {
         now_ms: u64,
     },
-    /// Unless `is_wanted_now`, an older count will do.
+    /// Counts the jobs in these partitions. Unless `is_wanted_now` is set, an older cached count is acceptable.
     Count {
         partitions: Partitions,
         is_wanted_now: bool,
     },
-    /// Counts what a job has written against the volume of its device. Needs format level 3.
+    /// Charges the bytes that a job has written to its device's write quota. Needs format level 3.
     Charge {
         device: Tag,
         bytes: u64,
@@ -32,7 +32,7 @@ pub enum QueueRequest {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueResponse {
-    /// The node cannot tell.
+    /// The node cannot serve the request at the moment.
     NotNow,
     Offer(Offer),
     Waited,
@@ -40,12 +40,12 @@ pub enum QueueResponse {
     Charged,
 }
 
-/// Keys of rows that are ready in one node's copy.
+/// Keys of rows that are ready in one node's replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// The node is their first owner, and offers them to nobody else for a moment.
+    /// Rows for which this node is the first owner. It briefly reserves them for the requester.
     pub own: Vec<Blob>,
-    /// With the time since when they are ready. Their first owner may have missed them.
+    /// Rows with a different first owner, which may have missed the write. Each comes with the time it became ready.
     pub others: Vec<(Blob, u64)>,
 }
 
@@ -57,14 +57,14 @@ pub struct Counts {
     pub dead: u64,
     pub displaced: u64,
     pub unreadable: u64,
-    /// Since when the oldest job has waited that a worker could take.
+    /// When the oldest job that a worker could take became ready.
     pub oldest_ms: Option<u64>,
-    /// When a worker last asked for a job.
+    /// When a worker last polled for a job.
     pub asked_ms: Option<u64>,
 }
 
 impl Counts {
-    /// At the row's time.
+    /// Counts the jobs of one row by their state at `row.at`.
     #[must_use]
     pub fn of(row: &Row) -> Self {
         let count = |state| row.states().filter(|it| *it == state).count() as u64;
@@ -79,14 +79,14 @@ impl Counts {
         }
     }
 
-    pub fn add(&mut self, more: Self) {
-        self.ready += more.ready;
-        self.running += more.running;
-        self.delayed += more.delayed;
-        self.dead += more.dead;
-        self.displaced += more.displaced;
-        self.unreadable += more.unreadable;
-        self.oldest_ms = self.oldest_ms.into_iter().chain(more.oldest_ms).min();
-        self.asked_ms = self.asked_ms.max(more.asked_ms);
+    pub fn add(&mut self, other: Self) {
+        self.ready += other.ready;
+        self.running += other.running;
+        self.delayed += other.delayed;
+        self.dead += other.dead;
+        self.displaced += other.displaced;
+        self.unreadable += other.unreadable;
+        self.oldest_ms = self.oldest_ms.into_iter().chain(other.oldest_ms).min();
+        self.asked_ms = self.asked_ms.max(other.asked_ms);
     }
 }

@@ -1,4 +1,5 @@
-//! The stored form of a group, and what time does to it. It is JSON, so indexes, exports and backups need nothing special.
+//! The stored form of a group of jobs, and how its leases, delays and TTLs expire. A row is JSON, so indexes, exports
+//! and backups need no special handling.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,7 +8,7 @@ use super::progress::Progress;
 use crate::cluster::time::ClusterTime;
 use ringfort_base::codec;
 
-/// Clocks that differ by more than this are wrong.
+/// The largest difference between clocks that counts as normal skew.
 pub const SKEW_MS: u64 = 3_000;
 /// How long a job waits for the clocks to agree on whether it has expired.
 const DISPUTE_PAUSE_MS: u64 = 5_000;
@@ -16,10 +17,12 @@ const DISPUTE_PAUSE_MS: u64 = 5_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
-    /// From when the first job may be handed out. It is not before the end of the group's last turn.
+    /// The earliest time at which the first job may be handed out. For fairness among groups, it is never before the
+    /// group's previous job ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ready: Option<u64>,
-    /// When the next job dies, unless it is done before, or since when dead jobs wait for the archive.
+    /// When the row next needs maintenance: the time at which the next job dies unless it finishes first, or a past
+    /// time if dead jobs are waiting to be archived.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<u64>,
     /// When the last job died.
@@ -28,13 +31,13 @@ pub struct Row {
     /// When the row was written.
     pub at: u64,
     pub jobs: Vec<Job>,
-    /// The oldest first.
+    /// Dead jobs, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead: Vec<Job>,
-    /// Dead jobs that release 0.4.0 has deleted to make room for later ones.
+    /// The number of dead jobs that release 0.4.0 deleted to make room for newer ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub displaced: u32,
-    /// How much later than `at` it may be, while the clocks disagree.
+    /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later than `at`.
     #[serde(skip)]
     pub doubt_ms: u64,
 }
@@ -43,24 +46,25 @@ pub struct Row {
 #[serde(deny_unknown_fields)]
 pub struct Job {
     pub id: Tag,
-    /// Rises within the row. Jobs die in any order, and a retry restores this one.
+    /// The job's sequence number within the row. Jobs die in any order, and a retry uses this to restore the put order.
     pub place: u64,
+    /// When the job was enqueued.
     pub put: u64,
-    /// Counted from `put`.
+    /// The time to live, counted from `put`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl: Option<u64>,
     pub tries: u32,
     pub backoff: u64,
-    /// From its `Idempotency-Key`.
+    /// A hash of the put's `Idempotency-Key`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub once: Option<Tag>,
-    /// The tries that it has used.
+    /// The number of tries used so far.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub taken: u32,
-    /// Its delay, lease or back-off.
+    /// The job's current delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
-    /// The last take.
+    /// The id of the latest take. A receipt is valid only if it has this id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub take: Option<Tag>,
     /// The worker of the last take has reported a failure.
@@ -72,7 +76,7 @@ pub struct Job {
     pub death: Option<Death>,
     #[serde(default, skip_serializing_if = "Progress::is_empty")]
     pub progress: Progress,
-    /// The device whose request has put it, and that pays for what it writes. Needs format level 3.
+    /// The device whose request enqueued the job. The job's writes count against its quota. Needs format level 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]
@@ -80,12 +84,14 @@ pub struct Job {
     pub body: Body,
 }
 
+/// A period of `ms` milliseconds that starts at `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Span {
     pub from: u64,
     pub ms: u64,
-    /// Counts instead of `from` while that is in the future. `from` stays, because the present clock may be the wrong one.
+    /// A substitute start time, used while `from` lies in the future after a clock jump. `from` is kept, because the
+    /// current clock may be the wrong one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub again: Option<u64>,
 }
@@ -102,11 +108,11 @@ pub struct Death {
 pub enum Cause {
     Expired,
     Failed,
-    /// The lease of its last try has ended.
+    /// The lease of the job's last try expired without a report.
     Abandoned,
 }
 
-/// Also sent between nodes: variants are appended, never reordered.
+/// The payload of a job. It is also sent between nodes, so variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Body {
@@ -114,7 +120,7 @@ pub enum Body {
     Base64(String),
 }
 
-/// What a taker needs to know of a row.
+/// The leading fields of a [`Row`], which are enough to decide whether a job is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Head {
     pub ready: Option<u64>,
@@ -123,10 +129,10 @@ pub struct Head {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// It waits for a worker, or for the running job of its group.
+    /// The job waits for a worker, or for the running job of its group.
     Ready,
     Running,
-    /// It waits for its own time, or for that of a job ahead of it.
+    /// The job waits for its own delay or back-off, or for that of a job ahead of it.
     Delayed,
 }
 
@@ -139,7 +145,7 @@ pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
     at_ms > now_ms.saturating_add(SKEW_MS)
 }
 
-/// The size of a text within JSON.
+/// The length of `text` after JSON escaping.
 pub(super) fn escaped_bytes(text: &str) -> usize {
     let width = |byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
@@ -158,7 +164,7 @@ impl Body {
         }
     }
 
-    /// `None` if it is damaged.
+    /// Returns `None` if the stored base64 is invalid.
     #[must_use]
     pub fn into_bytes(self) -> Option<Vec<u8>> {
         match self {
@@ -178,7 +184,8 @@ impl Span {
         self.again.unwrap_or(self.from).saturating_add(self.ms)
     }
 
-    /// Returns whether it has changed.
+    /// Restarts the span now if its start lies in the future, and undoes that once the clock has caught up. Returns
+    /// whether the span changed.
     fn follow_clock(&mut self, now_ms: u64) -> bool {
         let restart = self.again.filter(|again| !is_in_the_future(*again, now_ms)).unwrap_or(now_ms);
         let again = is_in_the_future(self.from, now_ms).then_some(restart);
@@ -187,19 +194,19 @@ impl Span {
 }
 
 impl Job {
-    /// What counts towards [`super::GROUP_BYTES_MAX`].
+    /// The size of the job, as counted towards [`super::GROUP_BYTES_MAX`].
     pub(super) fn bytes(&self) -> usize {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         let texts = [body, &self.content_type].into_iter().chain(&self.error);
         texts.map(|text| escaped_bytes(text)).sum::<usize>() + self.progress.bytes()
     }
 
-    pub(super) fn waits(&self, now_ms: u64) -> bool {
+    pub(super) fn is_waiting(&self, now_ms: u64) -> bool {
         self.wait.is_some_and(|wait| now_ms < wait.end())
     }
 
     fn lease(&self) -> Option<Span> {
-        self.wait.filter(|_| self.take.is_some() && !self.failed)
+        if self.take.is_some() && !self.failed { self.wait } else { None }
     }
 
     #[must_use]
@@ -207,7 +214,7 @@ impl Job {
         self.ttl.map(|ttl| self.put.saturating_add(ttl))
     }
 
-    /// A running job may finish after its TTL.
+    /// When the job dies unless it finishes first. A running job may outlive its TTL until its lease ends.
     fn dies_ms(&self) -> Option<u64> {
         let free_ms = self.lease().map_or(0, Span::end);
         if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
@@ -215,12 +222,13 @@ impl Job {
 
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<Cause> {
         let now_ms = time.now_ms;
-        // After all clocks have gone back by more than its TTL, nobody knows the age of a job.
+        // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts as expired.
         let is_too_old = |ttl| {
             now_ms >= self.put.saturating_add(ttl)
                 || (time.doubt_ms == 0 && is_in_the_future(self.put.saturating_sub(ttl), now_ms))
         };
-        if self.lease().is_some() && self.waits(now_ms) {
+
+        if self.lease().is_some() && self.is_waiting(now_ms) {
             None
         } else if self.taken >= self.tries {
             Some(Cause::Abandoned)
@@ -239,7 +247,7 @@ impl Head {
         serde_json::from_slice(&[start, b"}"].concat()).ok()
     }
 
-    /// How long until a take is worth a proposal. `None` if the row has no job to hand out.
+    /// The time until a take could succeed, and so is worth a Paxos round. `None` if the row has no job to hand out.
     #[must_use]
     pub fn ready_in_ms(self, now_ms: u64) -> Option<u64> {
         let left_ms = self.ready?.saturating_sub(now_ms.max(self.at));
@@ -253,13 +261,13 @@ impl Row {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// `None` if the key can be deleted.
+    /// Returns `None` if the row has no jobs, in which case its key can be deleted.
     #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         (!self.jobs.is_empty() || !self.dead.is_empty()).then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
-    /// Like [`Self::advance`], for a time that may be disputed.
+    /// Like [`Self::advance`], but also takes into account how far the nodes' clocks disagree.
     pub fn advance_to(&mut self, time: ClusterTime) -> bool {
         self.doubt_ms = time.doubt_ms;
         self.advance(time.now_ms)
@@ -269,7 +277,8 @@ impl Row {
         ClusterTime { now_ms: self.at, doubt_ms: self.doubt_ms }
     }
 
-    /// Moves the row to this time. Returns whether that must be stored.
+    /// Advances the row to `now_ms`, and marks expired and abandoned jobs as dead. Returns whether the row must be
+    /// written back.
     pub fn advance(&mut self, now_ms: u64) -> bool {
         let mut is_changed = is_in_the_future(self.at, now_ms);
         // Small differences between clocks never turn the time of a group back.
@@ -280,48 +289,50 @@ impl Row {
         }
 
         let time = self.time();
-        let dying = |(place, job): (usize, &Job)| Some((place, job.cause_of_death(time)?));
-        while let Some((place, cause)) = self.jobs.iter().enumerate().find_map(dying) {
-            self.bury(place, cause);
+        let dying = |(index, job): (usize, &Job)| Some((index, job.cause_of_death(time)?));
+        while let Some((index, cause)) = self.jobs.iter().enumerate().find_map(dying) {
+            self.mark_dead(index, cause);
             is_changed = true;
         }
 
         // A job that has expired by some clocks only may neither die nor start.
         if let Some(first) = self.jobs.first_mut()
-            && !first.waits(now_ms)
+            && !first.is_waiting(now_ms)
             && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
         {
             first.wait = Some(Span::new(now_ms, DISPUTE_PAUSE_MS));
             is_changed = true;
         }
 
-        self.settle();
+        self.update_derived_fields();
         is_changed
     }
 
-    pub(super) fn bury(&mut self, place: usize, cause: Cause) {
+    pub(super) fn mark_dead(&mut self, index: usize, cause: Cause) {
         // The retention counts from this time, so it must not be too early.
         let death = Death { at: self.time().latest_ms(), cause };
-        self.dead.push(Job { wait: None, death: Some(death), ..self.jobs.remove(place) });
+        self.dead.push(Job { wait: None, death: Some(death), ..self.jobs.remove(index) });
     }
 
-    /// Gives the running job its try back, because no worker will report it to a restored cluster. It then runs before
-    /// later jobs, while objects still remember its calls. Returns whether there was one.
+    /// Ends the lease of the running job and refunds its try, because no worker will report to a restored cluster. The
+    /// job then runs before later jobs, while app objects can still deduplicate its calls. Returns whether a job was
+    /// running.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else { return false };
         job.taken = job.taken.saturating_sub(1);
         job.wait = None;
-        self.settle();
+        self.update_derived_fields();
         true
     }
 
-    /// Sets the fields that follow from the others.
-    pub(super) fn settle(&mut self) {
-        let turn_ended = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
+    /// Recomputes `ready`, `due`, `died` and `displaced` from the jobs.
+    pub(super) fn update_derived_fields(&mut self) {
+        let previous_job_ended = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
         self.ready =
-            self.jobs.first().map(|first| first.wait.map_or(first.put.min(self.at), Span::end).max(turn_ended));
+            self.jobs.first().map(|first| first.wait.map_or(first.put.min(self.at), Span::end).max(previous_job_ended));
         self.due = self.jobs.iter().filter_map(Job::dies_ms).min();
         self.died = self.dead.last().and_then(|job| job.death).map(|death| death.at);
+
         if !self.overflow().is_empty() {
             self.due = self.died.min(Some(self.at));
         }
@@ -339,14 +350,14 @@ impl Row {
 
     /// The state of each job in `jobs`, at the row's time.
     pub fn states(&self) -> impl Iterator<Item = State> {
-        self.jobs.iter().scan(State::Ready, |of_the_rest, job| {
-            if job.waits(self.at) && job.lease().is_some() {
+        self.jobs.iter().scan(State::Ready, |queued_state, job| {
+            if job.is_waiting(self.at) && job.lease().is_some() {
                 return Some(State::Running);
             }
-            if job.waits(self.at) {
-                *of_the_rest = State::Delayed;
+            if job.is_waiting(self.at) {
+                *queued_state = State::Delayed;
             }
-            Some(*of_the_rest)
+            Some(*queued_state)
         })
     }
 }

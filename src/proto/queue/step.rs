@@ -1,4 +1,5 @@
-//! What each request does to a group. Steps and replies are sent between nodes: variants are appended, never reordered.
+//! The state transitions of a group of jobs. Steps and replies are sent between nodes, so their variants are appended,
+//! never reordered.
 
 #[cfg(test)]
 mod tests;
@@ -16,9 +17,9 @@ use ringfort_base::id::OpId;
 /// A back-off doubles up to this length.
 const BACKOFF_MS_MAX: u64 = 3_600_000;
 const RELEASE_PAUSE_MS: u64 = 1_000;
-/// The jobs that one reserve adds to a group; see [`Reserve`]. It also adds [`JOB_BYTES_MAX`].
+/// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by [`JOB_BYTES_MAX`] bytes.
 const RESERVE_JOBS: usize = 32;
-/// With all dead jobs that still wait for the archive. Such a row fits into a value.
+/// Limits for a whole row, including dead jobs that are not archived yet. They keep it below the maximum value size.
 const ROW_JOBS_MAX: usize = 576;
 const ROW_BYTES_MAX: usize = 768 << 10;
 
@@ -26,13 +27,13 @@ const ROW_BYTES_MAX: usize = 768 << 10;
 pub struct NewJob {
     pub content_type: String,
     pub body: Body,
-    /// When an object enqueued it. Its delay and TTL count from then.
+    /// When an app object enqueued the job. Its delay and TTL count from then.
     pub since_ms: Option<u64>,
     pub delay_ms: u64,
     pub ttl_ms: Option<u64>,
     pub tries: u32,
     pub backoff_ms: u64,
-    /// From an `Idempotency-Key`.
+    /// A hash of the put's `Idempotency-Key`.
     pub name: Option<OpId>,
 }
 
@@ -48,17 +49,19 @@ pub enum Step {
         report: Report,
     },
     Order(Order, Which),
-    /// Only lets time pass.
+    /// Only advances the row to the current time.
     Advance,
-    /// A put from within this job of the app. If that job is dead, the put may reuse its name.
+    /// A put made by the app's job with this id. If that job is dead, the put may reuse its idempotency key.
     ///
-    /// Release 0.4.0 refuses a hand-over of this step and the following ones, and the sender then proposes it itself.
+    /// A node on release 0.4.0 rejects this variant and the later ones when they are forwarded to it. The sender then
+    /// proposes the step itself.
     PutByJob(NewJob, Tag, Reserve),
-    /// A take that uses no try, for a worker that outlives its jobs' crashes. It reports those with [`Report::Charge`].
+    /// A take that uses no try, for a worker that survives when a job crashes. The worker reports such a crash with
+    /// [`Report::Charge`].
     Lease {
         lease_ms: u64,
     },
-    /// Removes the dead jobs with these fingerprints, which the archive has.
+    /// Removes the dead jobs with these fingerprints, after they were copied to the archive.
     Evict(Vec<Tag>),
     /// Retries a dead job from the archive, given as JSON.
     Revive(String),
@@ -70,13 +73,14 @@ pub enum Step {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reserve {
     None,
-    /// For a job that has begun to add to this group. If it ran again, it would repeat those puts.
+    /// For a job that has already put jobs into this group, and would repeat those puts if it had to run again.
     Single,
-    /// For a job whose own group is at least as full. Of groups that wait for each other, the fullest thus always moves.
+    /// For a job whose own group is at least as full as the target. This prevents deadlock: among groups that wait for
+    /// each other, the fullest can always make progress.
     Double,
 }
 
-/// What a worker says about its job.
+/// A worker's report on the job that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     Done,
@@ -86,11 +90,11 @@ pub enum Report {
         delay_ms: Option<u64>,
         retry: bool,
     },
-    /// From now. `None` keeps the length of the lease.
+    /// Restarts the lease from now. With `None` the lease keeps its length.
     Extend {
         lease_ms: Option<u64>,
     },
-    /// The job is not at fault, so it gets the try of its take back.
+    /// Returns the job to the queue and refunds its try, because the job is not at fault.
     Release,
     /// Ends a [`Step::Lease`] with a failure of the job, which uses a try.
     Charge {
@@ -101,10 +105,11 @@ pub enum Report {
         reason: String,
         delay_ms: u64,
     },
-    /// For the job's next run. The lease goes on.
+    /// Saves progress for the job's next run, without ending the lease.
     Save(Progress),
 }
 
+/// An administrative command on the jobs of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
     /// Puts dead jobs at the end of their group, with new tries and a new TTL.
@@ -115,12 +120,14 @@ pub enum Order {
     Cancel,
 }
 
+/// The jobs of a group to which an [`Order`] applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Which {
     One(Tag),
     All,
 }
 
+/// A job that has been leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Taken {
     pub job: Tag,
@@ -136,12 +143,12 @@ pub struct Taken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     Put(Tag),
-    /// An earlier put with the same name has made this job.
+    /// An earlier put with the same idempotency key has created this job.
     Duplicate(Tag),
     Taken(Taken),
     /// The report has changed the job.
     Noted,
-    /// `left` jobs stay dead, because the group is full.
+    /// The command has changed `jobs` jobs. Another `left` jobs stay dead, because the group is full.
     Ordered {
         jobs: usize,
         left: usize,
@@ -151,7 +158,7 @@ pub enum Reply {
     Full,
     /// The receipt is no longer valid.
     Stale,
-    /// The name belongs to a job with another body.
+    /// The idempotency key belongs to a job with a different body.
     NameReused,
     Unreadable,
     /// Like [`Self::Taken`], for a job with saved progress or with a device.
@@ -180,7 +187,7 @@ impl Reply {
 }
 
 impl NewJob {
-    /// Covers no option, because a repeated put may count its delay anew.
+    /// A hash of the body, to recognize a repeated put. It omits the options, because a repeat may recompute its delay.
     pub(crate) fn digest(&self) -> u64 {
         let (Body::Text(body) | Body::Base64(body)) = &self.body;
         checksum::sha256_u64(&[body.as_bytes()])
@@ -188,12 +195,12 @@ impl NewJob {
 }
 
 impl Row {
-    /// Takes a step at the row's time, after [`Self::advance`]. `tag` names the job or the take that it makes.
+    /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the new job or take.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
             Step::Put(new) => self.put(new, tag, None, Reserve::None, None),
             Step::PutByDevice(new, device) => self.put(new, tag, None, Reserve::None, Some(*device)),
-            Step::PutByJob(new, by, reserve) => self.put(new, tag, Some(*by), *reserve, None),
+            Step::PutByJob(new, parent_job, reserve) => self.put(new, tag, Some(*parent_job), *reserve, None),
             Step::Take { lease_ms } => self.take(*lease_ms, tag, 1),
             Step::Lease { lease_ms } => self.take(*lease_ms, tag, 0),
             Step::Evict(copied) => {
@@ -201,14 +208,14 @@ impl Row {
                 Reply::Ordered { jobs, left: 0 }
             }
             Step::Revive(json) => serde_json::from_str(json).map_or(Reply::Unreadable, |job| {
-                let is_back = self.revive(job);
-                Reply::Ordered { jobs: is_back.into(), left: (!is_back).into() }
+                let is_requeued = self.revive(job);
+                Reply::Ordered { jobs: is_requeued.into(), left: (!is_requeued).into() }
             }),
             Step::Report { job, take, report } => {
                 let jobs_before = self.jobs.len();
                 let reply = self.report(*job, *take, report);
                 if self.jobs.len() < jobs_before {
-                    // The group goes behind all others that are ready, so that its backlog does not hold them up.
+                    // Move the group after all other ready groups, so that its backlog does not starve them.
                     self.ready = Some(self.at);
                 }
                 reply
@@ -216,6 +223,7 @@ impl Row {
             Step::Order(order, which) => self.order(*order, *which),
             Step::Advance => Reply::Nothing,
         };
+
         // A job may have expired before its put, or while it ran.
         self.advance(self.at);
         reply
@@ -225,13 +233,13 @@ impl Row {
         self.jobs.iter().chain(&self.dead).map(Job::bytes).sum()
     }
 
-    /// How full the group is, by jobs or by bytes. [`GROUP_BYTES_MAX`] is its limit.
+    /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`] means full.
     #[must_use]
     pub fn fill(&self) -> usize {
         self.jobs.iter().map(Job::bytes).sum::<usize>().max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
 
-    /// Whether a put could be waiting for room here. Escapes can double the size of a job.
+    /// Whether the group is too full for the largest possible job. JSON escaping can double a job's size.
     #[must_use]
     pub fn may_refuse_puts(&self) -> bool {
         let largest_job = 2 * (JOB_BYTES_MAX + ERROR_BYTES_MAX);
@@ -251,22 +259,24 @@ impl Row {
             || (self.jobs.len() + self.dead.len() < ROW_JOBS_MAX && self.bytes() + job.bytes() <= ROW_BYTES_MAX)
     }
 
-    fn next_place(&self) -> u64 {
+    fn next_sequence_number(&self) -> u64 {
         self.jobs.iter().chain(&self.dead).map(|job| job.place.saturating_add(1)).max().unwrap_or(0)
     }
 
-    fn put(&mut self, new: &NewJob, id: Tag, by: Option<Tag>, reserve: Reserve, device: Option<Tag>) -> Reply {
+    fn put(&mut self, new: &NewJob, id: Tag, parent_job: Option<Tag>, reserve: Reserve, device: Option<Tag>) -> Reply {
         let once = new.name.map(|name| Tag(xxhash_rust::xxh3::xxh3_64(&name.0.to_le_bytes())));
-        let other_dead = self.dead.iter().filter(|job| Some(job.id) != by);
+        let other_dead = self.dead.iter().filter(|job| Some(job.id) != parent_job);
         if let Some(known) = self.jobs.iter().chain(other_dead).find(|job| once.is_some() && job.once == once) {
             return if known.body == new.body { Reply::Duplicate(known.id) } else { Reply::NameReused };
         }
-        // An object may repeat its put after the name is forgotten. Workers can then tell by the id.
-        let id = once.filter(|_| new.since_ms.is_some()).unwrap_or(id);
+
+        // An app object may repeat its put after the idempotency key is forgotten. Deriving the id from that key lets
+        // workers detect the duplicate.
+        let id = if new.since_ms.is_some() { once.unwrap_or(id) } else { id };
         let put = new.since_ms.unwrap_or(self.time().latest_ms());
         let job = Job {
             id,
-            place: self.next_place(),
+            place: self.next_sequence_number(),
             put,
             ttl: new.ttl_ms,
             tries: new.tries,
@@ -288,6 +298,7 @@ impl Row {
         if !fits || !self.row_has_room(&job) {
             return Reply::Full;
         }
+
         if let Some(first) = self.jobs.first_mut().filter(|it| Mutant::PutRenewsTheLease.is_on() && it.take.is_some()) {
             first.wait = first.wait.map(|wait| Span::new(self.at, wait.ms));
         }
@@ -295,11 +306,15 @@ impl Row {
         Reply::Put(id)
     }
 
-    /// An ordinary take uses the try at once, so that a job which kills its workers dies too.
+    /// Leases the first job. An ordinary take uses a try up front, so that a job which crashes its workers runs out of
+    /// tries.
     fn take(&mut self, lease_ms: u64, take: Tag, tries_used: u32) -> Reply {
         let from_ms = self.time().latest_ms();
-        let reach = if Mutant::SkipTheFirstJob.is_on() { 2 } else { 1 };
-        let Some(job) = self.jobs.iter_mut().take(reach).find(|job| !job.waits(self.at)) else { return Reply::Nothing };
+        let eligible_jobs = if Mutant::SkipTheFirstJob.is_on() { 2 } else { 1 };
+        let Some(job) = self.jobs.iter_mut().take(eligible_jobs).find(|job| !job.is_waiting(self.at)) else {
+            return Reply::Nothing;
+        };
+
         let nth_try = job.taken + 1;
         job.taken += tries_used;
         job.take = Some(take);
@@ -323,16 +338,18 @@ impl Row {
         }
     }
 
-    /// A receipt outlives its lease until the next take, because late work is still work.
+    /// Applies a worker's report. A receipt stays valid after its lease until the next take, so that work which
+    /// finishes late need not be repeated.
     fn report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
         let from_ms = self.time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
         let may_grow = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
 
         let mut all = self.jobs.iter_mut().chain(&mut self.dead).enumerate();
-        let Some((place, job)) = all.find(|(_, job)| job.id == id) else {
+        let Some((index, job)) = all.find(|(_, job)| job.id == id) else {
             return if matches!(report, Report::Extend { .. }) { Reply::Stale } else { Reply::Nothing };
         };
+
         match report {
             _ if job.take != Some(take) && !Mutant::CountAStaleReceipt.is_on() => return Reply::Stale,
             Report::Fail { .. } | Report::Charge { .. } | Report::Defer { .. } | Report::Release if job.failed => {
@@ -351,7 +368,7 @@ impl Row {
                 job.error = may_grow.then(|| error.clone());
                 job.wait = job.wait.map(|_| Span::new(from_ms, delay_ms.unwrap_or(backoff_ms)));
                 if job.death.is_none() && (!retry || job.taken >= job.tries) {
-                    self.bury(place, Cause::Failed);
+                    self.mark_dead(index, Cause::Failed);
                 }
             }
             Report::Charge { error } => {
@@ -375,30 +392,32 @@ impl Row {
     }
 
     fn order(&mut self, order: Order, which: Which) -> Reply {
-        let is_meant = |job: &Job| which == Which::All || which == Which::One(job.id);
+        let is_selected = |job: &Job| which == Which::All || which == Which::One(job.id);
         let list = if order == Order::Cancel { &mut self.jobs } else { &mut self.dead };
-        let meant = list.iter().filter(|job| is_meant(job)).count();
+        let selected = list.iter().filter(|job| is_selected(job)).count();
         if order != Order::Retry {
-            list.retain(|job| !is_meant(job));
-            return Reply::Ordered { jobs: meant, left: 0 };
+            list.retain(|job| !is_selected(job));
+            return Reply::Ordered { jobs: selected, left: 0 };
         }
+
         let mut jobs = 0;
-        while let Some(job) = self.dead.iter().filter(|job| is_meant(job)).min_by_key(|job| job.place).cloned()
+        while let Some(job) = self.dead.iter().filter(|job| is_selected(job)).min_by_key(|job| job.place).cloned()
             && self.revive(job)
         {
             jobs += 1;
         }
-        Reply::Ordered { jobs, left: meant - jobs }
+        Reply::Ordered { jobs, left: selected - jobs }
     }
 
-    /// Puts a dead job at the end of the group, unless that is full. A job can be both here and in the archive.
+    /// Requeues a dead job at the end of the group. Returns false if the group is full. A job can be both in this row
+    /// and in the archive, so one that is already live is not added again.
     fn revive(&mut self, job: Job) -> bool {
         let [is_alive, is_dead] = [&self.jobs, &self.dead].map(|list| list.iter().any(|it| it.id == job.id));
         if !is_alive {
             if !self.group_has_room(&job, Reserve::None) || !(is_dead || self.row_has_room(&job)) {
                 return false;
             }
-            let (place, put) = (self.next_place(), self.time().latest_ms());
+            let (place, put) = (self.next_sequence_number(), self.time().latest_ms());
             self.jobs.push(Job { place, put, taken: 0, take: None, failed: false, error: None, death: None, ..job });
         }
         self.dead.retain(|it| it.id != job.id);

@@ -1,5 +1,6 @@
-//! The next ready rows of one queue on one node. The driver fills it from the index of `ready`, and reports every change
-//! of a row. So it holds exactly the rows up to its end, and later rows cost no memory.
+//! An in-memory window over the next ready rows of one queue on one node. The driver fills it from the `ready` index
+//! and passes it every row change. The window thus holds exactly the rows up to its end position, and later rows cost
+//! no memory.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
 
 const ROWS_MAX: usize = 4096;
-/// Rows that one search of the index adds.
+/// The most rows that one index search adds.
 pub const PAGE: u32 = 1024;
 /// How far a search looks ahead.
 pub const AHEAD_MS: u64 = 10 * SKEW_MS;
@@ -24,26 +25,27 @@ pub type Position = (u64, Blob);
 struct Entry {
     head: Head,
     partition: PartitionId,
-    /// A hash of its value's version.
+    /// A hash of the row's version.
     version: u64,
-    /// By the steady clock.
+    /// The row is not offered again before this time on the monotonic clock.
     reserved_until_ms: u64,
 }
 
 #[derive(Debug, Default)]
 pub struct Window {
     rows: BTreeMap<Position, Entry>,
-    ready_of: BTreeMap<Blob, u64>,
-    /// It holds all rows up to this position, inclusive.
+    ready_by_key: BTreeMap<Blob, u64>,
+    /// The window holds all rows up to and including this position.
     end: Position,
 }
 
+/// The current time and partition ownership, on which an offer depends.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     /// The cluster's time.
     pub now_ms: u64,
     pub steady_ms: u64,
-    /// The partitions whose first live owner this node is.
+    /// The partitions for which this node is the first live owner.
     pub leads: Partitions,
 }
 
@@ -57,41 +59,44 @@ impl Entry {
 }
 
 impl Window {
-    /// The position after which the index must be searched now.
+    /// If the window needs a refill, returns the position after which to search the index.
     #[must_use]
     pub fn wanted(&self, now_ms: u64) -> Option<&Position> {
         (self.rows.len() < PAGE as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
     }
 
-    /// A search has got this far. Pass its rows to [`Self::note`] next.
+    /// Extends the window to the position that a search has reached. Pass the search's rows to [`Self::note`] next.
     pub fn extend_to(&mut self, end: Position) {
         self.end = end;
     }
 
-    /// Takes what this node holds under a key: a row's head and version, or nothing.
-    pub fn note(&mut self, key: Blob, partition: PartitionId, held: Option<(Head, u64)>) {
-        let old = self.ready_of.remove(&key).and_then(|ready| self.rows.remove(&(ready, key.clone())));
-        let Some((head @ Head { ready: Some(ready), .. }, version)) = held else { return };
+    /// Updates the entry of `key` with the head and version of the local row, or removes it if `stored` is `None`.
+    pub fn note(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
+        let old = self.ready_by_key.remove(&key).and_then(|ready| self.rows.remove(&(ready, key.clone())));
+        let Some((head @ Head { ready: Some(ready), .. }, version)) = stored else { return };
         if (ready, &key) > (self.end.0, &self.end.1) {
             return;
         }
-        // The taker's own first round rewrites the cell with the same value.
+
+        // Keep the reservation if the version is unchanged: the first Paxos phase of a take rewrites the stored cell
+        // with the same value.
         let reserved_until_ms = old.filter(|old| old.version == version).map_or(0, |old| old.reserved_until_ms);
-        self.ready_of.insert(key.clone(), ready);
+        self.ready_by_key.insert(key.clone(), ready);
         self.rows.insert((ready, key), Entry { head, partition, version, reserved_until_ms });
+
         if self.rows.len() > ROWS_MAX
             && let Some(((_, last), _)) = self.rows.pop_last()
         {
-            self.ready_of.remove(&last);
+            self.ready_by_key.remove(&last);
             self.end = self.rows.last_key_value().map(|(position, _)| position.clone()).unwrap_or_default();
         }
     }
 
-    /// The oldest ready rows.
+    /// Returns the oldest ready rows, and reserves those for which this node is the first owner.
     pub fn offer(&mut self, moment: &Moment, limit: usize) -> Offer {
         let mut offer = Offer::default();
-        let near = self.rows.iter_mut().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        for ((ready, key), entry) in near.filter(|(_, entry)| entry.free_in_ms(moment) == 0) {
+        let upcoming = self.rows.iter_mut().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        for ((ready, key), entry) in upcoming.filter(|(_, entry)| entry.free_in_ms(moment) == 0) {
             if moment.leads.contains(entry.partition) {
                 entry.reserved_until_ms = moment.steady_ms + RESERVED_MS;
                 offer.own.push(key.clone());
@@ -106,11 +111,11 @@ impl Window {
         offer
     }
 
-    /// How long until [`Self::offer`] has a row of this node's own, at most [`SKEW_MS`].
+    /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
     #[must_use]
     pub fn next_in_ms(&self, moment: &Moment) -> u64 {
-        let near = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        let own = near.filter(|(_, entry)| moment.leads.contains(entry.partition));
+        let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        let own = upcoming.filter(|(_, entry)| moment.leads.contains(entry.partition));
         own.map(|(_, entry)| entry.free_in_ms(moment)).fold(SKEW_MS, u64::min)
     }
 }
@@ -133,7 +138,7 @@ mod tests {
         let mut window = Window::default();
         window.extend_to((AHEAD_MS, Blob::default()));
         all.iter().for_each(|row| note(&mut window, row, 0));
-        assert_eq!((window.rows.len(), window.ready_of.len()), (ROWS_MAX, ROWS_MAX));
+        assert_eq!((window.rows.len(), window.ready_by_key.len()), (ROWS_MAX, ROWS_MAX));
         let index = BTreeSet::from_iter(all);
         for (_, key) in &index {
             if let Some(after) = window.wanted(NOW.now_ms).cloned() {
