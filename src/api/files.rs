@@ -35,20 +35,20 @@ use ringfort_runtime::telemetry::Operation;
 
 const BUCKET_PARAM: Param = Param::at("/v1/files/{bucket}");
 
-const FILE: &str = "/v1/files/{bucket}/{*key}";
+const FILE_PATH: &str = "/v1/files/{bucket}/{*key}";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(FILE, Need::ReadValues, "Download a file, or a range of it", download::read)
+            Route::get(FILE_PATH, Need::ReadValues, "Download a file, or a range of it", download::read)
                 .counted_as(Operation::Get)
                 .touching(Touches::Key)
                 .described(download::describe),
-            Route::put(FILE, Need::WriteValues, "Upload a file; answers when it is on disk", upload)
+            Route::put(FILE_PATH, Need::WriteValues, "Upload a file; responds when it is on disk", upload)
                 .taking_a_file()
                 .touching(Touches::Key)
                 .described(describe_upload),
-            Route::delete(FILE, Need::WriteValues, "Delete a file", remove)
+            Route::delete(FILE_PATH, Need::WriteValues, "Delete a file", remove)
                 .counted_as(Operation::Delete)
                 .touching(Touches::Key)
                 .described(describe_remove),
@@ -59,7 +59,7 @@ pub(crate) fn routes() -> Routes {
         ],
         in_path: vec![parameter::path(
             "key",
-            "Everything behind the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
+            "Everything after the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
             Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
             "meter.img",
         )],
@@ -75,7 +75,7 @@ pub struct FileView {
     #[schemars(transform = schema::base64)]
     pub key_b64: Option<String>,
     pub size: u64,
-    /// In hexadecimal.
+    /// The SHA-256 of the content, in hexadecimal.
     pub sha256: String,
     /// The SHA-256 in quotes.
     pub etag: String,
@@ -88,7 +88,7 @@ pub struct FileView {
 #[derive(Serialize, Deserialize, JsonSchema)]
 pub struct FileList {
     pub files: Vec<FileView>,
-    /// The `after` of the next page. A page may be short although more follow.
+    /// Pass this as `after` to get the next page. A page may be short even if more pages follow.
     pub next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(transform = schema::base64)]
@@ -115,7 +115,7 @@ async fn bucket_of(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> 
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
             return Problem::from(error);
         }
-        // The usual advice would create a bucket of the wrong kind.
+        // The default message suggests a command that would create a bucket of the wrong kind.
         let advice = format!("make it with `ringfort bucket create {name} --kind file`");
         let detail = format!("there is no bucket `{name}`; nothing was changed; {advice}");
         Problem { detail, ..Problem::from(error) }
@@ -139,22 +139,22 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
     Ok(Precondition { if_absent: !none_match.is_empty(), ..if_match(headers) })
 }
 
-/// The digests that an upload names: by `?sha256=`, or as RFC 9530, 3230 or 1864 says. A header with none that can be
-/// checked is refused.
+/// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230 and 1864. A digest
+/// header without a supported algorithm is rejected.
 pub(crate) fn named_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
-    let bad = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
-    let mut named = Vec::new();
+    let bad_digest = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
+    let mut sha256 = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256])?.text("sha256")? {
-        named.push(
+        sha256.push(
             codec::from_hex(&hex.to_ascii_lowercase())
-                .ok_or_else(|| bad("`sha256` must have 64 hexadecimal digits"))?,
+                .ok_or_else(|| bad_digest("`sha256` must have 64 hexadecimal digits"))?,
         );
     }
     for name in ["content-digest", "repr-digest"].into_iter().filter(|name| headers.contains_key(*name)) {
         let read =
             |member: &String| codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?.try_into().ok();
         let digest = members(headers, name).iter().rev().find_map(read);
-        named.push(digest.ok_or_else(|| bad(&format!("the header {name} must have `sha-256=:BASE64:`")))?);
+        sha256.push(digest.ok_or_else(|| bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`")))?);
     }
 
     let legacy = members(headers, "digest");
@@ -164,21 +164,21 @@ pub(crate) fn named_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOpti
             pairs.filter(|(name, _)| name.eq_ignore_ascii_case(algorithm)).map(|(_, value)| value.to_owned()),
         )
     };
-    let (of_sha256, of_md5) = (values_of("sha-256"), values_of("md5"));
+    let (legacy_sha256, legacy_md5) = (values_of("sha-256"), values_of("md5"));
     let unreadable =
-        || bad("the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64");
-    if !legacy.is_empty() && of_sha256.is_empty() && of_md5.is_empty() {
+        || bad_digest("the header digest must have `SHA-256=BASE64` or `MD5=BASE64`, and content-md5 only base64");
+    if !legacy.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
         return Err(unreadable());
     }
-    named.extend(decode_all(&of_sha256).ok_or_else(unreadable)?);
-    let mut md5 = decode_all(&[of_md5, members(headers, "content-md5")].concat()).ok_or_else(unreadable)?;
+    sha256.extend(decode_all(&legacy_sha256).ok_or_else(unreadable)?);
+    let mut md5 = decode_all(&[legacy_md5, members(headers, "content-md5")].concat()).ok_or_else(unreadable)?;
 
-    named.dedup();
+    sha256.dedup();
     md5.dedup();
-    if named.len() > 1 || md5.len() > 1 {
-        return Err(bad("the request names different digests"));
+    if sha256.len() > 1 || md5.len() > 1 {
+        return Err(bad_digest("the request names different digests"));
     }
-    Ok(UploadOptions { sha256: named.pop(), md5: md5.pop(), ..UploadOptions::default() })
+    Ok(UploadOptions { sha256: sha256.pop(), md5: md5.pop(), ..UploadOptions::default() })
 }
 
 fn decode_all<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
@@ -187,11 +187,12 @@ fn decode_all<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     headers::check_whole(headers)?;
-    // A client would decode the download, and its ranges and digest would then be those of other bytes.
+    // Reject encoded uploads: a client would decode the download, so ranges and digests would not match its bytes.
     if members(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
         let detail = "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
     }
+
     let content_type = Some(headers::content_type(headers)?).filter(|given| !given.is_empty());
     if content_type.as_ref().is_some_and(|it| it.to_ascii_lowercase().starts_with("multipart/form-data")) {
         let detail = "a form would be stored with its wrapper; send the file as the body, as `curl -T` does; \
@@ -207,7 +208,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
     })
 }
 
-/// Files take no `Idempotency-Key`, which the usual advice names.
+/// Converts a write error. The default timeout message recommends an `Idempotency-Key`, which files do not support.
 fn write_problem(error: NodeError) -> Problem {
     let mut problem = Problem::from(error);
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
@@ -227,7 +228,8 @@ async fn upload(
         let file = file_of(&node, &parts.uri).await?;
         Ok::<_, Problem>((node.files.begin_upload(&caller, file.clone(), options).await?, file))
     };
-    // The body is read only afterwards, so a client that waits for `100 Continue` sends none in vain.
+
+    // Validate before reading the body, so that a client that waits for `100 Continue` does not send it in vain.
     let (upload, file) = match begin.await {
         Ok(begun) => begun,
         Err(problem) => {
@@ -235,13 +237,15 @@ async fn upload(
             return Err(problem);
         }
     };
+
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
-    note_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
+    record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
 }
 
-/// Firmware is changed by hand, and belongs in the timeline. The files of programs and devices are too many for that.
-async fn note_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
+/// Records an operator's change, such as new firmware, in the timeline. Changes by programs and devices are too
+/// frequent to record.
+async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
     {
@@ -257,7 +261,7 @@ async fn remove(
 ) -> Result<StatusCode, Problem> {
     parameter::parse(&uri, &[])?;
     node.files.delete(&file_of(&node, &uri).await?, precondition(&headers)?).await.map_err(write_problem)?;
-    note_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
+    record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -265,6 +269,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
     let bucket = bucket_of(&node, &BUCKET_PARAM.of(&uri)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
+
     let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
     let remark = Remark::empty_if(page.files.is_empty());
     let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
@@ -310,8 +315,9 @@ fn describe_upload() -> Described {
         ),
         parameter::header("If-None-Match", "`*`: only if there is no such file", Form::TextUpTo(16), "*"),
     ];
+
     let described = describe_file().taking(&parameters).with(&describe::change().responses).with(&[
-        (200, "On disk, and current", Content::json::<FileView>()),
+        (200, "The file is on disk, and is the current version", Content::json::<FileView>()),
         (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
         (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
         (413, "The file is larger than 1 GiB", Content::Problem),
@@ -326,7 +332,11 @@ fn describe_upload() -> Described {
 }
 
 fn describe_remove() -> Described {
-    describe_file().with(&describe::change().responses).with(&[(204, "There is no such file now", Content::Nothing)])
+    describe_file().with(&describe::change().responses).with(&[(
+        204,
+        "The file is deleted, or did not exist",
+        Content::Nothing,
+    )])
 }
 
 fn describe_list() -> Described {

@@ -1,4 +1,4 @@
-//! `ringfort file`.
+//! `ringfort file`: uploads, downloads, lists and deletes files.
 
 mod checked;
 mod download;
@@ -41,7 +41,7 @@ pub enum FileCommand {
     Ls {
         /// The bucket
         bucket: String,
-        /// Only keys that begin so
+        /// Only keys with this prefix
         #[arg(long, default_value = "")]
         prefix: String,
     },
@@ -65,7 +65,7 @@ pub struct PutArguments {
     key: String,
     /// The file; `-` reads standard input
     file: PathBuf,
-    /// Its type
+    /// The file's content type
     #[arg(long, default_value = "application/octet-stream")]
     content_type: String,
     /// Store it only if it has this SHA-256, else exit with 65
@@ -90,27 +90,27 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
     match command {
         FileCommand::Put(arguments) => put(client, arguments, as_json).await,
         FileCommand::Get { bucket, key, to } => {
-            download::get(client, &path(bucket, key)?, &target(key, to.as_deref())?, as_json).await
+            download::get(client, &path(bucket, key)?, &output_path(key, to.as_deref())?, as_json).await
         }
         FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
         FileCommand::Rm { bucket, key, if_match } => {
-            // After a typing error, nobody must believe that a bad image is withdrawn.
+            // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
-            let answer = client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?;
-            if if_match.is_none() && answer.head.status == StatusCode::PRECONDITION_FAILED {
+            let response = client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?;
+            if if_match.is_none() && response.head.status == StatusCode::PRECONDITION_FAILED {
                 return Err(Failure::new(
                     Exit::NoInput,
                     format!("bucket `{bucket}` has no file `{key}`; nothing was deleted"),
                 ));
             }
-            answer.bytes().await?;
+            response.bytes().await?;
             output::note("deleted");
             Ok(())
         }
     }
 }
 
-fn target(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
+fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
     let to = to.unwrap_or(Path::new("."));
     if to.as_os_str().as_encoded_bytes().ends_with(b"/") && !to.is_dir() {
         return Err(Failure::new(Exit::Usage, format!("there is no directory {}; create it first", to.display())));
@@ -118,6 +118,7 @@ fn target(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
     if !to.is_dir() || to == Path::new("-") {
         return Ok(to.to_owned());
     }
+
     let unnamed = || Failure::new(Exit::Usage, "this key does not end in a file name; name the file to write to");
     Ok(to.join(Path::new(key).file_name().ok_or_else(unnamed)?))
 }
@@ -135,14 +136,14 @@ async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     headers.extend(if_absent.then_some(("if-none-match", "*")));
 
     let progress = Progress::new(len, "uploading", false);
-    let answer = client.send(Method::PUT, &path, &headers, transfer::upload_body(reader, progress.clone())).await;
+    let response = client.send(Method::PUT, &path, &headers, transfer::upload_body(reader, progress.clone())).await;
     progress.bar.finish_and_clear();
 
     if has_changed.load(Ordering::Acquire) {
         let message = format!("{} changed during the upload; nothing was stored", file.display());
         return Err(Failure::new(Exit::BadData, message));
     }
-    output::answer(&answer?.json().await?, as_json, |FileView { size, sha256, .. }| {
+    output::answer(&response?.json().await?, as_json, |FileView { size, sha256, .. }| {
         output::note(format_args!("stored {}; SHA-256 {sha256}", units::size(size)));
     })
 }
@@ -168,8 +169,9 @@ async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Don
         } else {
             output::table(&files.into_iter().map(row).collect::<Vec<_>>());
         }
-        let named = next.map(|key| ("after", key)).or(next_b64.map(|key| ("after_b64", key)));
-        after = named.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
+
+        let cursor = next.map(|key| ("after", key)).or(next_b64.map(|key| ("after_b64", key)));
+        after = cursor.map(|(name, key)| format!("&{name}={}", escape(key.as_bytes())));
     }
     Ok(())
 }

@@ -44,8 +44,9 @@ use ringfort_store::partition::open::DiskStore;
 pub use download::Download;
 pub use upload::{UPLOAD_STALL_TIMEOUT, Upload, UploadOptions};
 
-/// Chunks that this node writes or deletes at a time. They share syncs, and other writes queue behind 2 MiB at most.
-const WRITES_AT_ONCE: usize = 32;
+/// The most chunks that this node writes or deletes concurrently. They share fsyncs, and other writes wait for at most
+/// 2 MiB of chunks.
+const CONCURRENT_WRITES_MAX: usize = 32;
 
 pub struct Files {
     budget: Arc<Budget>,
@@ -56,14 +57,14 @@ pub struct Files {
     permits: Arc<Permits>,
     stopping: Stopping,
     keys: Keys,
-    writes: Semaphore,
-    reads: download::Limits,
+    write_permits: Semaphore,
+    read_limits: download::Limits,
     /// Dropped uploads whose deletion failed. The next sweep tries again.
-    undeleted: Mutex<Vec<(FileRef, Extent)>>,
+    pending_deletions: Mutex<Vec<(FileRef, Extent)>>,
     health: Health,
 }
 
-/// A file bucket by its ids, so that a transfer never reaches a later bucket of the same name.
+/// A file bucket, resolved to ids so that a transfer never reaches a recreated bucket of the same name.
 #[derive(Debug)]
 pub struct FileBucket {
     name: String,
@@ -78,7 +79,7 @@ pub struct FileRef {
     key: Key,
 }
 
-/// A page of a list. It may be short or empty although more follow.
+/// One page of a file listing. It may be short or empty even if more pages follow.
 pub struct FilePage {
     pub files: Vec<(FileRef, Version)>,
     pub next: Option<Vec<u8>>,
@@ -101,8 +102,8 @@ impl FileRef {
         IndexKey::new(self.bucket.rows, &self.key)
     }
 
-    /// The layers below know a removed bucket only by its number.
-    fn name_in(&self, mut error: NodeError) -> NodeError {
+    /// Puts the bucket's name into a `NoSuchBucket` error, because lower layers know a removed bucket only by its id.
+    fn with_bucket_name(&self, mut error: NodeError) -> NodeError {
         if let NodeError::NoSuchBucket { name } = &mut error {
             name.clone_from(&self.bucket.name);
         }
@@ -119,7 +120,7 @@ impl FileRef {
     }
 }
 
-/// The row in the value of a file bucket's key.
+/// Decodes a file's row from its stored value. A missing value gives an empty row.
 pub fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value.and_then(|value| value.live(0)).map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
 }
@@ -137,16 +138,16 @@ pub fn refused(refusal: Refusal) -> NodeError {
     }
 }
 
-/// Whether the step had no effect, and may succeed in a moment.
-fn may_pass(error: &NodeError) -> bool {
+/// Whether the failed operation had no effect, and may succeed on a retry.
+fn is_transient(error: &NodeError) -> bool {
     matches!(error, NodeError::Busy | NodeError::TooFewOwners { .. } | NodeError::NotSettled)
 }
 
-fn is_unknown(error: &NodeError) -> bool {
+fn is_outcome_unknown(error: &NodeError) -> bool {
     matches!(error, NodeError::Unknown | NodeError::OutcomeUnknown { .. })
 }
 
-/// The pauses between the tries of one step.
+/// The back-off and deadline for retrying one operation.
 pub struct Retries {
     backoff: Backoff,
     deadline: std::time::Instant,
@@ -160,9 +161,9 @@ impl Default for Retries {
 }
 
 impl Retries {
-    /// Waits for the next try. Returns the error if it is lasting, or the time is over.
+    /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline has passed.
     pub async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
-        if !may_pass(&error) || time::mono() >= self.deadline {
+        if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
         sleep(self.backoff.wait(draw())).await;
@@ -181,15 +182,15 @@ impl Files {
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
             keys,
-            writes: Semaphore::new(WRITES_AT_ONCE),
-            reads: download::Limits::new(),
+            write_permits: Semaphore::new(CONCURRENT_WRITES_MAX),
+            read_limits: download::Limits::new(),
             budget: runtime.budget.clone(),
-            undeleted: Mutex::default(),
+            pending_deletions: Mutex::default(),
             health: Health::default(),
         }
     }
 
-    /// The file bucket that a client names.
+    /// Resolves the bucket name in a client's request. Fails unless it is a file bucket.
     pub async fn bucket(&self, name: &str) -> Result<Arc<FileBucket>, NodeError> {
         let view = self.control.view_with(name).await?;
         let bucket = view.of_any_kind(name)?;
@@ -199,7 +200,7 @@ impl Files {
         })
     }
 
-    /// Also finds a bucket that is closed to clients. `None` if it is gone or of another kind.
+    /// Resolves a file bucket by id, even if it is closed to clients. `None` if it is removed or of another kind.
     pub fn bucket_by_id(&self, name: &str, id: BucketId) -> Option<Arc<FileBucket>> {
         let chunks = self.control.view().state.chunks_of(id)?.clone();
         Some(Arc::new(FileBucket { name: name.to_owned(), rows: id, chunks }))
@@ -243,7 +244,7 @@ impl Files {
         };
         self.keys.visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect).await?;
 
-        let next = rows.last().filter(|_| rows.len() == limit).map(|(key, _)| key.clone());
+        let next = if rows.len() == limit { rows.last().map(|(key, _)| key.clone()) } else { None };
         let mut files = Vec::new();
         for (key, row) in rows {
             let file = bucket.file(Key::new(key)?);
@@ -253,12 +254,17 @@ impl Files {
     }
 
     async fn row(&self, file: &FileRef) -> Result<Row, NodeError> {
-        row_of(Box::pin(self.keys.strong().read(&file.row_key())).await.map_err(|error| file.name_in(error))?.as_ref())
+        row_of(
+            Box::pin(self.keys.strong().read(&file.row_key()))
+                .await
+                .map_err(|error| file.with_bucket_name(error))?
+                .as_ref(),
+        )
     }
 
     /// Edits a row, and deletes the chunks that it drops in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.name_in(error))?;
+        let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.with_bucket_name(error))?;
         self.delete_later(file, old.dropped_in(&new));
         Ok(new)
     }
@@ -274,8 +280,9 @@ impl Files {
             if new == old {
                 return Ok((old, new));
             }
+
             let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));
-            let action = new.encode().map_or(Action::Delete, |bytes| put(bytes.into()));
+            let action = new.encode().map_or(Action::Delete, |bytes| put_action(bytes.into()));
             match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name: None })).await {
                 Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => retries.after(NodeError::Busy).await?,
                 written => return written.map(|_| (old, new)),
@@ -287,15 +294,16 @@ impl Files {
     async fn write_chunk(&self, file: &FileRef, chunk: Chunk, action: Action) -> Result<(), NodeError> {
         let key = chunk.key(&file.key)?;
         let chunks = &file.bucket.chunks;
-        let _turn = self.writes.acquire().await;
+        let _permit = self.write_permits.acquire().await;
         let mut retries = Retries::default();
         loop {
-            // The store refuses all writes when its index is too far behind, so files give way long before.
+            // The store rejects all writes when its index lags too far, so chunk writes back off well before that.
             let written = if self.store.overlay_bytes() >= REPAIR_OVERLAY_BYTES {
                 Err(NodeError::Busy)
             } else {
                 Box::pin(self.keys.put_internal(&self.control.view(), chunks, &key, action.clone())).await
             };
+
             // No reader sees a chunk before the commit, so an unknown outcome is a plain failure.
             let error = match written {
                 Ok(()) => return Ok(()),
@@ -303,13 +311,13 @@ impl Files {
                     NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
                 }
                 Err(NodeError::Unknown) => NodeError::Stopping,
-                Err(error) => file.name_in(error),
+                Err(error) => file.with_bucket_name(error),
             };
             retries.after(error).await?;
         }
     }
 }
 
-fn put(bytes: bytes::Bytes) -> Action {
+fn put_action(bytes: bytes::Bytes) -> Action {
     Action::Put { content_type: String::new(), body: Blob(bytes), ttl_ms: None }
 }

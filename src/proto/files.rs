@@ -1,7 +1,7 @@
 //! A file is a strong [`Row`] that names an upload, and that upload's chunks in an internal `lww` bucket.
 //!
-//! 1. An uploader draws an id and enters it into the row ([`Edit::Begin`]). Each edit is a compare-and-set.
-//! 2. It writes the chunks. They never change, so any copy of one is right.
+//! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a compare-and-set.
+//! 2. It writes the chunks. They never change, so no replica of a chunk can be stale.
 //! 3. [`Edit::Commit`] makes the upload current, if the row still names it. The old version stays for its downloads.
 //! 4. [`Edit::Expire`] drops old versions and stalled uploads. Whoever drops an upload deletes its chunks.
 //! 5. A sweeper finds the chunks that a crash left: it lists chunks, **then** reads their row, and deletes those that
@@ -21,26 +21,27 @@ use ringfort_base::id::BucketId;
 mod tests;
 
 pub const FILE_BYTES_MAX: u64 = 1 << 30;
-/// Part of the stored format. A slow download holds one chunk in memory, and a scan of a neighbouring bucket reads one.
+/// The chunk size, which is part of the stored format. It is small because each slow download holds one chunk in
+/// memory, and a scan of a neighbouring bucket reads one chunk too.
 pub const CHUNK_BYTES: usize = 64 * 1024;
-/// The key of a chunk includes that of its file, and must fit into 1 KiB.
+/// The longest file key. A chunk's key includes the file's key, and must fit into 1 KiB.
 pub const KEY_BYTES_MAX: usize = 1000;
-/// Unfinished uploads of one key. This keeps its row small.
+/// The most unfinished uploads of one key. The limit keeps the row small.
 pub const UPLOADS_MAX: usize = 32;
-/// Replaced versions of one key. This bounds the space that a client in a loop takes.
+/// The most replaced versions that one key retains. This bounds the space used by a client that uploads in a loop.
 pub const REPLACED_MAX: usize = 4;
 /// How long a download or a backup can go on reading a replaced version.
 pub const KEPT_MS: u64 = 60 * 60_000;
-/// An upload that was not renewed for this long has lost its node.
+/// An upload that was not renewed for this long is dropped, because its node has presumably failed.
 pub const STALLED_MS: u64 = 15 * 60_000;
 
 const ROW_VERSION: u8 = 1;
 const ROW_CONTEXT: &[u8] = b"file";
 
-/// The internal bucket that holds the chunks of this one.
+/// The name of the internal bucket that holds the chunks of a file bucket.
 #[must_use]
-pub fn chunks_bucket(of: BucketId) -> String {
-    format!("~chunks.{}", of.0)
+pub fn chunks_bucket(file_bucket: BucketId) -> String {
+    format!("~chunks.{}", file_bucket.0)
 }
 
 #[must_use]
@@ -48,7 +49,7 @@ pub fn chunk_count(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
 }
 
-/// Random, and used for one upload only.
+/// The random id of an upload. It is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UploadId(pub u128);
 
@@ -95,7 +96,7 @@ impl Version {
     }
 }
 
-/// The chunks that an upload has at most.
+/// An upload, with an upper bound on its number of chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     pub upload: UploadId,
@@ -108,10 +109,11 @@ impl Extent {
     }
 }
 
+/// The metadata of one file.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Row {
     pub current: Option<Version>,
-    /// The oldest entry comes first.
+    /// Unfinished, replaced and pinned uploads whose chunks must be retained, oldest first.
     kept: Vec<Kept>,
 }
 
@@ -122,7 +124,7 @@ struct Kept {
     since_ms: u64,
 }
 
-/// Stored: variants are appended, never reordered.
+/// Why an upload is retained. This is stored on disk, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Reason {
     Uploading,
@@ -139,17 +141,18 @@ pub struct Precondition {
 
 impl Precondition {
     pub fn check(&self, current: Option<&Version>) -> Result<(), Refusal> {
-        let fits = |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
-        let matches = self.if_match.as_ref().is_none_or(|etags| etags.iter().any(fits));
+        let matches_current = |etag: &String| current.is_some_and(|version| etag == "*" || *etag == version.etag());
+        let matches = self.if_match.as_ref().is_none_or(|etags| etags.iter().any(matches_current));
         if matches && !(self.if_absent && current.is_some()) { Ok(()) } else { Err(Refusal::ConditionFailed) }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Must not be repeated after an unknown outcome, because the first try could bring a dropped id back.
+    /// Registers an upload. It must not be retried after an unknown outcome, because a delayed first attempt could
+    /// bring a dropped id back.
     Begin(Extent, Precondition),
-    /// Shows that an upload goes on.
+    /// A heartbeat that keeps a running upload from expiring.
     Renew(UploadId),
     Commit(Version, Precondition),
     /// Drops an upload unless it was committed.
@@ -176,12 +179,13 @@ impl Row {
         codec::unseal(ROW_VERSION, ROW_CONTEXT, bytes)
     }
 
-    /// `None` for a row that names nothing, and is deleted instead.
+    /// Returns `None` if the row refers to no upload, in which case its key is deleted.
     #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         (*self != Self::default()).then(|| codec::seal(ROW_VERSION, ROW_CONTEXT, self))
     }
 
+    /// Whether the row refers to this upload, which protects its chunks from deletion.
     #[must_use]
     pub fn names(&self, upload: UploadId) -> bool {
         self.extents().any(|extent| extent.upload == upload)
@@ -197,7 +201,7 @@ impl Row {
         self.extents().filter(|extent| !next.names(extent.upload)).collect()
     }
 
-    /// Whether [`Edit::Expire`] would change it.
+    /// Whether [`Edit::Expire`] would change the row.
     #[must_use]
     pub fn has_expired(&self, now_ms: u64) -> bool {
         self.kept.iter().any(|kept| kept.has_expired(now_ms))
@@ -212,6 +216,7 @@ impl Row {
         let mut row = self.clone();
         let kept = |extent, reason| Kept { extent, reason, since_ms: now_ms };
         let current = self.current.as_ref();
+
         match edit {
             Edit::Begin(extent, precondition) => {
                 precondition.check(current)?;
@@ -253,8 +258,9 @@ impl Row {
     }
 
     fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
-        let at = self.kept.iter().position(|kept| kept.reason == Reason::Uploading && kept.extent.upload == upload)?;
-        Some(self.kept.remove(at).extent)
+        let index =
+            self.kept.iter().position(|kept| kept.reason == Reason::Uploading && kept.extent.upload == upload)?;
+        Some(self.kept.remove(index).extent)
     }
 
     fn drop_excess(&mut self, reason: Reason) {
@@ -267,7 +273,8 @@ impl Row {
 }
 
 impl Kept {
-    /// A time far ahead counts too, or a wrong clock would keep the space for as long as it was ahead.
+    /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong clock would hold its
+    /// space until that time.
     fn has_expired(&self, now_ms: u64) -> bool {
         let limit_ms = if self.reason == Reason::Uploading { STALLED_MS } else { KEPT_MS };
         now_ms.abs_diff(self.since_ms) >= limit_ms

@@ -1,4 +1,4 @@
-//! Answers `GET` and `HEAD` for a file: conditions, ranges, and the wait for a new version.
+//! Serves `GET` and `HEAD` for a file, with preconditions, ranges, and long polling for a new version.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -49,11 +49,12 @@ pub(super) async fn read(
     let wait = long_poll::wanted(&query, &headers)?;
     let file = super::bucket_of(&node, &bucket).await?.file(key);
     let request = FileRequest { node, caller, file, method, headers };
+
     let Some(wait) = wait else { return request.answer_now().await };
     match request.node.watches.waiter(&request.caller, &bucket, request.file.key()).await {
         Ok(waiter) => Box::pin(request.poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
-        // The wait was only preferred.
+        // The wait came from a `Prefer` header, which a server may ignore.
         Err(_) => request.answer_now().await,
     }
 }
@@ -64,11 +65,11 @@ fn version_in(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
 
 impl FileRequest {
     pub(crate) async fn answer_now(&self) -> Result<Response, Problem> {
-        self.answer(self.node.files.current(&self.file).await?).await
+        self.respond(self.node.files.current(&self.file).await?).await
     }
 
     /// Whether the client knows this state of the file already.
-    fn knows(&self, version: Option<&Version>) -> bool {
+    fn client_is_current(&self, version: Option<&Version>) -> bool {
         version.map_or(!self.headers.contains_key(header::IF_NONE_MATCH), |version| {
             etag::is_known(&self.headers, version.etag().as_bytes())
         })
@@ -77,17 +78,18 @@ impl FileRequest {
     async fn poll(self, bucket: &str, mut waiter: Waiter, wait: Duration) -> Result<Response, Problem> {
         let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
         let known = version_in(row.as_ref())?;
-        let now = self.answer(known.clone()).await?;
-        if !self.knows(known.as_ref()) {
-            return Ok(now);
+        let immediate_response = self.respond(known.clone()).await?;
+        if !self.client_is_current(known.as_ref()) {
+            return Ok(immediate_response);
         }
-        Ok(long_poll::answer(&self.node.clone(), &self.caller.clone(), now, async move {
+
+        Ok(long_poll::answer(&self.node.clone(), &self.caller.clone(), immediate_response, async move {
             // The row also changes when an upload begins or an old version expires.
             let changed = async {
                 loop {
                     row = waiter.changed(row.as_ref()).await?;
                     let version = version_in(row.as_ref())?;
-                    if !self.knows(version.as_ref()) || waiter.has_ended() {
+                    if !self.client_is_current(version.as_ref()) || waiter.has_ended() {
                         return Ok::<_, NodeError>(version);
                     }
                 }
@@ -95,26 +97,28 @@ impl FileRequest {
             let version = tokio::select! {
                 changed = tokio::time::timeout(wait, changed) => match changed {
                     Ok(changed) => changed?,
-                    Err(_over) => self.node.files.current(&self.file).await?,
+                    Err(_elapsed) => self.node.files.current(&self.file).await?,
                 },
                 dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
             };
+
             self.node.control.recheck(&self.caller)?;
-            self.answer(version).await
+            self.respond(version).await
         }))
     }
 
     /// Evaluates the conditions in the order of RFC 9110 §13.2.2.
-    async fn answer(&self, version: Option<Version>) -> Result<Response, Problem> {
+    async fn respond(&self, version: Option<Version>) -> Result<Response, Problem> {
         let Some(version) = version else {
             return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "the bucket has no file with this key")
                 .into_response());
         };
         if_match(&self.headers).check(Some(&version)).map_err(files::refused)?;
+
         let etag = version.etag();
         let size = version.size;
         let mut response = match range::wanted(&self.headers, etag.as_bytes(), size) {
-            _ if self.knows(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
+            _ if self.client_is_current(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
             Wanted::Unsatisfiable => range::unsatisfiable(size),
             Wanted::Whole => self.content(version, 0..size).await?,
             Wanted::Part(bytes) => {
@@ -139,15 +143,18 @@ impl FileRequest {
         if self.method == Method::HEAD {
             return Ok(response);
         }
-        let place = self.node.permits.enter_download(&self.caller)?;
+
+        let permit = self.node.permits.enter_download(&self.caller)?;
         let mut download = self.node.files.download(self.file.clone(), version, bytes);
-        // A client that resumes where its download failed thus gets the reason.
+        // Read the first chunk before sending the headers, so that a client which resumes a failed download gets an
+        // error response with the reason.
         download.read_ahead().await?;
+
         // A later failure ends the connection before `Content-Length` is reached, so every client notices it.
         *response.body_mut() =
-            Body::from_stream(stream::try_unfold((download, place), |(mut download, place)| async move {
+            Body::from_stream(stream::try_unfold((download, permit), |(mut download, permit)| async move {
                 let next = download.next().await.inspect_err(|error| tracing::info!(%error, "a download broke off"))?;
-                Ok::<_, NodeError>(next.map(|bytes| (bytes, (download, place))))
+                Ok::<_, NodeError>(next.map(|bytes| (bytes, (download, permit))))
             }));
         response.extensions_mut().insert(FileBody);
         Ok(response)
@@ -161,7 +168,12 @@ const PARAMETERS: &[Parameter] = &[
         Form::DURATION,
         "1s",
     ),
-    parameter::header("If-None-Match", "ETags: 304 if one still fits", Form::TextUpTo(4096), EXAMPLE_ETAG),
+    parameter::header(
+        "If-None-Match",
+        "ETags: 304 if one matches the current version",
+        Form::TextUpTo(4096),
+        EXAMPLE_ETAG,
+    ),
 ];
 
 pub(super) fn describe() -> Described {

@@ -1,5 +1,5 @@
-//! `ringfort file get` writes to `FILE.part`, resumes it after a break or in the next run, and renames it when its SHA-256
-//! is right.
+//! `ringfort file get` downloads to `FILE.part`, and renames that file once its SHA-256 matches. An interrupted
+//! download resumes in the same run or in the next.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -21,21 +21,21 @@ use ringfort_net::client::full;
 /// A connection that is silent for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The command gives up after this long without a new byte. A restart of the node takes less.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// How often a download begins again, because the file was replaced.
+/// The most times that a download starts over because the file was replaced.
 const RESTARTS_MAX: u32 = 3;
 
 struct Download<'d> {
     file: &'d Path,
-    to: Output,
+    destination: Output,
     written: u64,
     digest: Running,
     /// The SHA-256 of the version that this run receives.
-    wanted: Option<[u8; 32]>,
+    expected_sha256: Option<[u8; 32]>,
     restarts: u32,
     progress: Progress,
-    advanced: Instant,
+    last_progress: Instant,
 }
 
 pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool) -> Done {
@@ -43,11 +43,13 @@ pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool)
     if download.written > 0 {
         output::note(format_args!("resuming after {}", units::size(download.written)));
     }
-    let done = download.run(client, path).await;
-    let Download { to, written, digest, progress, .. } = download;
+
+    let result = download.run(client, path).await;
+    let Download { destination, written, digest, progress, .. } = download;
     progress.bar.finish_and_clear();
-    done?;
-    to.finish().map_err(|error| Failure::io(file.display(), &error))?;
+    result?;
+    destination.finish().map_err(|error| Failure::io(file.display(), &error))?;
+
     let sha256 = codec::hex(&digest.sum());
     match as_json {
         _ if user_file::is_stdout(file) => {}
@@ -63,83 +65,101 @@ fn stalled<E>(_elapsed: E) -> Failure {
 
 impl<'d> Download<'d> {
     fn open(file: &'d Path) -> io::Result<Self> {
-        let mut to = Output::resume(file)?;
+        let mut destination = Output::resume(file)?;
         let mut digest = Running::default();
         let mut written = 0;
-        to.read_kept(|piece| {
-            digest.add(piece);
-            written += piece.len() as u64;
+        destination.read_kept(|chunk| {
+            digest.add(chunk);
+            written += chunk.len() as u64;
         })?;
         let progress = Progress::new(None, "downloading", false);
-        Ok(Self { file, to, written, digest, wanted: None, restarts: 0, progress, advanced: time::mono() })
+        Ok(Self {
+            file,
+            destination,
+            written,
+            digest,
+            expected_sha256: None,
+            restarts: 0,
+            progress,
+            last_progress: time::mono(),
+        })
     }
 
     async fn run(&mut self, client: &Client, path: &str) -> Done {
         loop {
             let mut failure = match self.fetch_rest(client, path).await {
-                Ok(()) if self.wanted == Some(self.digest.sum()) => return Ok(()),
+                Ok(()) if self.expected_sha256 == Some(self.digest.sum()) => return Ok(()),
                 Ok(()) => {
                     self.restart()?;
                     continue;
                 }
                 Err(failure) => failure,
             };
-            // A wrong address fails at once.
-            if !(failure.exit == Exit::TryAgain || (failure.exit == Exit::Unavailable && self.wanted.is_some())) {
+
+            // Retry an unreachable node only if it has responded before, so that a wrong address fails at once.
+            if !(failure.exit == Exit::TryAgain
+                || (failure.exit == Exit::Unavailable && self.expected_sha256.is_some()))
+            {
                 return Err(failure);
             }
-            if self.advanced.elapsed() >= TIMEOUT {
+            if self.last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
                 failure.message.push_str("; run the same command again to resume");
                 return Err(failure);
             }
             self.progress.bar.suspend(|| output::note(format_args!("{}; trying again", failure.message)));
-            sleep(RETRY_PAUSE.max(self.advanced.elapsed() / 4)).await;
+            sleep(RETRY_PAUSE.max(self.last_progress.elapsed() / 4)).await;
         }
     }
 
-    /// One request. It succeeds when the node has no more bytes to send.
+    /// Requests the remaining bytes once. Succeeds when the node has no more bytes to send.
     async fn fetch_rest(&mut self, client: &Client, path: &str) -> Done {
         let range = format!("bytes={}-", self.written);
-        let etag = self.wanted.map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
+        let etag = self.expected_sha256.map(|sha256| format!("\"{}\"", codec::hex(&sha256)));
         let mut headers = Vec::new();
         if self.written > 0 {
             headers.push(("range", range.as_str()));
             headers.extend(etag.as_deref().map(|etag| ("if-range", etag)));
         }
-        let answer =
+
+        let response =
             timeout(STALL_TIMEOUT, client.send(Method::GET, path, &headers, full(""))).await.map_err(stalled)??;
-        let status = answer.head.status;
+        let status = response.head.status;
         if status == StatusCode::BAD_GATEWAY {
             return Err(Failure::new(Exit::Unavailable, "the proxy cannot reach the node"));
         }
         if ![StatusCode::OK, StatusCode::PARTIAL_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE].contains(&status) {
-            timeout(STALL_TIMEOUT, answer.bytes()).await.map_err(stalled)??;
+            timeout(STALL_TIMEOUT, response.bytes()).await.map_err(stalled)??;
             return Err(Failure::new(Exit::BadData, format!("the node answered {status}")));
         }
-        let named =
-            answer.header("etag").and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
-        self.wanted = Some(named.ok_or_else(|| Failure::new(Exit::BadData, "the answer has no SHA-256 as its ETag"))?);
+
+        let etag_sha256 =
+            response.header("etag").and_then(|etag| codec::from_hex(etag.trim_start_matches("W/").trim_matches('"')));
+        self.expected_sha256 =
+            Some(etag_sha256.ok_or_else(|| Failure::new(Exit::BadData, "the response has no SHA-256 as its ETag"))?);
         if status == StatusCode::OK && self.written > 0 {
             self.restart()?;
         }
-        if status == StatusCode::RANGE_NOT_SATISFIABLE { Ok(()) } else { self.receive(answer).await }
+        if status == StatusCode::RANGE_NOT_SATISFIABLE { Ok(()) } else { self.receive(response).await }
     }
 
-    async fn receive(&mut self, mut answer: Answer) -> Done {
-        let rest: u64 = answer.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
-        self.progress.bar.set_length(self.written.saturating_add(rest));
+    async fn receive(&mut self, mut response: Answer) -> Done {
+        let remaining: u64 = response.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(0);
+        self.progress.bar.set_length(self.written.saturating_add(remaining));
         self.progress.bar.set_position(self.written);
         self.progress.bar.reset_eta();
+
         let is_stdout = user_file::is_stdout(self.file);
-        let broken = |failure| Failure { exit: Exit::Unavailable, ..failure };
-        while let Some(piece) = timeout(STALL_TIMEOUT, answer.piece()).await.map_err(stalled)?.map_err(broken)? {
-            // `raw` escapes what a terminal would act on.
-            let written = if is_stdout { output::raw(&piece) } else { self.to.write_all(&piece) };
+        let as_retryable = |failure| Failure { exit: Exit::Unavailable, ..failure };
+        while let Some(chunk) =
+            timeout(STALL_TIMEOUT, response.piece()).await.map_err(stalled)?.map_err(as_retryable)?
+        {
+            // `output::raw` escapes control characters if standard output is a terminal.
+            let written = if is_stdout { output::raw(&chunk) } else { self.destination.write_all(&chunk) };
             written.map_err(|error| Failure::io(self.file.display(), &error))?;
-            self.digest.add(&piece);
-            self.written += piece.len() as u64;
-            self.progress.sent(piece.len());
-            self.advanced = time::mono();
+            self.digest.add(&chunk);
+            self.written += chunk.len() as u64;
+            self.progress.sent(chunk.len());
+            self.last_progress = time::mono();
         }
         Ok(())
     }
@@ -147,7 +167,9 @@ impl<'d> Download<'d> {
     fn restart(&mut self) -> Done {
         let why = "the bytes so far are not those of the current version";
         self.restarts += 1;
-        if !self.to.clear().map_err(|error| Failure::io(self.file.display(), &error))? || self.restarts > RESTARTS_MAX {
+        if !self.destination.clear().map_err(|error| Failure::io(self.file.display(), &error))?
+            || self.restarts > RESTARTS_MAX
+        {
             return Err(Failure::new(
                 Exit::BadData,
                 format!("{why}; the download is not usable; run the command again"),

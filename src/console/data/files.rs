@@ -1,4 +1,4 @@
-//! The page of a file bucket, in place of that of keys: it lists, uploads and deletes files. Downloads use the API.
+//! The bucket page of a file bucket, which lists, uploads and deletes files. Downloads use the API.
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -27,11 +27,11 @@ use ringfort_runtime::error::NodeError;
 pub const UPLOAD: &str = "/data/{bucket}/upload";
 pub const DELETE: &str = "/data/{bucket}/delete-file";
 
-/// These keep a page within 150 KiB, also with long keys.
+/// A size budget for the table's rows, which keeps a page within 150 KiB even with long keys.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
 const ROW_MARKUP_BYTES: usize = 1024;
 
-const DONE: &[(&str, &str)] =
+const SUCCESS_MESSAGES: &[(&str, &str)] =
     &[("made", "The bucket is made."), ("stored", "The file is stored."), ("deleted", "The file is deleted.")];
 
 #[derive(Template)]
@@ -41,27 +41,29 @@ struct FilesPage {
     bucket: String,
     url: String,
     prefix: String,
+    /// The success message to display, or empty.
     done: &'static str,
+    /// The error message to display.
     wrong: Option<String>,
-    /// The fields of a refused upload.
+    /// The submitted fields, to refill the form after a rejected upload.
     typed: Fields,
-    rows: Vec<Row>,
+    rows: Vec<FileRow>,
     first: Option<String>,
     next: Option<String>,
 }
 
-struct Row {
+struct FileRow {
     name: String,
     /// The key, escaped for a URL.
     escaped: String,
-    /// The name under which a browser saves it.
+    /// The name under which a browser saves the file.
     saved_as: String,
     size: u64,
     sha256: String,
     at: String,
 }
 
-impl Row {
+impl FileRow {
     fn of(key: &[u8], version: &Version) -> Self {
         Self {
             name: data::shown_short(key),
@@ -74,6 +76,7 @@ impl Row {
     }
 }
 
+/// Whether the bucket is a file bucket.
 pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
     Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::File)
 }
@@ -83,7 +86,7 @@ pub async fn list(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answ
     let query = Query::parse(uri, &["prefix", "after", "done"])?;
     let bytes = |name| query.bytes(name).unwrap_or_default().to_vec();
     let listed = FilesPage::read(node, visit, bucket, bytes("prefix"), bytes("after")).await?;
-    page::render(&FilesPage { done: page::done_of(&query, DONE)?, ..listed })
+    page::render(&FilesPage { done: page::done_of(&query, SUCCESS_MESSAGES)?, ..listed })
 }
 
 impl FilesPage {
@@ -95,15 +98,16 @@ impl FilesPage {
         after: Vec<u8>,
     ) -> Result<Self, NodeError> {
         let url = data::bucket_url(&bucket);
-        let here = format!("{url}?prefix={}", data::escape(&prefix));
-        let first = (!after.is_empty()).then(|| here.clone());
+        let list_url = format!("{url}?prefix={}", data::escape(&prefix));
+        let first = (!after.is_empty()).then(|| list_url.clone());
         let range = Range { prefix: prefix.clone(), after, way: Way::Forward };
         let found = node.files.list(&node.files.bucket(&bucket).await?, range, PAGE_ROWS_MAX).await?;
+
         let mut next = found.next;
         let mut rows = Vec::new();
         let mut bytes = 0;
         for (file, version) in &found.files {
-            let row = Row::of(file.key().as_bytes(), version);
+            let row = FileRow::of(file.key().as_bytes(), version);
             bytes += ROW_MARKUP_BYTES + 2 * (row.escaped.len() + row.name.len());
             rows.push(row);
             if bytes > ROWS_BYTES_MAX && rows.len() < found.files.len() {
@@ -111,6 +115,7 @@ impl FilesPage {
                 break;
             }
         }
+
         Ok(Self {
             page: Page::new(node, visit, Section::Data, &bucket),
             bucket,
@@ -121,18 +126,18 @@ impl FilesPage {
             typed: Fields::default(),
             rows,
             first,
-            next: next.map(|key| format!("{here}&after={}", data::escape(&key))),
+            next: next.map(|key| format!("{list_url}&after={}", data::escape(&key))),
         })
     }
 }
 
-async fn refuse(node: &Node, visit: &Visit, bucket: String, problem: &Problem, typed: Fields) -> Answer {
+async fn render_error(node: &Node, visit: &Visit, bucket: String, problem: &Problem, typed: Fields) -> Answer {
     let listed = FilesPage::read(node, visit, bucket, Vec::new(), Vec::new()).await?;
     page::render_refused(problem, &FilesPage { wrong: Some(show::sentence(&problem.detail)), typed, ..listed })
 }
 
-/// The problem, with this sentence if it is a failed condition.
-fn explained(error: NodeError, sentence: &str) -> Problem {
+/// Converts an error into a problem. A failed precondition gets `sentence` as its message.
+fn precondition_problem(error: NodeError, sentence: &str) -> Problem {
     let is_condition = matches!(error, NodeError::Refused(Refusal::ConditionFailed));
     let problem = Problem::from(error);
     if is_condition { Problem { detail: sentence.to_owned(), ..problem } } else { problem }
@@ -145,7 +150,7 @@ pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) ->
     let fields = form.fields().await?;
     match store(&node, &visit, &bucket, &fields, form).await {
         Ok(()) => Ok(page::see_other(&format!("{}?done=stored", data::bucket_url(&bucket)))),
-        Err(problem) => refuse(&node, &visit, bucket, &problem, fields).await,
+        Err(problem) => render_error(&node, &visit, bucket, &problem, fields).await,
     }
 }
 
@@ -154,6 +159,7 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
     if fields.file_name.is_empty() {
         return Err(unsuitable("choose a file first"));
     }
+
     let mut key = fields.text("key").to_owned();
     if key.is_empty() || key.ends_with('/') {
         key += &fields.file_name;
@@ -162,12 +168,14 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
         return Err(unsuitable("a browser cannot download a file with this key; choose another"));
     }
     let key = Key::new(key.into_bytes()).map_err(NodeError::from)?;
-    // A pasted line of `sha256sum` has the file's name behind the digest.
+
+    // A line pasted from `sha256sum` has the file's name after the digest.
     let sha256 = fields.text("sha256").split_whitespace().next().map(|hex| {
         codec::from_hex(&hex.to_ascii_lowercase()).ok_or_else(|| unsuitable("a SHA-256 has 64 hexadecimal digits"))
     });
     let options =
         UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
+
     let file = node.files.bucket(bucket).await?.file(key.clone());
     node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
     node.control.note_by_hand(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
@@ -179,11 +187,13 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
     let bucket = data::bucket_of(&parts.uri)?;
     let key = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
-    let seen = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
+
+    let precondition = Precondition { if_match: Some(vec![format!("\"{}\"", form.text("sha256"))]), if_absent: false };
     let file = node.files.bucket(&bucket).await?.file(key.clone());
-    if let Err(error) = node.files.delete(&file, seen).await {
-        let problem = explained(error, "the file has changed since this page was loaded; nothing was deleted");
-        return refuse(&node, &visit, bucket, &problem, Fields::default()).await;
+    if let Err(error) = node.files.delete(&file, precondition).await {
+        let problem =
+            precondition_problem(error, "the file has changed since this page was loaded; nothing was deleted");
+        return render_error(&node, &visit, bucket, &problem, Fields::default()).await;
     }
     node.control.note_by_hand(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
     Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))

@@ -1,5 +1,5 @@
-//! Tells the store which buckets hold chunks, and paces the collections that move old chunks out of the tree and free the
-//! space of deleted ones (`store::index::chunks`).
+//! Registers the chunk buckets with the store, and schedules their garbage collection. A collection moves old chunks
+//! out of the LSM tree and frees the space of deleted chunks (`store::index::chunks`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,16 +16,17 @@ use ringfort_runtime::worker;
 use ringfort_store::index::chunks::collect::Room;
 use ringfort_store::partition::chunks::Collected;
 
-const DOING: &str = "collecting chunks";
+const ACTIVITY: &str = "collecting chunks";
 const TICK: Duration = Duration::from_secs(2);
-/// An unfinished collection is repeated after this time, and after so many times its own duration.
+/// An unfinished collection is retried after `RETRY_AFTER` plus `RETRY_FACTOR` times its own duration.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 10;
-/// Damage lasts until someone repairs it, and each try scans the bucket. So later pauses double, up to an hour.
+/// After this many failures the retry delay starts to double, because damage lasts until someone repairs it and each
+/// attempt scans the bucket.
 const QUICK_RETRIES: u64 = 5;
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
-/// A collection that has failed or lacked room.
+/// The scheduled retry of a collection that failed or lacked disk space.
 struct Retry {
     at: Instant,
     failures: u64,
@@ -37,7 +38,7 @@ fn backoff(failures: u64) -> Duration {
 }
 
 impl Files {
-    /// Collects until the node stops.
+    /// Runs garbage collections until the node stops.
     pub async fn run_collector(self: Arc<Self>) {
         tokio::select! {
             () = self.stopping.begun() => {}
@@ -46,52 +47,55 @@ impl Files {
     }
 
     async fn keep_collecting(&self) {
-        let mut moved = self.control.moved();
+        let mut control_changes = self.control.moved();
         let mut retries = BTreeMap::<BucketId, Retry>::new();
-        let mut was_short = false;
+        let mut is_low_on_space = false;
 
         loop {
-            let wanted = self.separated_buckets();
-            let mut due = self.due_buckets(wanted.clone()).await;
+            let chunk_buckets = self.separated_buckets();
+            let mut due = self.due_buckets(chunk_buckets.clone()).await;
             due.extend(retries.keys());
             due.retain(|bucket| retries.get(bucket).is_none_or(|retry| retry.at <= time::mono()));
 
-            // Garbage that was not worth a copy is worth one now.
-            if !std::mem::replace(&mut was_short, self.store.is_short_of_space()) && was_short {
-                due.extend(&wanted);
+            // When disk space becomes low, collect every bucket, because even a little garbage is now worth freeing.
+            let was_low_on_space = is_low_on_space;
+            is_low_on_space = self.store.is_short_of_space();
+            if is_low_on_space && !was_low_on_space {
+                due.extend(&chunk_buckets);
             }
 
             for bucket in due {
                 let began = time::mono();
-                let earlier = retries.remove(&bucket).map_or(0, |retry| retry.failures);
+                let earlier_failures = retries.remove(&bucket).map_or(0, |retry| retry.failures);
                 let failures = match self.collect(bucket).await {
                     Ok(true) => continue,
                     Ok(false) => 0,
                     Err(error) => {
                         tracing::warn!(%error, "the space of deleted chunks was not freed");
-                        earlier + 1
+                        earlier_failures + 1
                     }
                 };
-                let rest = if was_short { Duration::ZERO } else { began.elapsed() * RETRY_FACTOR };
-                retries.insert(bucket, Retry { at: time::mono() + backoff(failures) + rest, failures });
+                let cooldown = if is_low_on_space { Duration::ZERO } else { began.elapsed() * RETRY_FACTOR };
+                retries.insert(bucket, Retry { at: time::mono() + backoff(failures) + cooldown, failures });
             }
             let failures = retries.values().map(|retry| retry.failures).max().unwrap_or(0);
             self.health.failed_collections.store(failures, Ordering::Relaxed);
 
-            let is_used = !wanted.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
+            let needs_polling = !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
             let changed = async {
-                while self.separated_buckets() == wanted {
-                    let _never_closed = moved.changed().await;
+                while self.separated_buckets() == chunk_buckets {
+                    let _never_closed = control_changes.changed().await;
                 }
             };
             tokio::select! {
                 () = changed => {}
-                () = tick::next(TICK), if is_used => {}
+                () = tick::next(TICK), if needs_polling => {}
             }
         }
     }
 
-    /// Empty while the cluster can go back to a release that expects chunks in the tree.
+    /// The buckets whose chunks are stored outside the LSM tree. There are none while the cluster can still roll back
+    /// to a release that expects chunks in the tree.
     fn separated_buckets(&self) -> BTreeSet<BucketId> {
         if self.control.state().level() < Level::THREE {
             return BTreeSet::new();
@@ -99,9 +103,9 @@ impl Files {
         self.all_buckets().iter().map(|bucket| bucket.chunks.id).collect()
     }
 
-    async fn due_buckets(&self, wanted: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
+    async fn due_buckets(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
-        match worker::block(DOING, move || Ok(store.separate_buckets(&wanted))).await {
+        match worker::block(ACTIVITY, move || Ok(store.separate_buckets(&chunk_buckets))).await {
             Ok(due) => due.into_iter().collect(),
             Err(error) => {
                 tracing::debug!(%error, "chunks are collected at the next tick");
@@ -110,16 +114,18 @@ impl Files {
         }
     }
 
-    /// Returns whether it had room for everything.
+    /// Runs one collection. Returns whether there was enough disk space to complete it.
     async fn collect(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
-        let wanted = self.separated_buckets();
-        let mut collection = worker::block(DOING, move || Ok(store.begin_collection(bucket, &wanted))).await?;
+        let chunk_buckets = self.separated_buckets();
+        let mut collection =
+            worker::block(ACTIVITY, move || Ok(store.begin_collection(bucket, &chunk_buckets))).await?;
 
         loop {
             let store = Arc::clone(&self.store);
             let room = Room { free: self.disk.space().map_or(0, |space| space.free), reserve: self.disk.reserve() };
-            match self.budget.run(Priority::Urgent, DOING, move || Ok(store.collect_page(collection, room)?)).await? {
+            match self.budget.run(Priority::Urgent, ACTIVITY, move || Ok(store.collect_page(collection, room)?)).await?
+            {
                 Collected::Page(rest) => collection = rest,
                 Collected::All => return Ok(true),
                 Collected::Partly => return Ok(false),

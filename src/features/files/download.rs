@@ -1,5 +1,5 @@
-//! Reads the chunks of one version in order: from this node's disk if it has them, else from their owners. A slow client
-//! gets one chunk at a time. For a fast one, the next batch is read while the last is sent.
+//! Reads the chunks of one file version in order: from this node's disk if it has them, else from their owners. A slow
+//! client gets one chunk at a time. For a fast client, the next batch is read while the previous batch is sent.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,18 +23,18 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// Chunks that a download reads in one go, because each change of thread costs as much as a chunk.
+/// The most chunks per disk read. Reads are batched because a thread switch costs as much as reading a chunk.
 const BATCH_CHUNKS: usize = 16;
-/// Downloads that may hold two batches: 16 MiB in all. The others read single chunks.
-const BATCHES_MAX: usize = 8;
-/// A client that takes longer for its bytes leaves the batch to a faster one.
-const BATCH_WITHIN: Duration = Duration::from_millis(100);
-/// Threads that read chunks from the disk.
+/// The most downloads that may read ahead. Each holds two batches, 16 MiB in total. Other downloads read single chunks.
+const READ_AHEAD_DOWNLOADS_MAX: usize = 8;
+/// A client that takes longer than this to consume a batch loses its read-ahead permit to a faster client.
+const FAST_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
+/// The most threads that read chunks from the disk concurrently.
 const DISK_READS_MAX: usize = 4;
-/// Chunks on their way from other nodes. They share a connection with the reads of values.
+/// The most concurrent chunk reads from other nodes, which share a connection with ordinary reads.
 const REMOTE_READS_MAX: usize = 16;
 
-/// What all downloads of a node share.
+/// Concurrency limits that all downloads of a node share.
 pub(super) struct Limits {
     batches: Arc<Semaphore>,
     disk: Arc<Semaphore>,
@@ -44,7 +44,7 @@ pub(super) struct Limits {
 impl Limits {
     pub(super) fn new() -> Self {
         Self {
-            batches: Arc::new(Semaphore::new(BATCHES_MAX)),
+            batches: Arc::new(Semaphore::new(READ_AHEAD_DOWNLOADS_MAX)),
             disk: Arc::new(Semaphore::new(DISK_READS_MAX)),
             remote: Semaphore::new(REMOTE_READS_MAX),
         }
@@ -57,15 +57,15 @@ pub struct Download {
     version: Version,
     snapshot: Option<Arc<Snapshot>>,
     /// The bytes that are not read yet.
-    left: Range<u64>,
-    ready: VecDeque<Bytes>,
-    batch: Option<OwnedSemaphorePermit>,
+    remaining: Range<u64>,
+    buffered: VecDeque<Bytes>,
+    read_ahead_permit: Option<OwnedSemaphorePermit>,
     last_read: Option<Instant>,
-    /// The chunks that follow `ready`.
-    ahead: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
+    /// The background read of the chunks that follow `buffered`.
+    prefetch: Option<JoinHandle<Result<LocalChunks, NodeError>>>,
 }
 
-/// `None` for a chunk that this node lacks.
+/// Chunk keys with their contents, or with `None` if this node lacks the chunk.
 type LocalChunks = Vec<(IndexKey, Option<Bytes>)>;
 
 fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
@@ -73,7 +73,7 @@ fn body_of(object: Option<Arc<Object>>) -> Option<Bytes> {
 }
 
 impl Files {
-    /// Reads nothing yet. `bytes` must lie within the version.
+    /// Creates a download without reading anything yet. The range `bytes` must lie within the file.
     pub fn download(self: &Arc<Self>, file: FileRef, version: Version, bytes: Range<u64>) -> Download {
         assert!(bytes.end <= version.size, "a download ends within its file");
         Download {
@@ -81,17 +81,17 @@ impl Files {
             file,
             version,
             snapshot: None,
-            left: bytes,
-            ready: VecDeque::new(),
-            batch: None,
+            remaining: bytes,
+            buffered: VecDeque::new(),
+            read_ahead_permit: None,
             last_read: None,
-            ahead: None,
+            prefetch: None,
         }
     }
 }
 
 impl Download {
-    /// Reads the chunks that have been deleted since this snapshot from there.
+    /// Makes the download fall back to `snapshot` for chunks that have since been deleted.
     #[must_use]
     pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self { snapshot: snapshot.cloned(), ..self }
@@ -100,32 +100,39 @@ impl Download {
     /// The next bytes, or `None` at the end. Fails with [`NodeError::FileChanged`] if the version is no longer kept.
     pub async fn next(&mut self) -> Result<Option<Bytes>, NodeError> {
         self.read_ahead().await?;
-        Ok(self.ready.pop_front())
+        Ok(self.buffered.pop_front())
     }
 
-    /// Makes the next bytes ready, if there are any.
+    /// Buffers the next chunks, unless some are buffered already or the download is complete.
     pub async fn read_ahead(&mut self) -> Result<(), NodeError> {
-        if !self.ready.is_empty() || self.left.is_empty() {
+        if !self.buffered.is_empty() || self.remaining.is_empty() {
             return Ok(());
         }
-        let is_fast = self.last_read.is_some_and(|at| at.elapsed() < BATCH_WITHIN);
-        let local = match self.ahead.take() {
-            Some(ahead) => ahead.await.unwrap_or(Err(NodeError::Stopping))?,
+
+        let is_fast = self.last_read.is_some_and(|at| at.elapsed() < FAST_CLIENT_THRESHOLD);
+        let local = match self.prefetch.take() {
+            Some(prefetch) => prefetch.await.unwrap_or(Err(NodeError::Stopping))?,
             None => {
-                self.batch = None;
+                self.read_ahead_permit = None;
                 self.read_local(1)?.await?
             }
         };
-        let all = future::try_join_all(local.into_iter().map(|(key, local)| self.or_remote(key, local))).await?;
-        // The batch doubles, because even a slow client's socket takes the first chunks at once.
-        let count = (2 * all.len()).min(BATCH_CHUNKS);
-        all.into_iter().try_for_each(|chunk| self.push(chunk))?;
+        let fetched =
+            future::try_join_all(local.into_iter().map(|(key, local)| self.fetch_if_missing(key, local))).await?;
+
+        // Grow the batch gradually, because the socket buffer makes even a slow client appear fast at first.
+        let count = (2 * fetched.len()).min(BATCH_CHUNKS);
+        fetched.into_iter().try_for_each(|chunk| self.push(chunk))?;
         self.last_read = Some(time::mono());
-        if is_fast && !self.left.is_empty() {
-            self.batch = self.batch.take().or_else(|| Arc::clone(&self.files.reads.batches).try_acquire_owned().ok());
-            if self.batch.is_some() {
-                self.ahead = Some(worker::spawn("file-read", self.read_local(count)?));
-                // Otherwise that task would wait for this thread until all ready chunks are sent.
+
+        if is_fast && !self.remaining.is_empty() {
+            self.read_ahead_permit = self
+                .read_ahead_permit
+                .take()
+                .or_else(|| Arc::clone(&self.files.read_limits.batches).try_acquire_owned().ok());
+            if self.read_ahead_permit.is_some() {
+                self.prefetch = Some(worker::spawn("file-read", self.read_local(count)?));
+                // Yield, or the spawned read would not start on this thread until all buffered chunks are sent.
                 tokio::task::yield_now().await;
             }
         }
@@ -136,18 +143,19 @@ impl Download {
         &self,
         count: usize,
     ) -> Result<impl Future<Output = Result<LocalChunks, NodeError>> + use<>, NodeError> {
-        let numbers = chunk_count(self.left.start + 1) - 1..chunk_count(self.left.end);
+        let numbers = chunk_count(self.remaining.start + 1) - 1..chunk_count(self.remaining.end);
         let keys = numbers.take(count).map(|number| {
             let key = Chunk { upload: self.version.upload, number }.key(&self.file.key)?;
             Ok(IndexKey::new(self.file.bucket.chunks.id, &key))
         });
         let keys = keys.collect::<Result<Vec<_>, NodeError>>()?;
+
         let files = Arc::clone(&self.files);
         Ok(async move {
-            let turn = Arc::clone(&files.reads.disk).acquire_owned().await;
+            let permit = Arc::clone(&files.read_limits.disk).acquire_owned().await;
             worker::block("reading a file", move || {
-                let _turn = turn;
-                // The store reports a damaged chunk, and another owner has it.
+                let _permit = permit;
+                // Treat a damaged chunk as missing: the store reports the damage, and another owner has a replica.
                 let read = |key: IndexKey| (key.clone(), files.store.read_bulk(&key).ok().and_then(body_of));
                 Ok(keys.into_iter().map(read).collect())
             })
@@ -155,33 +163,36 @@ impl Download {
         })
     }
 
-    async fn or_remote(&self, key: IndexKey, local: Option<Bytes>) -> Result<Bytes, NodeError> {
+    async fn fetch_if_missing(&self, key: IndexKey, local: Option<Bytes>) -> Result<Bytes, NodeError> {
         if let Some(chunk) = local {
             return Ok(chunk);
         }
+
         let mut retries = Retries::default();
         let mut found = loop {
-            let turn = self.files.reads.remote.acquire().await;
+            let permit = self.files.read_limits.remote.acquire().await;
             let read = Box::pin(self.files.keys.read_key(&key, None)).await;
-            drop(turn);
+            drop(permit);
             match read {
                 Ok(found) => break body_of(found),
                 Err(NodeError::Corrupt { .. }) => break None,
-                Err(error) => retries.after(self.file.name_in(error)).await?,
+                Err(error) => retries.after(self.file.with_bucket_name(error)).await?,
             }
         };
 
-        if let Some(snapshot) = self.snapshot.as_ref().filter(|_| found.is_none()) {
-            found = Box::pin(self.read_at(snapshot, &key)).await?;
+        if let Some(snapshot) = self.snapshot.as_ref()
+            && found.is_none()
+        {
+            found = Box::pin(self.read_from_snapshot(snapshot, &key)).await?;
         }
         match found {
             Some(chunk) => Ok(chunk),
-            None if self.files.row(&self.file).await?.names(self.version.upload) => Err(self.damaged()),
+            None if self.files.row(&self.file).await?.names(self.version.upload) => Err(self.report_damage()),
             None => Err(NodeError::FileChanged),
         }
     }
 
-    async fn read_at(&self, snapshot: &Arc<Snapshot>, key: &IndexKey) -> Result<Option<Bytes>, NodeError> {
+    async fn read_from_snapshot(&self, snapshot: &Arc<Snapshot>, key: &IndexKey) -> Result<Option<Bytes>, NodeError> {
         let mut chunk = None;
         let take_first = |found: &[u8], object: &Object| {
             chunk = body_of((found == key.user_key()).then(|| Arc::new(object.clone())));
@@ -192,21 +203,23 @@ impl Download {
         Ok(chunk)
     }
 
-    /// Takes the wanted part of the next chunk.
+    /// Validates the length of the next chunk, and buffers the part that lies in the requested range.
     fn push(&mut self, chunk: Bytes) -> Result<(), NodeError> {
-        let begins = self.left.start - self.left.start % CHUNK_BYTES as u64;
-        let within = |offset: u64| usize::try_from(offset - begins).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES));
-        if chunk.len() != within(self.version.size) {
-            return Err(self.damaged());
+        let chunk_start = self.remaining.start - self.remaining.start % CHUNK_BYTES as u64;
+        let offset_in_chunk =
+            |offset: u64| usize::try_from(offset - chunk_start).map_or(CHUNK_BYTES, |at| at.min(CHUNK_BYTES));
+        if chunk.len() != offset_in_chunk(self.version.size) {
+            return Err(self.report_damage());
         }
-        let wanted = chunk.slice(within(self.left.start)..within(self.left.end));
-        self.left.start += wanted.len() as u64;
+
+        let wanted = chunk.slice(offset_in_chunk(self.remaining.start)..offset_in_chunk(self.remaining.end));
+        self.remaining.start += wanted.len() as u64;
         self.files.health.read_bytes.fetch_add(wanted.len() as u64, Ordering::Relaxed);
-        self.ready.push_back(wanted);
+        self.buffered.push_back(wanted);
         Ok(())
     }
 
-    fn damaged(&self) -> NodeError {
-        NodeError::Corrupt { detail: self.files.health.note_damage(&self.file, &self.version) }
+    fn report_damage(&self) -> NodeError {
+        NodeError::Corrupt { detail: self.files.health.record_damage(&self.file, &self.version) }
     }
 }

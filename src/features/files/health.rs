@@ -1,4 +1,4 @@
-//! What operators see of files: metrics, the alarm, and the part of a bundle.
+//! Metrics, the alarm and the support bundle section of the file service.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -15,12 +15,12 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
-/// Failed sweeps in a row that raise the alarm. A restart of another machine causes fewer.
+/// This many consecutive failures raise the alarm. The restart of another node causes fewer.
 const FAILED_SWEEPS_MAX: u64 = 5;
-/// Each costs a read in every sweep.
+/// The most damaged file versions that are tracked. Each one costs a read in every sweep.
 const DAMAGED_MAX: usize = 64;
 
-/// Counts since this process began, and the present problems.
+/// Counters since the process started, and the current problems.
 #[derive(Default)]
 pub(super) struct Health {
     pub(super) uploads: AtomicU64,
@@ -29,7 +29,7 @@ pub(super) struct Health {
     pub(super) deleted_chunks: AtomicU64,
     /// Partitions that the current search for orphaned chunks has yet to read.
     pub(super) unsearched: AtomicU64,
-    /// The next sweep must search for chunks that no row names.
+    /// Set when the next sweep must search for chunks that no row refers to.
     pub(super) has_orphans: AtomicBool,
     failed_sweeps: AtomicU64,
     pub(super) failed_collections: AtomicU64,
@@ -38,29 +38,29 @@ pub(super) struct Health {
 }
 
 /// Names the file by its digest, because keys must not reach logs and bundles.
-fn damage_in_words(file: &FileRef, version: &Version) -> String {
+fn damage_message(file: &FileRef, version: &Version) -> String {
     let digest = codec::hex(version.sha256.split_at(6).0);
     format!("a part of a file in the bucket `{}` is lost; its SHA-256 begins with {digest}", file.bucket.name)
 }
 
 impl Health {
-    /// Raises the alarm, and returns a sentence for the reader.
-    pub(super) fn note_damage(&self, file: &FileRef, version: &Version) -> String {
+    /// Records a damaged version, which raises the alarm. Returns the error message for the client.
+    pub(super) fn record_damage(&self, file: &FileRef, version: &Version) -> String {
         let mut damaged = self.damaged.lock();
         if damaged.len() < DAMAGED_MAX && damaged.iter().all(|(_, known)| known != version) {
             damaged.push((file.clone(), version.clone()));
         }
-        damage_in_words(file, version)
+        damage_message(file, version)
     }
 
-    pub(super) fn note_sweep(&self, outcome: Result<(), NodeError>) {
+    pub(super) fn record_sweep(&self, outcome: Result<(), NodeError>) {
         let Err(error) = outcome else { return self.failed_sweeps.store(0, Ordering::Relaxed) };
         tracing::warn!(%error, "the space of old uploads was not freed");
         self.failed_sweeps.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn forget_problems(&self) {
-        self.note_sweep(Ok(()));
+    pub(super) fn clear_problems(&self) {
+        self.record_sweep(Ok(()));
         self.damaged.lock().clear();
     }
 }
@@ -106,9 +106,9 @@ impl Subsystem for Files {
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let failures = [&self.health.failed_sweeps, &self.health.failed_collections];
         let damaged = self.health.damaged.lock().first().cloned();
-        let (cause, to_do) = if let Some((file, version)) = &damaged {
+        let (cause, remedy) = if let Some((file, version)) = &damaged {
             (
-                format!("A download found that {}.", damage_in_words(file, version)),
+                format!("A download found that {}.", damage_message(file, version)),
                 "Upload that file again, or delete it. Until then backups fail.",
             )
         } else if failures.into_iter().any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX) {
@@ -118,7 +118,7 @@ impl Subsystem for Files {
         };
 
         let bucket = damaged.map(|(file, _)| ResourceKind::Bucket.named(&file.bucket.name));
-        vec![Finding::new(Code::FileBucketFailing, me, cause, to_do).about(bucket)]
+        vec![Finding::new(Code::FileBucketFailing, me, cause, remedy).about(bucket)]
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
@@ -131,8 +131,8 @@ impl Subsystem for Files {
                 "read_bytes": read_bytes,
                 "deleted_chunks": deleted_chunks,
                 "failed_sweeps": failed_sweeps,
-            "failed_collections": self.health.failed_collections,
-            "chunk_bytes": self.store.chunk_bytes(),
+                "failed_collections": self.health.failed_collections,
+                "chunk_bytes": self.store.chunk_bytes(),
             })
         }))
     }

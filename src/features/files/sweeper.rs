@@ -1,6 +1,7 @@
-//! Frees the space of replaced versions and broken uploads. Each minute a partition's first live owner expires what its
-//! rows keep. The search for chunks that no row names reads all files, so it runs only after a start, after many failed
-//! deletions, and once a day. It has the pace of the scrub, and goes on in the next minute where it stopped.
+//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of each partition drops
+//! the expired uploads from its rows. The search for orphaned chunks, to which no row refers, reads all files. So it
+//! runs only after startup, after many failed deletions, and once a day. It is throttled like the scrub, and each sweep
+//! resumes it where the last one stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::{TryStreamExt, stream};
 
-use super::{FileBucket, FileRef, Files, WRITES_AT_ONCE, row_of};
+use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, row_of};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::{tick, time};
 use ringfort_proto::files::{Chunk, Edit, Extent};
@@ -25,20 +26,22 @@ use ringfort_runtime::worker;
 const TICK: Duration = Duration::from_secs(2);
 const EXPIRE_EVERY_MS: u64 = 60_000;
 const SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
-/// Bytes that a scan reads between two rests.
+/// The bytes that a scan reads before it pauses.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
-/// A sweep starts to search no further partition after this time.
-const SEARCH_FOR: Duration = Duration::from_secs(50);
-/// One upload has all rows of its partition read again. More rows than this get the pace of the scrub.
+/// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
+const SEARCH_TIME_PER_SWEEP: Duration = Duration::from_secs(50);
+/// A partition with more rows than this is scanned at the scrub's low priority, because a single upload causes a rescan
+/// of all its rows.
 const URGENT_ROWS_MAX: u64 = 100;
-/// Failed deletions that a node remembers. Beyond that it searches.
-const UNDELETED_MAX: usize = 1024;
+/// The most failed deletions that a node remembers for a retry. Further failures trigger an orphan search.
+const PENDING_DELETIONS_MAX: usize = 1024;
 
-/// What one sweep leaves to the next, for each bucket and partition.
+/// State that carries over between sweeps, for each bucket and partition.
 #[derive(Default)]
 struct Progress {
-    /// The Merkle root at which no row kept an upload.
+    /// The Merkle root at which the partition had no upload that could expire. It is skipped until the root changes.
     clean: BTreeMap<(BucketId, PartitionId), u64>,
+    /// The partitions that the current orphan search has yet to read.
     unsearched: BTreeSet<(BucketId, PartitionId)>,
 }
 
@@ -47,7 +50,7 @@ struct Scan {
     partition: PartitionId,
     bucket: BucketId,
     priority: Priority,
-    /// `None` at the end.
+    /// The key after which the next page starts, or `None` when the scan is complete.
     after: Option<Vec<u8>>,
 }
 
@@ -61,15 +64,16 @@ impl Files {
     }
 
     async fn keep_sweeping(self: &Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut control_changes = self.control.moved();
         let mut swept_ms = self.cluster.time_ms();
         let mut searched_ms = 0;
         let mut progress = Progress::default();
         loop {
             while self.all_buckets().is_empty() {
-                self.health.forget_problems();
-                let _never_closed = moved.changed().await;
+                self.health.clear_problems();
+                let _never_closed = control_changes.changed().await;
             }
+
             tick::next(TICK).await;
             let now_ms = self.cluster.time_ms();
             if now_ms.abs_diff(swept_ms) < EXPIRE_EVERY_MS
@@ -78,6 +82,7 @@ impl Files {
             {
                 continue;
             }
+
             swept_ms = now_ms;
             self.retry_deletions().await;
             if self.health.has_orphans.swap(false, Ordering::Relaxed) {
@@ -90,8 +95,9 @@ impl Files {
                     progress.unsearched.extend(PartitionId::all().map(|partition| (bucket.rows, partition)));
                 }
             }
+
             let swept = self.sweep(&mut progress).await;
-            self.health.note_sweep(swept);
+            self.health.record_sweep(swept);
             self.recheck_damage().await;
         }
     }
@@ -102,19 +108,19 @@ impl Files {
         buckets.filter_map(|(name, bucket)| self.bucket_by_id(name, bucket.id)).collect()
     }
 
-    /// A partition that fails does not hold up the others. Returns the first error.
+    /// Sweeps all partitions, continuing after failures. Returns the first error.
     async fn sweep(self: &Arc<Self>, progress: &mut Progress) -> Result<(), NodeError> {
         let buckets = self.all_buckets();
         progress.unsearched.retain(|(rows, _)| buckets.iter().any(|bucket| bucket.rows == *rows));
 
-        // Each sweep begins elsewhere, so that all partitions get a turn even if no search ever reaches its end.
+        // Start at a random partition, so that every partition is searched even if no search ever completes.
         let [first, ..] = draw().to_le_bytes();
         let began = time::mono();
         let mut outcome = Ok(());
         for partition in (0..=u8::MAX).map(|number| PartitionId(number.wrapping_add(first))) {
             for bucket in &buckets {
                 let owners = self.cluster.live_owners(&IndexKey::in_partition(partition, bucket.rows, &[]));
-                // Without a majority each step would wait in vain, and the alarms about quorums name the cause.
+                // Without a majority every operation would time out. The quorum alarms already report that.
                 if !self.has_majority(bucket, partition, owners.len()) {
                     continue;
                 }
@@ -122,13 +128,13 @@ impl Files {
                     outcome = outcome.and(self.expire(bucket, partition, progress).await);
                 }
 
-                let place = (bucket.rows, partition);
-                if began.elapsed() < SEARCH_FOR
-                    && progress.unsearched.remove(&place)
+                let bucket_partition = (bucket.rows, partition);
+                if began.elapsed() < SEARCH_TIME_PER_SWEEP
+                    && progress.unsearched.remove(&bucket_partition)
                     && owners.contains(&self.cluster.who.node)
                     && let Err(error) = self.delete_orphans(bucket, partition).await
                 {
-                    progress.unsearched.insert(place);
+                    progress.unsearched.insert(bucket_partition);
                     outcome = outcome.and(Err(error));
                 }
             }
@@ -147,13 +153,15 @@ impl Files {
         partition: PartitionId,
         progress: &mut Progress,
     ) -> Result<(), NodeError> {
-        let place = (bucket.rows, partition);
+        let bucket_partition = (bucket.rows, partition);
         let totals = self.store.summaries().bucket(partition, bucket.rows);
-        if totals.is_some_and(|totals| totals.size.keys == 0 || progress.clean.get(&place) == Some(&totals.root)) {
+        if totals
+            .is_some_and(|totals| totals.size.keys == 0 || progress.clean.get(&bucket_partition) == Some(&totals.root))
+        {
             return Ok(());
         }
 
-        // The local copy only nominates a row. The edit reads it again, and reports one that is unreadable.
+        // The local replica only selects candidates. The edit reads each row again, and reports it if it is unreadable.
         let now_ms = self.cluster.time_ms();
         let is_due = move |object: &Object| match row_of(object.live(0).next()) {
             Ok(row) => row.keeps_uploads().then(|| row.has_expired(now_ms)),
@@ -165,20 +173,22 @@ impl Files {
 
         let mut is_clean = true;
         let mut scan = Scan { partition, bucket: bucket.rows, priority, after: Some(Vec::new()) };
-        while let Some(keeping) = self.next_page(&mut scan, is_due).await? {
-            is_clean &= keeping.is_empty();
-            let keys: Vec<_> = keeping.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
+        while let Some(candidates) = self.next_page(&mut scan, is_due).await? {
+            is_clean &= candidates.is_empty();
+            let keys: Vec<_> = candidates.into_iter().filter_map(|(key, is_due)| is_due.then_some(key)).collect();
             let expire = |key| async move {
                 let file = bucket.file(key);
                 let (old, new) = self.compare_and_set(&file, &Edit::Expire).await?;
-                self.delete_or_leave(&file, old.dropped_in(&new)).await;
+                self.delete_or_defer(&file, old.dropped_in(&new)).await;
                 Ok::<_, NodeError>(())
             };
             let keys = stream::iter(keys.into_iter().map(Key::new)).err_into();
-            keys.try_for_each_concurrent(WRITES_AT_ONCE / 4, expire).await?;
+            keys.try_for_each_concurrent(CONCURRENT_WRITES_MAX / 4, expire).await?;
         }
 
-        progress.clean.extend(totals.filter(|_| is_clean).map(|totals| (place, totals.root)));
+        if is_clean && let Some(totals) = totals {
+            progress.clean.insert(bucket_partition, totals.root);
+        }
         Ok(())
     }
 
@@ -199,9 +209,10 @@ impl Files {
                 let (chunk, file) = Chunk::parse(&key).ok_or_else(unreadable)?;
                 listed.entry(file).or_default().push(chunk);
             }
+
             for (key, mut chunks) in listed {
                 let file = bucket.file(key);
-                // A row from before the list could lack an upload that has begun since.
+                // Read the row after listing the chunks. An earlier read could miss an upload that has begun since.
                 let row = self.row(&file).await?;
                 chunks.retain(|chunk| !row.names(chunk.upload));
                 self.delete_chunks(&file, chunks).await?;
@@ -210,27 +221,30 @@ impl Files {
         Ok(())
     }
 
-    /// The keys of this node's next objects for which the test has a result, or `None` at the end.
+    /// Scans the next page of the local replica. Returns each key for which `select` gives a value, with that value, or
+    /// `None` when the scan is complete.
     async fn next_page<T: Send + 'static>(
         &self,
         scan: &mut Scan,
-        test: impl Fn(&Object) -> Option<T> + Send + 'static,
+        select: impl Fn(&Object) -> Option<T> + Send + 'static,
     ) -> Result<Option<Vec<(Vec<u8>, T)>>, NodeError> {
         let Some(after) = scan.after.take() else { return Ok(None) };
         let Scan { partition, bucket, .. } = *scan;
         let store = Arc::clone(&self.store);
+
         let page = self.budget.run(scan.priority, "sweeping files", move || {
             let mut keys = Vec::new();
             let mut bytes = 0;
             let mut last = None;
             store.scan(partition, bucket, Bound::Excluded(&after), &mut |key, object| {
-                keys.extend(test(&object).map(|result| (key.user_key().to_vec(), result)));
+                keys.extend(select(&object).map(|result| (key.user_key().to_vec(), result)));
                 bytes += key.as_bytes().len() + object.approx_size();
                 last = (bytes >= PAGE_BYTES).then(|| key.user_key().to_vec());
                 if last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             Ok((keys, last))
         });
+
         let (keys, last) = page.await?;
         scan.after = last;
         Ok(Some(keys))
@@ -242,30 +256,31 @@ impl Files {
         }
         let files = Arc::clone(self);
         let file = file.clone();
-        worker::spawn("file-delete", async move { files.delete_or_leave(&file, dropped).await });
+        worker::spawn("file-delete", async move { files.delete_or_defer(&file, dropped).await });
     }
 
-    /// Deletes uploads that can never be current again. After a failure the next sweep does it.
-    pub(super) async fn delete_or_leave(&self, file: &FileRef, dropped: Vec<Extent>) {
+    /// Deletes the chunks of uploads that can never be current again. The next sweep retries failed deletions.
+    pub(super) async fn delete_or_defer(&self, file: &FileRef, dropped: Vec<Extent>) {
         for extent in dropped {
             if self.try_delete(file, extent).await {
                 continue;
             }
-            let mut undeleted = self.undeleted.lock();
-            if undeleted.len() < UNDELETED_MAX {
-                undeleted.push((file.clone(), extent));
+            let mut pending_deletions = self.pending_deletions.lock();
+            if pending_deletions.len() < PENDING_DELETIONS_MAX {
+                pending_deletions.push((file.clone(), extent));
             } else {
                 self.health.has_orphans.store(true, Ordering::Relaxed);
             }
         }
     }
 
-    /// A search would find only this node's chunks. Stops at the first failure, because each takes seconds.
+    /// Retries failed deletions, because an orphan search would find only the chunks on this node. Stops at the first
+    /// failure, because each failure takes seconds.
     async fn retry_deletions(&self) {
         loop {
-            let Some((file, extent)) = self.undeleted.lock().pop() else { return };
+            let Some((file, extent)) = self.pending_deletions.lock().pop() else { return };
             if !self.try_delete(&file, extent).await {
-                return self.undeleted.lock().insert(0, (file, extent));
+                return self.pending_deletions.lock().insert(0, (file, extent));
             }
         }
     }
@@ -280,7 +295,7 @@ impl Files {
         let count = chunks.len() as u64;
         let delete = |chunk| async move {
             match self.write_chunk(file, chunk, Action::Delete).await {
-                // A damaged chunk cannot be overwritten until it is repaired, and must not keep the others.
+                // A damaged chunk cannot be overwritten until it is repaired. Delete the other chunks anyway.
                 Err(NodeError::Corrupt { .. }) => {
                     self.health.has_orphans.store(true, Ordering::Relaxed);
                     Ok(())
@@ -288,7 +303,7 @@ impl Files {
                 deleted => deleted,
             }
         };
-        stream::iter(chunks.into_iter().map(Ok)).try_for_each_concurrent(WRITES_AT_ONCE, delete).await?;
+        stream::iter(chunks.into_iter().map(Ok)).try_for_each_concurrent(CONCURRENT_WRITES_MAX, delete).await?;
         self.health.deleted_chunks.fetch_add(count, Ordering::Relaxed);
         Ok(())
     }

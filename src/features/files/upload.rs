@@ -11,7 +11,7 @@ use futures_util::{TryStreamExt, stream};
 use md5::{Digest, Md5};
 use tokio::time::timeout;
 
-use super::{FileRef, Files, Retries, WRITES_AT_ONCE, is_unknown, may_pass, put};
+use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient, put_action};
 use ringfort_base::checksum::Running;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::control::format::Level;
@@ -24,11 +24,12 @@ use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-/// How long one chunk may take to arrive. A third of NB-IoT's rate is enough.
+/// How long one chunk may take to arrive. This allows for links with a third of the bandwidth of NB-IoT.
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Far below `STALLED_MS`, even with the wait for a chunk.
+/// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is far below
+/// `STALLED_MS`.
 const RENEW_EVERY: Duration = Duration::from_secs(120);
-const ABORT_PAUSE: Duration = Duration::from_secs(2);
+const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Default)]
 pub struct UploadOptions {
@@ -51,12 +52,12 @@ pub struct Upload {
     id: UploadId,
     size: u64,
     digest: Running,
-    /// Only if the upload names one.
+    /// The running MD5, computed only if the client has supplied an MD5 to verify.
     md5: Option<Md5>,
     renewed: Instant,
     phase: Phase,
-    /// Held until a broken upload is removed, which bounds those removals too.
-    place: Option<WaitPlace>,
+    /// The admission permit. It is held until a broken upload is cleaned up, so it also bounds concurrent cleanups.
+    permit: Option<WaitPlace>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,8 +65,8 @@ enum Phase {
     Uncommitted,
     /// A commit may have taken effect, or still do so.
     InDoubt,
-    /// There is nothing to remove.
-    Over,
+    /// The upload was committed or never registered, so it needs no cleanup.
+    Finished,
 }
 
 impl Files {
@@ -85,9 +86,10 @@ impl Files {
             share.admit_write(file.key.as_bytes().len())?;
         }
         self.disk.check_space()?;
-        let place = Some(self.permits.enter_upload(caller)?);
+        let permit = Some(self.permits.enter_upload(caller)?);
 
-        // Otherwise a site that uses no new feature would keep its chunks in the tree for ever.
+        // Try to raise the format level, or a cluster that uses no other new feature would keep its chunks in the LSM
+        // tree for ever.
         Box::pin(self.control.try_level(caller, Level::THREE)).await;
 
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
@@ -104,15 +106,16 @@ impl Files {
             digest: Running::default(),
             renewed: time::mono(),
             phase: Phase::Uncommitted,
-            place,
+            permit,
         };
-        // In its own task, so that the abort for a client that leaves cannot overtake this edit.
+
+        // Run the edit in its own task, so that the abort after a client disconnects cannot overtake it.
         let begun = worker::spawn("file-begin", async move {
             match upload.files.edit(&upload.file, &begin).await {
                 Ok(_) => Ok(upload),
-                Err(error) if is_unknown(&error) => Err(NodeError::NotSettled),
+                Err(error) if is_outcome_unknown(&error) => Err(NodeError::NotSettled),
                 Err(error) => {
-                    upload.phase = Phase::Over;
+                    upload.phase = Phase::Finished;
                     drop(upload);
                     Err(error)
                 }
@@ -121,16 +124,17 @@ impl Files {
         begun.await.unwrap_or(Err(NodeError::Stopping))
     }
 
-    /// Returns the row afterwards. It keeps trying until the sweeper takes over, or the uploads that a short split broke
-    /// would block their key that long.
+    /// Removes an unfinished upload from its row, and returns the new row. Retries until the sweeper would expire the
+    /// upload. Otherwise uploads broken by a short network split would block their key until then.
     async fn abort(&self, file: &FileRef, upload: UploadId) -> Result<Row, NodeError> {
         let began = time::mono();
         loop {
             match self.compare_and_set(file, &Edit::Abort(upload)).await {
                 Err(error)
-                    if (may_pass(&error) || is_unknown(&error)) && time::millis(began.elapsed()) < STALLED_MS =>
+                    if (is_transient(&error) || is_outcome_unknown(&error))
+                        && time::millis(began.elapsed()) < STALLED_MS =>
                 {
-                    tokio::time::sleep(ABORT_PAUSE).await;
+                    tokio::time::sleep(ABORT_RETRY_DELAY).await;
                 }
                 done => return done.map(|(_, row)| row),
             }
@@ -140,18 +144,18 @@ impl Files {
 
 /// Cuts a body into chunks.
 struct Chunker {
-    pieces: Pieces,
+    body: Pieces,
     rest: Bytes,
 }
 
 impl Chunker {
-    /// An empty chunk is the end.
+    /// Returns the next chunk, which is empty at the end of the body.
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         while chunk.len() < CHUNK_BYTES {
             if self.rest.is_empty() {
-                let Some(piece) = self.pieces.recv().await else { break };
-                self.rest = piece.map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
+                let Some(frame) = self.body.recv().await else { break };
+                self.rest = frame.map_err(|error| NodeError::UploadBroken(message::without_outcome(error)))?;
             }
             chunk.extend_from_slice(&self.rest.split_to(self.rest.len().min(CHUNK_BYTES - chunk.len())));
         }
@@ -161,18 +165,22 @@ impl Chunker {
 
 impl Upload {
     /// Returns when the file is on disk and current.
-    pub async fn receive(mut self, pieces: Pieces) -> Result<Version, NodeError> {
-        Box::pin(self.store_chunks(Chunker { pieces, rest: Bytes::new() })).await?;
+    pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
+        Box::pin(self.store_chunks(Chunker { body, rest: Bytes::new() })).await?;
         if let Some(size) = self.options.size.filter(|size| *size != self.size) {
             return Err(NodeError::UploadBroken(format!("{} of {size} bytes arrived", self.size)));
         }
+
         let sha256 = self.digest.sum();
         let md5 = self.md5.take().map(|md5| md5.finalize().into());
-        if self.options.sha256.is_some_and(|named| named != sha256) || self.options.md5 != md5 {
+        if self.options.sha256.is_some_and(|expected| expected != sha256) || self.options.md5 != md5 {
             return Err(NodeError::WrongDigest { found: codec::hex(&sha256) });
         }
-        // hyper reports some resets of an HTTP/2 stream as the body's end. It drops this future at the next wait.
+
+        // hyper reports some HTTP/2 stream resets as the end of the body, and drops this future at its next await.
+        // Yield, so that such a truncated upload is not committed.
         tokio::task::yield_now().await;
+
         let version = Version {
             upload: self.id,
             size: self.size,
@@ -192,15 +200,16 @@ impl Upload {
             let next = upload.next_chunk(&mut chunker).await?;
             Ok::<_, NodeError>(next.map(|next| (next, (upload, chunker))))
         });
-        // Concurrent uploads divide the writes, so that their waiting chunks take little memory.
-        let at_once = (WRITES_AT_ONCE / files.permits.uploads_now().max(1)).max(1);
+
+        // Divide the write permits among the running uploads, so that their queued chunks take little memory.
+        let concurrency = (CONCURRENT_WRITES_MAX / files.permits.uploads_now().max(1)).max(1);
         pin!(chunks)
-            .try_for_each_concurrent(at_once, |(chunk, bytes)| files.write_chunk(&file, chunk, put(bytes)))
+            .try_for_each_concurrent(concurrency, |(chunk, bytes)| files.write_chunk(&file, chunk, put_action(bytes)))
             .await
     }
 
     async fn next_chunk(&mut self, chunker: &mut Chunker) -> Result<Option<(Chunk, Bytes)>, NodeError> {
-        // Hashing must not keep other requests from this thread.
+        // Yield, so that hashing does not starve other requests on this thread.
         tokio::task::yield_now().await;
         let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next()).await.map_err(|_elapsed| {
             NodeError::UploadBroken(format!("less than 64 KiB arrived in {} s", UPLOAD_STALL_TIMEOUT.as_secs()))
@@ -212,22 +221,28 @@ impl Upload {
         if self.size + bytes.len() as u64 > FILE_BYTES_MAX {
             return Err(NodeError::FileTooLarge);
         }
-        let counted = self.caller.share.as_ref().map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
-        // The whole file was found to fit, so the weight of its key must not fail its last bytes.
+
+        let charged = self.caller.share.as_ref().map_or(Ok(()), |share| share.use_volume(bytes.len() as u64));
+        // `begin_upload` checked that the file fits the write quota. Its key is charged too, and that extra charge must
+        // not fail the last chunk.
         if self.options.size != Some(self.size + bytes.len() as u64) {
-            counted?;
+            charged?;
         }
+
         if self.renewed.elapsed() >= RENEW_EVERY {
             self.renewed = time::mono();
-            // After any other failure there is time for several more tries.
+            // Fail only if the upload was dropped. After any other error there is time for several more renewals.
             if let Err(dropped @ NodeError::Control(_)) = self.files.edit(&self.file, &Edit::Renew(self.id)).await {
                 return Err(dropped);
             }
         }
+
         let chunk = Chunk { upload: self.id, number: chunk_count(self.size) };
         self.size += bytes.len() as u64;
         self.digest.add(&bytes);
-        self.md5.iter_mut().for_each(|md5| md5.update(&bytes));
+        if let Some(md5) = &mut self.md5 {
+            md5.update(&bytes);
+        }
         Ok(Some((chunk, bytes)))
     }
 
@@ -237,14 +252,14 @@ impl Upload {
         while let Err(error) = self.files.edit(&self.file, commit).await {
             retries.after(error).await?;
         }
-        self.phase = Phase::Over;
+        self.phase = Phase::Finished;
         Ok(())
     }
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        if self.phase == Phase::Over {
+        if self.phase == Phase::Finished {
             return;
         }
         self.files.health.broken_uploads.fetch_add(1, Ordering::Relaxed);
@@ -252,12 +267,13 @@ impl Drop for Upload {
         let file = self.file.clone();
         let extent = Extent { upload: self.id, chunks: chunk_count(self.size) };
         let is_uncommitted = self.phase == Phase::Uncommitted;
-        let place = self.place.take();
+        let permit = self.permit.take();
+
         worker::spawn("file-abort", async move {
-            let _place = place;
+            let _permit = permit;
             let aborted = files.abort(&file, extent.upload).await;
             if is_uncommitted || aborted.is_ok_and(|row| !row.names(extent.upload)) {
-                files.delete_or_leave(&file, vec![extent]).await;
+                files.delete_or_defer(&file, vec![extent]).await;
             }
         });
     }

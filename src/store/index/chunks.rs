@@ -1,8 +1,8 @@
-//! The main index: a tree in which the large objects of chosen buckets are only pointers into append-only files. Compactions
-//! then move a few bytes for each chunk of a file (ADR 45; Lu 2016, "WiscKey").
+//! The storage index: an LSM tree in which the large objects of selected buckets are replaced by pointers into
+//! append-only files. Compactions then move only a few bytes per chunk (ADR 45; Lu 2016, "WiscKey").
 //!
 //! - The files are synced before a memtable is sealed, so no table points to bytes that a crash can lose.
-//! - A file is deleted only after the changes that ended its last pointer are in tables, and no snapshot holds it.
+//! - A file is deleted only after the changes that removed its last pointer are flushed, and no snapshot holds it.
 //! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space of old ones.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ pub(super) mod files;
 #[cfg(test)]
 mod tests;
 
-/// A smaller object shares a block of the tree with others.
+/// The smallest object that is stored in a chunk file. Smaller objects stay in the tree, where they share blocks.
 const SEPARATE_BYTES_MIN: usize = 4096;
 
 pub struct ChunkedIndex {
@@ -40,12 +40,13 @@ struct Writer {
     appender: Appender,
     /// The buckets whose large objects go into files.
     buckets: BTreeMap<BucketId, Backlog>,
-    /// Bytes in files that the last changes have replaced. They are no garbage of the tree.
+    /// The bytes in chunk files that the last batch made obsolete. They are subtracted from the tree's garbage count.
     replaced_bytes: u64,
-    /// Files to which only outdated tables point. They wait for the next seal, and then for its flush.
+    /// Files to which only outdated tables point. They move to `sealed_obsolete` when the memtable is next sealed, and
+    /// are deleted after that memtable is flushed.
     obsolete: Vec<FileId>,
     sealed_obsolete: Vec<FileId>,
-    /// A failed sync is never retried.
+    /// The error of a failed fsync. An fsync is never retried, so all later writes fail with this error.
     failure: Option<IndexError>,
 }
 
@@ -53,24 +54,24 @@ struct Writer {
 #[derive(Default)]
 struct Backlog {
     garbage_bytes: u64,
-    /// False after a start, and while large objects may be in the tree.
+    /// Whether a collection has scanned the bucket. False after startup, and while large objects may be in the tree.
     is_measured: bool,
 }
 
 impl ChunkedIndex {
-    /// `dir` is created with the first file.
+    /// Opens the chunk files in `dir`. The directory is created only when the first file is written.
     pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
         let files = ChunkFiles::open(dir)?;
         let buckets = files.pin().keys().map(|file| (file.bucket, Backlog::default())).collect();
         Ok(Self { tree, files, writer: Mutex::new(Writer { buckets, ..Writer::default() }) })
     }
 
-    /// Bytes of all files.
+    /// The total size of all chunk files.
     pub fn chunk_bytes(&self) -> u64 {
         self.files.pin().values().map(|file| file.bytes()).sum()
     }
 
-    /// Turns what the tree holds for a key into its object. `None` if the key was removed meanwhile.
+    /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was removed meanwhile.
     fn resolve(&self, key: &[u8], mut stored: RecordBytes) -> Result<Option<RecordBytes>, IndexError> {
         while let Some(pointer) = Pointer::decode(key, &stored) {
             if let Some(file) = self.files.pin().get(&pointer.file) {
@@ -87,7 +88,8 @@ impl ChunkedIndex {
         Ok(Some(stored))
     }
 
-    /// Returns what the tree must store for this change.
+    /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the object itself, or `None`
+    /// for a deletion.
     fn separate(&self, writer: &mut Writer, key: &[u8], object: Option<&RecordBytes>) -> Option<RecordBytes> {
         let bucket = IndexKey::bucket_of(key);
         let Some(backlog) = writer.buckets.get_mut(&bucket) else { return object.cloned() };
@@ -104,7 +106,8 @@ impl ChunkedIndex {
         let Some(large) = object.filter(|object| object.len() >= SEPARATE_BYTES_MIN) else { return object.cloned() };
         match writer.appender.append(&self.files, bucket, large) {
             Ok(pointer) => Some(pointer.encode(key)),
-            // A full disk must not stop the index before its next flush. The collection reports a lasting error.
+            // Keep the object in the tree, because a full disk must not stop the index before its next flush. If the
+            // error persists, the next collection reports it.
             Err(error) => {
                 tracing::debug!(%error, "a chunk stays in the tree");
                 backlog.is_measured = false;
@@ -115,7 +118,7 @@ impl ChunkedIndex {
 }
 
 impl Writer {
-    fn check(&self) -> Result<(), IndexError> {
+    fn check_not_failed(&self) -> Result<(), IndexError> {
         self.failure.clone().map_or(Ok(()), Err)
     }
 }
@@ -164,7 +167,7 @@ impl Index for ChunkedIndex {
 
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.check()?;
+        writer.check_not_failed()?;
         writer.replaced_bytes = 0;
         if !changes.iter().any(|(key, _)| writer.buckets.contains_key(&IndexKey::bucket_of(key))) {
             return self.tree.apply_shared(changes);
@@ -198,7 +201,7 @@ impl Index for ChunkedIndex {
 
     fn seal(&self) {
         let writer = &mut *self.writer.lock();
-        match writer.check().and_then(|()| writer.appender.sync().map_err(|error| from_io(&error))) {
+        match writer.check_not_failed().and_then(|()| writer.appender.sync().map_err(|error| from_io(&error))) {
             Ok(()) => {
                 self.tree.seal();
                 writer.sealed_obsolete.append(&mut writer.obsolete);
@@ -210,7 +213,7 @@ impl Index for ChunkedIndex {
     fn wait_for_flush(&self, deadline: Instant) -> Result<(), IndexError> {
         let obsolete = {
             let writer = self.writer.lock();
-            writer.check()?;
+            writer.check_not_failed()?;
             writer.sealed_obsolete.clone()
         };
         self.tree.wait_for_flush(deadline)?;

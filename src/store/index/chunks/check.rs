@@ -1,4 +1,4 @@
-//! Verifies what the disk holds for one partition, past all caches: the tables, and the chunks to which they point.
+//! Verifies the on-disk data of one partition, bypassing all caches: the tables, and the chunks to which they point.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// A mebibyte of chunks.
+/// The keys that one page verifies, which amount to 1 MiB of chunks.
 const PAGE_KEYS: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,8 @@ impl DiskCheck {
         }
     }
 
-    /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` at damage.
+    /// Verifies the next page. Returns the bytes read, and the remaining check if there are more pages. Fails with
+    /// `Corrupt` if the data is damaged.
     pub fn read_page(self) -> Result<(u64, Option<Self>), IndexError> {
         match self {
             Self::Table(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
@@ -91,7 +92,7 @@ impl ChunkCheck {
     }
 }
 
-/// Fails with `Corrupt` unless the disk holds this object.
+/// Reads the object at `pointer` from the disk. Fails with `Corrupt` if it is missing or fails its checksum.
 pub(in crate::index) fn verify(files: &Pinned, key: &[u8], pointer: Pointer) -> Result<(), IndexError> {
     let damaged = |cause: &dyn std::fmt::Display| IndexError::Corrupt {
         detail: format!("index/chunks/{}-{}: {cause}", pointer.file.bucket.0, pointer.file.number),

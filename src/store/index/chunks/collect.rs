@@ -1,6 +1,7 @@
-//! A collection frees the files of one bucket that hold much garbage, and moves its large objects out of the tree. It scans
-//! the bucket's pointers twice: to measure each file, and to copy what is live in the chosen ones. It keeps no state on
-//! disk, and bypasses the journal, because the old copy stays valid until the new pointer is in a table.
+//! Garbage collection of chunk files. A collection frees those files of one bucket that hold much garbage, and moves
+//! the bucket's large objects out of the tree. It scans the pointers twice: first to measure the live bytes of each
+//! file, then to copy the live objects out of the chosen files. It keeps no state on disk and bypasses the journal,
+//! because the old copy stays valid until the new pointer is flushed to a table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -15,20 +16,20 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The index takes no writes while it appends a page.
+/// The bytes that one step processes. Pages are small because writes to the index block while a page is appended.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
-/// What a visited key counts towards a page.
+/// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
 const KEY_WEIGHT: u64 = 1024;
-/// Less garbage is worth no scan and no copy.
+/// The least garbage that justifies scanning a bucket or copying a file.
 const GARBAGE_BYTES_MIN: u64 = 256 * 1024;
-/// A bucket is measured again when one part in so many has become garbage.
-const MEASURE_SHARE: u64 = 20;
-/// A file is copied when one part in so many is garbage. While space is short, any amount counts.
-const COPY_SHARE: u64 = 4;
-/// Moving pauses while the tree has yet to reclaim this much, and a tenth of its size.
-const TREE_GARBAGE_BYTES: u64 = 1024 * 1024 * 1024;
+/// A bucket is measured again when 1/N of its bytes have become garbage.
+const MEASURE_GARBAGE_DIVISOR: u64 = 20;
+/// A file is rewritten when 1/N of it is garbage. While disk space is low, [`GARBAGE_BYTES_MIN`] is enough.
+const COPY_GARBAGE_DIVISOR: u64 = 4;
+/// Objects are not moved out of the tree while its unreclaimed garbage exceeds both this and a tenth of its size.
+const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
-/// The disk space that a step may use.
+/// The free disk space and the reserve that should stay free, in bytes. They limit how much a step copies.
 #[derive(Debug, Clone, Copy)]
 pub struct Room {
     pub free: u64,
@@ -37,14 +38,14 @@ pub struct Room {
 
 pub struct Collection {
     bucket: BucketId,
-    /// The keys of a removed bucket are about to go, so nothing is copied.
+    /// Whether the bucket was removed. Its keys are then about to be deleted, so nothing is copied.
     is_removed: bool,
-    /// `None` at the end of a scan.
+    /// The key at which the scan resumes, or `None` when the scan is complete.
     cursor: Option<Vec<u8>>,
     phase: Phase,
-    /// Work was left for lack of room.
+    /// Whether some work was skipped for lack of disk space.
     is_incomplete: bool,
-    /// A damaged chunk has kept its place.
+    /// The error of a damaged chunk that could not be moved.
     damage: Option<IndexError>,
 }
 
@@ -55,12 +56,12 @@ enum Phase {
 
 #[derive(Clone, Copy)]
 struct Usage {
-    /// When the collection began.
+    /// The size of the file when the collection began.
     bytes: u64,
     live_bytes: u64,
 }
 
-/// An object that gets a new place, unless the tree has changed meanwhile.
+/// An object to append to the active chunk file, provided that its tree entry still equals `stored`.
 pub(crate) struct Move {
     key: Vec<u8>,
     stored: RecordBytes,
@@ -70,7 +71,7 @@ pub(crate) struct Move {
 pub(crate) enum Step {
     /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the collection.
     Moves(Vec<Move>),
-    /// Only a checkpoint deletes the emptied files.
+    /// The collection is complete. The files that it has emptied are deleted only at the next checkpoint.
     Ended { needs_checkpoint: bool },
 }
 
@@ -91,30 +92,30 @@ fn start_of(partition: u8, bucket: BucketId) -> Vec<u8> {
 
 impl ChunkedIndex {
     /// Sends the large objects of these buckets to files from now on. Returns the buckets that need a collection.
-    pub(crate) fn separate_buckets(&self, wanted: &BTreeSet<BucketId>, is_short: bool) -> Vec<BucketId> {
+    pub(crate) fn separate_buckets(&self, chunk_buckets: &BTreeSet<BucketId>, is_low_on_space: bool) -> Vec<BucketId> {
         let writer = &mut *self.writer.lock();
         let mut sizes = BTreeMap::<BucketId, u64>::new();
         for (id, file) in self.files.pin().iter() {
             *sizes.entry(id.bucket).or_default() += file.bytes();
         }
 
-        writer.buckets.retain(|bucket, _| wanted.contains(bucket) || sizes.contains_key(bucket));
-        for bucket in wanted {
+        writer.buckets.retain(|bucket, _| chunk_buckets.contains(bucket) || sizes.contains_key(bucket));
+        for bucket in chunk_buckets {
             writer.buckets.entry(*bucket).or_default();
         }
 
         let is_due = |(bucket, backlog): &(&BucketId, &Backlog)| {
-            let enough = match sizes.get(*bucket) {
-                _ if !wanted.contains(*bucket) => 1,
-                Some(bytes) if !is_short => GARBAGE_BYTES_MIN.max(bytes / MEASURE_SHARE),
+            let threshold = match sizes.get(*bucket) {
+                _ if !chunk_buckets.contains(*bucket) => 1,
+                Some(bytes) if !is_low_on_space => GARBAGE_BYTES_MIN.max(bytes / MEASURE_GARBAGE_DIVISOR),
                 Some(_) | None => GARBAGE_BYTES_MIN,
             };
-            !backlog.is_measured || backlog.garbage_bytes >= enough
+            !backlog.is_measured || backlog.garbage_bytes >= threshold
         };
         writer.buckets.iter().filter(is_due).map(|(bucket, _)| *bucket).collect()
     }
 
-    pub(crate) fn begin_collection(&self, bucket: BucketId, wanted: &BTreeSet<BucketId>) -> Collection {
+    pub(crate) fn begin_collection(&self, bucket: BucketId, chunk_buckets: &BTreeSet<BucketId>) -> Collection {
         let writer = &mut *self.writer.lock();
         writer.buckets.insert(bucket, Backlog { garbage_bytes: 0, is_measured: true });
 
@@ -127,7 +128,7 @@ impl ChunkedIndex {
 
         Collection {
             bucket,
-            is_removed: !wanted.contains(&bucket),
+            is_removed: !chunk_buckets.contains(&bucket),
             cursor: Some(start_of(0, bucket)),
             phase: Phase::Measuring(usage),
             is_incomplete: false,
@@ -135,7 +136,7 @@ impl ChunkedIndex {
         }
     }
 
-    /// After an error the collection must be dropped.
+    /// Runs the next step of a collection. After an error the collection must be dropped.
     pub(crate) fn collect_page(&self, collection: &mut Collection, room: Room) -> Result<Step, IndexError> {
         if collection.cursor.is_some() {
             return self.scan_page(collection, room).map(Step::Moves);
@@ -144,9 +145,9 @@ impl ChunkedIndex {
         let writer = &mut *self.writer.lock();
         match &collection.phase {
             Phase::Measuring(usage) => {
-                let (chosen, has_all) = choose(usage, room, collection.is_removed);
+                let (chosen, all_fit) = choose_files(usage, room, collection.is_removed);
                 chosen.iter().for_each(|file| writer.appender.close(*file));
-                collection.is_incomplete |= !has_all;
+                collection.is_incomplete |= !all_fit;
                 collection.cursor = (!chosen.is_empty()).then(|| start_of(0, collection.bucket));
                 collection.phase = Phase::Emptying(chosen);
                 Ok(Step::Moves(Vec::new()))
@@ -161,7 +162,7 @@ impl ChunkedIndex {
     fn scan_page(&self, collection: &mut Collection, room: Room) -> Result<Vec<Move>, IndexError> {
         let Collection { bucket, is_removed, cursor, phase, is_incomplete, damage } = collection;
         let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES
-            && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES.max(self.tree.bytes() / 10);
+            && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
         let mut found = Vec::new();
         let mut weight = 0;
 
@@ -185,8 +186,11 @@ impl ChunkedIndex {
                         found.push((key.to_vec(), RecordBytes::new(stored)));
                     }
                     (None, Phase::Measuring(_)) if stored.len() >= SEPARATE_BYTES_MIN && !*is_removed => {
-                        *is_incomplete |= !may_leave_tree;
-                        found.extend(may_leave_tree.then(|| (key.to_vec(), RecordBytes::new(stored))));
+                        if may_leave_tree {
+                            found.push((key.to_vec(), RecordBytes::new(stored)));
+                        } else {
+                            *is_incomplete = true;
+                        }
                     }
                     (_, Phase::Measuring(_) | Phase::Emptying(_)) => {}
                 }
@@ -199,7 +203,7 @@ impl ChunkedIndex {
             let pointer = Pointer::decode(&key, &stored);
             match self.read_for_move(key, stored) {
                 Ok(moved) => moves.push(moved),
-                // Its file stays, and the others are still freed.
+                // Keep the file with the damaged chunk, but still free the other files.
                 Err(error @ IndexError::Corrupt { .. }) => {
                     if let (Some(pointer), Phase::Emptying(chosen)) = (pointer, &mut *phase) {
                         chosen.remove(&pointer.file);
@@ -212,7 +216,7 @@ impl ChunkedIndex {
         Ok(moves)
     }
 
-    /// A read that fails once must not replace the only good copy.
+    /// Reads an object and verifies its checksum, so that a transient bad read cannot replace the only good copy.
     fn read_for_move(&self, key: Vec<u8>, stored: RecordBytes) -> Result<Move, IndexError> {
         let object = match Pointer::decode(&key, &stored) {
             Some(pointer) => files::read(&self.files.pin(), pointer)?,
@@ -222,10 +226,10 @@ impl ChunkedIndex {
         Ok(Move { key, stored, object })
     }
 
-    /// Returns the bytes that have left the tree.
+    /// Appends the objects to chunk files and updates their pointers. Returns the size of the replaced tree entries.
     pub(crate) fn relocate(&self, moves: &[Move]) -> Result<u64, IndexError> {
         let writer = &mut *self.writer.lock();
-        writer.check()?;
+        writer.check_not_failed()?;
 
         let mut freed_bytes = 0;
         for Move { key, stored, object } in moves {
@@ -243,22 +247,23 @@ impl ChunkedIndex {
     }
 }
 
-/// The files to empty, and whether the room is enough for all that are worth it.
-fn choose(usage: &BTreeMap<FileId, Usage>, room: Room, is_removed: bool) -> (BTreeSet<FileId>, bool) {
-    let is_short = room.free < room.reserve;
+/// Returns the files to empty, and whether there is enough disk space for every file that is worth emptying.
+fn choose_files(usage: &BTreeMap<FileId, Usage>, room: Room, is_removed: bool) -> (BTreeSet<FileId>, bool) {
+    let is_low_on_space = room.free < room.reserve;
     let is_worthwhile = |&(_, &Usage { bytes, live_bytes }): &(&FileId, &Usage)| {
-        let enough = if is_short { GARBAGE_BYTES_MIN } else { GARBAGE_BYTES_MIN.max(bytes / COPY_SHARE) };
-        live_bytes == 0 || (!is_removed && bytes.saturating_sub(live_bytes) >= enough)
+        let threshold =
+            if is_low_on_space { GARBAGE_BYTES_MIN } else { GARBAGE_BYTES_MIN.max(bytes / COPY_GARBAGE_DIVISOR) };
+        live_bytes == 0 || (!is_removed && bytes.saturating_sub(live_bytes) >= threshold)
     };
     let mut candidates: Vec<_> = usage.iter().filter(is_worthwhile).collect();
     candidates.sort_by_key(|(_, usage)| usage.live_bytes);
 
-    // The copies must not be what makes the node refuse writes.
-    let mut left = if is_short { room.free / 2 } else { (room.free - room.reserve) / 2 };
+    // Use only half of the available space, so that the copies do not make the node reject writes.
+    let mut budget = if is_low_on_space { room.free / 2 } else { (room.free - room.reserve) / 2 };
     let mut chosen = BTreeSet::new();
     for (file, usage) in candidates {
-        let Some(rest) = left.checked_sub(usage.live_bytes) else { return (chosen, false) };
-        left = rest;
+        let Some(rest) = budget.checked_sub(usage.live_bytes) else { return (chosen, false) };
+        budget = rest;
         chosen.insert(*file);
     }
     (chosen, true)

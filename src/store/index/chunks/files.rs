@@ -27,13 +27,13 @@ use crate::journal::writer::RecordBytes;
 use ringfort_base::codec;
 use ringfort_base::id::BucketId;
 
-/// In the place of an object's version byte.
+/// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its format version.
 const POINTER_TAG: u8 = 0xb1;
-/// Freeing a file needs room for its live part, so files are small.
+/// The size at which a new file is started. Files are small because freeing one needs space to copy its live objects.
 const FILE_BYTES: u64 = 32 * 1024 * 1024;
-/// Each file keeps a descriptor until its sync.
+/// With more unsynced files than this the index counts as full, because each holds a descriptor until it is synced.
 const UNSYNCED_FILES_MAX: usize = 8;
-/// The kernel starts to write after each such piece, so that a sync finds little to do.
+/// Writeback is started each time this many bytes have been appended, so that the next fsync has little to do.
 const WRITEBACK_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A file belongs to one bucket, so a scan of that bucket finds all pointers into it.
@@ -66,7 +66,8 @@ impl Pointer {
         codec::seal(POINTER_TAG, key, &self).into()
     }
 
-    /// `None` for an object. A damaged pointer counts as one, and then fails the object's checksum.
+    /// Returns `None` if `stored` is an inline object. A damaged pointer is treated as an object, and then fails the
+    /// object's checksum.
     pub fn decode(key: &[u8], stored: &[u8]) -> Option<Self> {
         if stored.first() == Some(&POINTER_TAG) { codec::unseal(POINTER_TAG, key, stored).ok() } else { None }
     }
@@ -91,7 +92,8 @@ impl ChunkFile {
         self.bytes.load(Ordering::Acquire)
     }
 
-    /// The caller verifies the object. Opening the file costs less than the copy, so no descriptors are cached.
+    /// Reads an object, whose checksum the caller must verify. Descriptors are not cached, because opening the file
+    /// costs less than copying the bytes.
     pub fn read(&self, pointer: Pointer) -> Result<RecordBytes, IndexError> {
         let read = File::open(&self.path).and_then(|mut file| {
             file.seek(SeekFrom::Start(pointer.offset))?;
@@ -116,12 +118,13 @@ pub fn is_damage(error: &io::Error) -> bool {
         || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
-/// Stands for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can be removed.
+/// A placeholder for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can
+/// be removed.
 pub fn unreadable() -> RecordBytes {
     RecordBytes::new(&[])
 }
 
-/// The files of one moment. They stay on disk while this is held.
+/// A snapshot of the set of chunk files. They stay on disk while the snapshot is held.
 pub type Pinned = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
 
 pub fn read(files: &Pinned, pointer: Pointer) -> Result<RecordBytes, IndexError> {
@@ -130,7 +133,7 @@ pub fn read(files: &Pinned, pointer: Pointer) -> Result<RecordBytes, IndexError>
 
 pub struct ChunkFiles {
     dir: PathBuf,
-    /// A file is here from before its first pointer until after its last.
+    /// All chunk files. A file is added before the first pointer to it is written, and removed after the last is gone.
     all: RwLock<Pinned>,
     next_number: AtomicU64,
 }
@@ -146,6 +149,7 @@ impl ChunkFiles {
         self.while_unchanged(Arc::clone)
     }
 
+    /// Calls `run` under the read lock, so that no file is added or removed meanwhile.
     pub fn while_unchanged<T>(&self, run: impl FnOnce(&Pinned) -> T) -> T {
         run(&self.all.read())
     }
@@ -160,7 +164,7 @@ impl ChunkFiles {
         }
     }
 
-    /// Creates an empty file with a durable name.
+    /// Creates an empty file, and syncs its directory entry.
     fn create(&self, bucket: BucketId) -> io::Result<(FileId, Arc<ChunkFile>)> {
         if self.pin().is_empty() {
             fs::create_dir(&self.dir).or_else(|error| if self.dir.is_dir() { Ok(()) } else { Err(error) })?;
@@ -219,14 +223,14 @@ impl Appender {
         file.bytes.store(end, Ordering::Release);
 
         // For dirty pages this advice only starts the writeback.
-        let piece = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
-        if end >= piece + WRITEBACK_BYTES {
-            let _only_advice = fadvise(&*handle, piece, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed);
+        let range_start = pointer.offset / WRITEBACK_BYTES * WRITEBACK_BYTES;
+        if end >= range_start + WRITEBACK_BYTES {
+            let _best_effort = fadvise(&*handle, range_start, NonZeroU64::new(WRITEBACK_BYTES), Advice::DontNeed);
         }
         Ok(pointer)
     }
 
-    /// No further object goes into this file.
+    /// Stops appending to this file.
     pub fn close(&mut self, file: FileId) {
         self.active.retain(|_, (active, _)| *active != file);
     }
