@@ -26,7 +26,7 @@ use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::last_words::Ends;
 use ringfort_cluster::members::Membership;
-use ringfort_observe::alarm::judge::{Faults, HeldBack, RefusedThreads, Stall};
+use ringfort_observe::alarm::judge::{CpuThrottling, PageFaults, RefusedThreads, Stall};
 use ringfort_observe::alarm::{
     Alarm, AlarmDocument, Board, Finding, Key, Moment, Subject, fold, judge, machine_prefix,
 };
@@ -62,26 +62,27 @@ mod roots;
 mod twins;
 
 /// How long clocks must differ before the alarm is raised. A clock that is being set is briefly wrong.
-const CLOCK_SKEW_DOUBT: Duration = Duration::from_secs(15);
+const CLOCK_SKEW_GRACE: Duration = Duration::from_secs(15);
 /// A sync that takes longer raises an alarm while it is still running.
-const SYNC_HANGS: Duration = Duration::from_secs(3);
+const SYNC_HUNG_AFTER: Duration = Duration::from_secs(3);
 /// A transfer without progress for this long is stuck. It is a hundred times what an empty partition takes.
 const TRANSFER_STUCK: Duration = Duration::from_secs(60);
 /// Alarms in one response to another node: enough for every code on each of many machines.
-const ALARMS_TOLD_MAX: usize = 256;
+const RESPONSE_ALARMS_MAX: usize = 256;
 /// A disk that will be full within this time raises an alarm. It leaves a working day to act.
 const FORECAST_ALARM: Duration = Duration::from_secs(24 * 3600);
 
+/// The store's count of damaged reads at the last check.
 #[derive(Debug, Default)]
 struct ReportedDamage {
     times: u64,
-    fresh: bool,
+    has_grown: bool,
 }
 
 /// An alarm and the nodes that report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReportedAlarm {
-    /// As the first of those nodes reports it.
+    /// The alarm as the first node in `told_by` reports it.
     pub alarm: AlarmDocument,
     pub told_by: Vec<NodeId>,
 }
@@ -89,9 +90,9 @@ pub struct ReportedAlarm {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Alarms")]
 pub struct AllAlarms {
-    /// In the order in which the nodes were asked. Each node lists its most important alarms first.
+    /// The alarms in the order in which the nodes were queried. Each node lists its most important alarms first.
     pub alarms: Vec<ReportedAlarm>,
-    /// The nodes that did not answer, with the reason.
+    /// The nodes that did not respond, with the reason.
     pub unanswered: BTreeMap<NodeId, String>,
 }
 
@@ -114,16 +115,17 @@ pub struct Alarms {
     sampler: Arc<Sampler>,
     clients: Arc<ClientCounter>,
     board: Mutex<Board>,
+    /// Measures how long incoming handoff has made no progress.
     still: Mutex<Stall>,
     damage: Mutex<ReportedDamage>,
     /// Dropped log lines at the last check.
-    dropped: Mutex<u64>,
-    held_back: Mutex<HeldBack>,
+    dropped_log_lines: Mutex<u64>,
+    held_back: Mutex<CpuThrottling>,
     refused_threads: Mutex<RefusedThreads>,
-    faults: Mutex<Faults>,
+    faults: Mutex<PageFaults>,
     /// Why there is no local control socket.
     no_socket: OnceLock<String>,
-    heard: Mutex<gossiped::FirstReported>,
+    first_gossiped: Mutex<gossiped::FirstReported>,
 }
 
 impl Alarms {
@@ -160,12 +162,12 @@ impl Alarms {
             board: Mutex::default(),
             still: Mutex::default(),
             damage: Mutex::default(),
-            dropped: Mutex::default(),
+            dropped_log_lines: Mutex::default(),
             held_back: Mutex::default(),
             refused_threads: Mutex::default(),
             faults: Mutex::default(),
             no_socket: OnceLock::default(),
-            heard: Mutex::default(),
+            first_gossiped: Mutex::default(),
         }
     }
 
@@ -176,16 +178,18 @@ impl Alarms {
         self.merged(self.of_each_node())
     }
 
-    /// Like [`Self::list`], but it asks the peers for their causes, and so can tell different ones apart.
+    /// Like [`Self::list`], but requests the details from the peers, so that alarms with different causes are not
+    /// merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
         self.merged(self.with_causes(self.of_each_node()).await)
     }
 
+    /// The local and the gossiped alarms, before alarms with a shared cause are merged.
     pub(crate) fn of_each_node(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms_seen();
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
-        self.note_alike(&mut alarms);
+        self.note_cluster_wide(&mut alarms);
         fold(alarms)
     }
 
@@ -194,9 +198,9 @@ impl Alarms {
         let found = self.findings();
         let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
         let mut board = self.board.lock();
-        board.look(found, now);
+        board.update(found, now);
         let raised = board.alarms();
-        // Under the lock, so that an older result never replaces a newer one.
+        // Publish under the lock, so that an older result never replaces a newer one.
         self.cluster.publish_alarms(&raised);
         raised
     }
@@ -204,25 +208,26 @@ impl Alarms {
     /// The alarms of all nodes, without duplicates.
     pub async fn of_all(&self) -> AllAlarms {
         let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
-        for said in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await {
-            let alarms = match said.found {
+        for response in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await {
+            let alarms = match response.found {
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
-                    all.unanswered.insert(said.node, "its answer is not understood".to_owned());
+                    all.unanswered.insert(response.node, "its answer is not understood".to_owned());
                     continue;
                 }
                 Err(why) => {
-                    all.unanswered.insert(said.node, why.to_owned());
+                    all.unanswered.insert(response.node, why.to_owned());
                     continue;
                 }
             };
-            for alarm in alarms.into_iter().take(ALARMS_TOLD_MAX) {
-                all.add(said.node, &alarm);
+            for alarm in alarms.into_iter().take(RESPONSE_ALARMS_MAX) {
+                all.add(response.node, &alarm);
             }
         }
+
         all.add_gossiped(self.gossiped_alarms());
         all.drop_refuted();
-        self.note_alike_of_all(&mut all);
+        self.note_cluster_wide_in(&mut all);
         self.merge_shared_of_all(&mut all);
         all
     }
@@ -230,21 +235,21 @@ impl Alarms {
     /// This node's response to an alarms request.
     pub fn alarms_to_tell(&self) -> DiagnosisResponse {
         let alarms = self.alarms_seen();
-        let written = alarms
+        let encoded = alarms
             .iter()
-            .take(ALARMS_TOLD_MAX)
+            .take(RESPONSE_ALARMS_MAX)
             .filter_map(|alarm| serde_json::to_vec(&AlarmDocument::from(alarm)).ok());
-        DiagnosisResponse::Alarms(written.map(|written| Blob(written.into())).collect())
+        DiagnosisResponse::Alarms(encoded.map(|encoded| Blob(encoded.into())).collect())
     }
 
     fn findings(&self) -> Vec<Finding> {
         let mut found = self.findings_of_the_disk();
-        found.extend(self.file_taken());
+        found.extend(self.missing_file());
         found.extend(self.findings_of_the_store());
         found.extend(self.findings_of_the_process());
-        let (of_tokens, others): (Vec<_>, Vec<_>) =
+        let (token_refusals, others): (Vec<_>, Vec<_>) =
             self.refusals.failing().into_iter().partition(RefusalView::is_of_token);
-        found.extend(self.access_refused(&of_tokens));
+        found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());
         found.extend(self.findings_of_this_node());
@@ -267,7 +272,7 @@ impl Alarms {
     }
 
     /// This node as `Node ID (NAME)`.
-    fn called(&self) -> String {
+    fn own_label(&self) -> String {
         let me = self.cluster.who.node;
         let name =
             self.control.state().members.get(&me).map(|member| format!(" ({})", member.name)).unwrap_or_default();
@@ -277,19 +282,20 @@ impl Alarms {
     fn findings_of_the_disk(&self) -> Vec<Finding> {
         let Health { space, disk_full, gone, .. } = self.disk.health();
         let me = self.me();
-        let there = self.disk.dir().display();
+        let data_dir = self.disk.dir().display();
         let mut found = Vec::new();
         if let Some(gone) = gone {
-            found.push(roots::of_roots(&gone, me));
+            found.push(roots::missing_directory(&gone, me));
         }
+
         if let Some(left) = space.and_then(|space| space.short_of_files()) {
             let free = mib(space.map_or(0, |space| space.free));
             let cause = format!(
-                "There is no room for more files (inodes): {left} are left, although {free} MiB are free. Some program makes \
-                 many small files there. Writes are refused; reads and deletes still work."
+                "There is no room for more files (inodes): {left} are left, although {free} MiB are free. Some \
+                 program makes many small files there. Writes are refused; reads and deletes still work."
             );
             let to_do = format!(
-                "Delete files on the same disk as {there}, but none inside {there}. Writes then work again \
+                "Delete files on the same disk as {data_dir}, but none inside {data_dir}. Writes then work again \
                                  by themselves."
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
@@ -297,15 +303,16 @@ impl Alarms {
             let free = mib(space.map_or(0, |space| space.free));
             let reserve = mib(self.disk.reserve());
             let cause = format!(
-                "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; reads \
-                 and deletes still work."
+                "The disk is almost full: {free} MiB are free, and {reserve} MiB must stay free. Writes are refused; \
+                 reads and deletes still work."
             );
             let to_do = format!(
-                "Remove a bucket or keys, or delete files on the same disk as {there}, but none inside {there}. Writes \
-                 then work again by themselves."
+                "Remove a bucket or keys, or delete files on the same disk as {data_dir}, but none inside {data_dir}. \
+                 Writes then work again by themselves."
             );
             found.push(Finding::new(Code::DiskFull, me, cause, to_do));
         }
+
         if let Forecast::In { seconds, bytes_per_day, .. } = self.sampler.forecast()
             && seconds < FORECAST_ALARM.as_secs()
         {
@@ -317,9 +324,11 @@ impl Alarms {
                 mib(bytes_per_day),
                 self.clients.who_asks_most()
             );
-            let to_do = format!("Delete files on the same disk as {there}, but none inside {there}; or add machines.");
+            let to_do =
+                format!("Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines.");
             found.push(Finding::new(Code::DiskForecast, me, cause, to_do));
         }
+
         if let Some(slow) = self.slow_disk() {
             let to_do = "Look at the disk and at what else uses it. Every write waits for it.";
             found.push(Finding::new(Code::SlowDisk, me, slow, to_do));
@@ -330,7 +339,7 @@ impl Alarms {
     fn slow_disk(&self) -> Option<String> {
         let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
         let hangs_ms = time::steady_ms().0.saturating_sub(began_ms);
-        if began_ms > 0 && hangs_ms > millis(SYNC_HANGS) {
+        if began_ms > 0 && hangs_ms > millis(SYNC_HUNG_AFTER) {
             return Some(format!("The disk has not finished writing for {} s.", hangs_ms / 1000));
         }
         let p99_ms = self.sampler.slow_sync_ms()?;
@@ -353,92 +362,103 @@ impl Alarms {
             let cause = format!("The index cannot be changed ({}).", failure.reason);
             found.push(Finding::new(Code::IndexFailed, me, cause, to_do));
         }
+
         if self.disk.health().index_slow {
             let cause = format!("The index is busy with one step for {} s.", progress.busy_for().as_secs());
             found.push(Finding::new(Code::IndexSlow, me, cause, "Look at the disk."));
         }
+
         if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
-            let asks = self.clients.who_asks_most();
-            let cause = format!("Writes come faster than they can be indexed. Some may be refused with 503.{asks}");
+            let top_clients = self.clients.who_asks_most();
+            let cause =
+                format!("Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}");
             found.push(Finding::new(Code::IndexBehind, me, cause, "Write more slowly, or add machines."));
         }
-        found.extend(self.damage_met());
+
+        found.extend(self.corruption());
         found
     }
 
-    fn damage_met(&self) -> Option<Finding> {
-        let met = self.store.damage().met();
-        let mut seen = self.damage.lock();
-        seen.fresh = met.times > seen.times;
-        seen.times = met.times;
-        let lost = !self.store.unreadable().is_empty();
-        let (partition, detail) = met.last.map_or((None, String::new()), |(at, detail)| (Some(at), detail));
-        let place = match partition {
-            Some(partition) if seen.fresh || lost => format!("partition {partition}: {detail}"),
-            None if lost => "a part of the index".to_owned(),
+    fn corruption(&self) -> Option<Finding> {
+        let damage = self.store.damage().met();
+        let mut reported = self.damage.lock();
+        reported.has_grown = damage.times > reported.times;
+        reported.times = damage.times;
+
+        let is_unreadable = !self.store.unreadable().is_empty();
+        let (partition, detail) = damage.last.map_or((None, String::new()), |(at, detail)| (Some(at), detail));
+        let location = match partition {
+            Some(partition) if reported.has_grown || is_unreadable => format!("partition {partition}: {detail}"),
+            None if is_unreadable => "a part of the index".to_owned(),
             Some(_) | None => return None,
         };
+
         let copies = match self.control.state().layout.has_others(self.cluster.who.node) {
             true => "The other machines serve it, unless its bucket has only one copy.",
             false => "Only a backup has another copy.",
         };
-        let cause = format!("Stored data cannot be read ({place}). {copies}");
+        let cause = format!("Stored data cannot be read ({location}). {copies}");
         let to_do = "Look at the disk. `ringfort doctor` names what is damaged.";
         Some(Finding::new(Code::CorruptRecord, self.me(), cause, to_do))
     }
 
     fn findings_of_this_node(&self) -> Vec<Finding> {
         let me = self.me();
-        let mut found = self.findings_of_twins();
+        let mut found = self.duplicate_node_findings();
         if let Some(LossView { why: Some(why), merged, partitions, is_blocked }) = self.durability.loss() {
             let cause = format!(
-                "This machine lost data that it had confirmed: {why}. It copies the data back from the other machines, and \
-                 answers no requests until then: {merged} of {partitions} parts are back."
+                "This machine lost data that it had confirmed: {why}. It copies the data back from the other \
+                 machines, and answers no requests until then: {merged} of {partitions} parts are back."
             );
             let to_do = if self.control.group.vote_guard().is_lost() {
-                "Leave it running; it waits for the other machines to elect a leader. If one of them is recovering too, or \
-                 is gone for ever, stop a machine that is intact and run `ringfort recover control` there."
+                "Leave it running; it waits for the other machines to elect a leader. If one of them is recovering \
+                 too, or is gone for ever, stop a machine that is intact and run `ringfort recover control` there."
             } else if is_blocked {
-                "It cannot finish, because another owner has lost data too or was removed. To go on with the copies that \
-                 are left, stop it and run `ringfort doctor --accept-loss`."
+                "It cannot finish, because another owner has lost data too or was removed. To go on with the copies \
+                 that are left, stop it and run `ringfort doctor --accept-loss`."
             } else {
                 "Leave it running, and check its disk. It waits while another machine is down or has damaged data. If \
                  that one is gone for ever, run `ringfort remove NODE --accept-loss`."
             };
             found.push(Finding::new(Code::Recovering, me, cause, to_do));
         }
+
         if let Some(why) = self.control.cast_out.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
-            let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` prints the \
-                 command.";
+            let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
+                prints the command.";
             found.push(Finding::new(Code::Removed, me, cause, to_do));
         }
+
         if let Some((cause, to_do)) =
             self.configuration.now().certificate.as_ref().and_then(|view| view.expiry(time::wall_ms()))
         {
             let cause = format!("{cause}.");
-            found.push(Finding::new(Code::CertificateEnds, me, cause, sentence(to_do)));
+            found.push(Finding::new(Code::CertificateEnds, me, cause, as_sentence(to_do)));
         }
-        found.extend(self.stuck());
-        found.extend(self.dropped());
+
+        found.extend(self.stuck_transfer());
+        found.extend(self.dropped_log_lines());
         found
     }
 
-    fn dropped(&self) -> Option<Finding> {
+    fn dropped_log_lines(&self) -> Option<Finding> {
         let LogCounts { flooded, lost, unshown } = self.black_box.logs()?.counts();
-        let mut seen = self.dropped.lock();
-        if flooded + lost + unshown <= *seen {
+        let mut reported = self.dropped_log_lines.lock();
+        if flooded + lost + unshown <= *reported {
             return None;
         }
-        *seen = flooded + lost + unshown;
+        *reported = flooded + lost + unshown;
+
         if unshown > 0 && flooded + lost == 0 {
             let cause = format!(
-                "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the start. They are in \
-                 `ringfort logs`."
+                "Nothing reads the output of this machine: {unshown} lines of its log were not shown there since the \
+                 start. They are in `ringfort logs`."
             );
             let to_do = "Look at what takes its output: the system journal, a pipe, or a stopped terminal.";
             return Some(Finding::new(Code::LogDropped, self.me(), cause, to_do));
         }
+
         let cause = format!(
             "Lines of the log are dropped: since the start {flooded} because one place logged too much, and \
              {lost} for lack of room."
@@ -447,13 +467,14 @@ impl Alarms {
         Some(Finding::new(Code::LogDropped, self.me(), cause, to_do))
     }
 
-    fn stuck(&self) -> Option<Finding> {
+    fn stuck_transfer(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
         let left = if self.handoff.pause().is_some() { 0 } else { progress.partitions };
         let still_ms = self.still.lock().look(left, progress.bytes, time::steady_ms().0);
         if still_ms < millis(TRANSFER_STUCK) {
             return None;
         }
+
         let cause = format!(
             "{left} parts of the data are to be copied to this machine, and nothing came for {} s.",
             still_ms / 1000
@@ -465,9 +486,11 @@ impl Alarms {
     /// Findings about other nodes and about the cluster as a whole.
     pub(crate) fn findings_of_the_cluster(&self) -> Vec<Finding> {
         let state = self.control.state();
-        let mut found = self.of_quorums(&state);
-        found.extend(self.of_members(&state));
-        if let Some(pause) = self.handoff.pause().filter(|_| !is_synced(&state)) {
+        let mut found = self.quorum_findings(&state);
+        found.extend(self.peer_findings(&state));
+        if let Some(pause) = self.handoff.pause()
+            && !is_synced(&state)
+        {
             let reason = pause.reason;
             let until = time::rfc3339(pause.until_ms);
             let cause =
@@ -475,37 +498,43 @@ impl Alarms {
             let to_do = "Let it go on: `ringfort ring resume`.";
             found.push(Finding::new(Code::HandoffPaused, Subject::Cluster, cause, to_do));
         }
-        found.extend(self.of_clocks());
+        found.extend(self.clock_findings());
         found
     }
 
-    fn of_members(&self, state: &State) -> Vec<Finding> {
+    fn peer_findings(&self, state: &State) -> Vec<Finding> {
         let peer_status = self.cluster.peer_status();
-        let called = self.called();
+        let own_label = self.own_label();
         let mut found = Vec::new();
-        let mut doubts = BTreeMap::new();
+        let mut suspicions = BTreeMap::new();
         for (node, member) in state.members.iter().filter(|(_, member)| member.state != MemberState::Removed) {
-            if let Some(seen) = peer_status.get(node).filter(|_| *node != self.cluster.who.node) {
-                let told = self.ends.end_told(*node, seen);
+            if let Some(seen) = peer_status.get(node)
+                && *node != self.cluster.who.node
+            {
+                let exit_reason = self.ends.end_told(*node, seen);
                 if self.ends.is_rescued(*node, seen) {
-                    found.push(of_loop(*node, member, told.as_deref().unwrap_or_default()));
+                    found.push(crash_loop(*node, member, exit_reason.as_deref().unwrap_or_default()));
                 }
+
                 let why = self.membership.reach.why(*node);
-                found.extend(links::of_link(*node, member, seen, &called, &why));
-                found.extend(links::of_pace(*node, member, seen, &called, self.cluster.round_trip(*node)));
+                found.extend(links::broken_link(*node, member, seen, &own_label, &why));
+                found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
                 let heard = seen.is_heard(now_ms()) || self.cluster.hears(*node);
-                let known = members::Known { told, trouble: self.membership.reach.trouble(*node), heard };
-                found.extend(members::of_member(*node, member, seen, known));
-                found.extend(links::of_breaks(*node, member, seen, &called, self.membership.reach.breaks(*node)));
-                doubts.insert(*node, self.membership.doubts(*node));
+                let trouble = self.membership.reach.trouble(*node);
+                let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
+                found.extend(members::down_findings(*node, member, seen, evidence));
+                let breaks = self.membership.reach.breaks(*node);
+                found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
+                suspicions.insert(*node, self.membership.doubts(*node));
             }
         }
+
         let name = |node: &NodeId| state.members.get(node).map_or("", |member| member.name.as_str());
-        found.extend(links::of_doubts(self.cluster.who.node, &doubts, name));
+        found.extend(links::flapping_members(self.cluster.who.node, &suspicions, name));
         found
     }
 
-    fn of_clocks(&self) -> Vec<Finding> {
+    fn clock_findings(&self) -> Vec<Finding> {
         let me = self.cluster.who.node;
         let steady_ms = time::steady_ms().0;
         let wall_ms = time::wall_ms();
@@ -515,36 +544,40 @@ impl Alarms {
             Some((*node, ahead))
         };
         let clocks: Vec<(NodeId, i64)> = self.cluster.peer_status().iter().filter_map(ahead).chain([(me, 0)]).collect();
-        let jumped = self.clock.jumped_ms().map(|jumped_ms| of_jump(me, &self.cluster.who.name, jumped_ms));
-        let is_told = |node| node == me && jumped.is_some();
+
+        let jumped = self.clock.jumped_ms().map(|jumped_ms| clock_jump(me, &self.cluster.who.name, jumped_ms));
+        let has_jump_finding = |node| node == me && jumped.is_some();
         let wrong = judge::skewed(&clocks, me);
         let mine_ms = wrong.iter().find(|(node, _)| *node == me).map_or(0, |(_, off_ms)| off_ms.saturating_neg());
         self.cluster.behind_ms.store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
-        let wrong = wrong.into_iter().filter(|(node, _)| !is_told(*node));
-        let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| of_clock(node, off_ms)).collect();
+
+        let wrong = wrong.into_iter().filter(|(node, _)| !has_jump_finding(*node));
+        let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| clock_skew(node, off_ms)).collect();
         found.extend(jumped);
         found
     }
 }
 
 impl AllAlarms {
-    /// Drops reports that a node vanished if that node answered. The reporter has only lost its own link to it.
+    /// Drops reports that a node vanished if that node has responded. The reporter has only lost its own link to the
+    /// node.
     fn drop_refuted(&mut self) {
         let unanswered = &self.unanswered;
         self.alarms.retain(|ReportedAlarm { alarm, .. }| {
             let follows = alarm.follows_from.as_deref() == Some(Code::MemberVanished.name());
-            let says_gone =
+            let reports_gone =
                 alarm.code == Code::MemberVanished.name() || follows && alarm.code == Code::MemberDown.name();
-            !says_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
+            !reports_gone || alarm.node.is_none_or(|node| unanswered.contains_key(&node))
         });
     }
 
-    fn add(&mut self, node: NodeId, told: &Blob) {
-        let Ok(mut alarm) = serde_json::from_slice::<AlarmDocument>(&told.0) else {
+    fn add(&mut self, node: NodeId, json: &Blob) {
+        let Ok(mut alarm) = serde_json::from_slice::<AlarmDocument>(&json.0) else {
             self.unanswered.insert(node, "its answer is not understood".to_owned());
             return;
         };
         legacy::quotes::remove(&mut alarm.cause);
+
         let same = |other: &&mut ReportedAlarm| other.alarm.code == alarm.code && other.alarm.subject == alarm.subject;
         match self.alarms.iter_mut().find(same) {
             Some(known) => known.told_by.push(node),
@@ -553,29 +586,29 @@ impl AllAlarms {
     }
 }
 
-fn of_loop(node: NodeId, member: &Member, told: &str) -> Finding {
+fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let name = &member.name;
-    let cause = format!("Node {node} ({name}) fails at every start: it {told}.");
+    let cause = format!("Node {node} ({name}) fails at every start: it {exit_reason}.");
     let to_do =
         format!("Run `ringfort rescue` on {name}. Its console, at the address that devices use, says the same.");
     Finding::new(Code::CrashLoop, Subject::Node(node), cause, to_do)
 }
 
-fn of_clock(node: NodeId, off_ms: i64) -> Finding {
+fn clock_skew(node: NodeId, off_ms: i64) -> Finding {
     let seconds = off_ms.unsigned_abs() / 1000;
-    let way = if off_ms > 0 { "ahead of" } else { "behind" };
+    let direction = if off_ms > 0 { "ahead of" } else { "behind" };
     let cause = format!(
-        "The clock of node {node} is {seconds} s {way} the others. {} s are allowed.",
+        "The clock of node {node} is {seconds} s {direction} the others. {} s are allowed.",
         CLOCK_SKEW_MAX.as_secs()
     );
     let to_do =
         "Correct the clock, and use NTP to keep it correct. Until then, an older write may replace a newer one.";
     // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
-    Finding { doubt_ms: millis(CLOCK_SKEW_DOUBT), ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do) }
+    Finding { doubt_ms: millis(CLOCK_SKEW_GRACE), ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do) }
 }
 
-fn of_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
-    let (way, harm) = if jumped_ms > 0 {
+fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
+    let (direction, harm) = if jumped_ms > 0 {
         let days = CLOCK_BELIEVED_AFTER.as_secs() / 86_400;
         let kept =
             format!("values that seem to have expired then come back, because nothing is deleted for {days} days");
@@ -583,7 +616,8 @@ fn of_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     } else {
         ("back", "until then, new values with a TTL expire too early".to_owned())
     };
-    let cause = format!("The clock of node {node} ({name}) went {way} by {}.", lasting(jumped_ms.unsigned_abs()));
+
+    let cause = format!("The clock of node {node} ({name}) went {direction} by {}.", lasting(jumped_ms.unsigned_abs()));
     let to_do = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
                          {harm}."
@@ -591,9 +625,9 @@ fn of_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
     Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do)
 }
 
-/// Adds a capital and a full stop.
-fn sentence(words: &str) -> String {
-    let mut letters = words.chars();
+/// Capitalizes the first letter and appends a full stop.
+fn as_sentence(text: &str) -> String {
+    let mut letters = text.chars();
     let first = letters.next().map(|first| first.to_uppercase().to_string()).unwrap_or_default();
     format!("{first}{}.", letters.as_str())
 }

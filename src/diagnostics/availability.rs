@@ -34,10 +34,10 @@ use ringfort_runtime::telemetry::Gauge;
 const TICK: Duration = Duration::from_secs(1);
 /// A longer gap between two checks means that the process was frozen or asleep and observed nothing.
 const AWAY_MS: u64 = 5000;
-/// A machine that is killed loses this much of its record.
+/// How often the record is saved. A machine that is killed loses at most this much of it.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long the overview, which is drawn every second, reuses one result.
-const CACHED: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 const OUTAGES_MAX: usize = 200;
 /// A machine with one of these alarms accepts no writes.
 const UNWRITABLE: [Code; 3] = [Code::DiskFull, Code::FilesGone, Code::IndexFailed];
@@ -64,9 +64,9 @@ pub struct AvailabilityView {
     pub until: String,
     pub down_s: u64,
     pub outage_count: usize,
-    /// The latest first.
+    /// The outages, newest first.
     pub outages: Vec<OutageView>,
-    /// Time that only these machines observed counts as down.
+    /// The machines that did not respond. Time that only they observed counts as downtime.
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -120,7 +120,7 @@ impl Availability {
         loop {
             let boot_ms = time::since_boot_ms();
             let now_ms = self.cluster.time_ms();
-            let cause = self.obstacle();
+            let cause = self.outage_cause();
             let was_watching = looked_ms.replace(boot_ms).is_some_and(|before| boot_ms - before <= AWAY_MS);
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching { Since::Watching } else { Since::Away };
@@ -141,7 +141,7 @@ impl Availability {
     }
 
     /// Why some data cannot be read or written through this machine now.
-    fn obstacle(&self) -> Option<String> {
+    fn outage_cause(&self) -> Option<String> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let health = self.disk.health();
@@ -151,23 +151,25 @@ impl Availability {
         if !self.sinks.full_logs().is_empty() {
             return Some("a change log was full, so its bucket took no writes".to_owned());
         }
-        let cannot_write = |node: &NodeId| match peer_status.get(node).and_then(|seen| seen.news.as_ref()) {
+
+        let cannot_write = |node: &NodeId| match peer_status.get(node).and_then(|peer| peer.news.as_ref()) {
             _ if *node == self.cluster.who.node => health.disk_full || health.keeps_nothing(),
             news => news.is_some_and(|news| news.alarms.iter().any(|code| UNWRITABLE.contains(&code))),
         };
-        let (stuck, able): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        let (unwritable, writable): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.cluster.serving().into_iter().partition(cannot_write);
-        let margins = survives::survives(&state.layout, &able, &state.user_numbers());
+        let margins = survives::survives(&state.layout, &writable, &state.user_numbers());
         if [margins.strict, margins.weak].into_iter().flatten().all(|it| it.machines.left.is_some()) {
             return None;
         }
+
         let names = |wanted: &dyn Fn(&NodeId) -> bool| {
             let members = state.members.keys().filter(|node| wanted(node)).filter_map(|node| state.member(*node));
             members.map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ")
         };
         let parts = [
-            (names(&|node| !able.contains(node) && !stuck.contains(node)), "did not serve"),
-            (names(&|node| stuck.contains(node)), "could not write to disk"),
+            (names(&|node| !writable.contains(node) && !unwritable.contains(node)), "did not serve"),
+            (names(&|node| unwritable.contains(node)), "could not write to disk"),
         ];
         let parts: Vec<_> =
             parts.into_iter().filter(|(who, _)| !who.is_empty()).map(|(who, what)| format!("{who} {what}")).collect();
@@ -183,6 +185,7 @@ impl Availability {
         let (records, unanswered) =
             self.cluster.ask_all(Question::Availability, ASK_WITHIN, async { self.record() }).await;
         let summary = Summary::of(&records, self.cluster.time_ms());
+
         let outage = |span: &Span| OutageView {
             at: time::rfc3339(span.from_ms),
             seconds: (span.to_ms - span.from_ms).div_ceil(1000),
@@ -199,9 +202,9 @@ impl Availability {
         }
     }
 
-    /// Like [`Self::view`], but up to [`CACHED`] old.
+    /// Like [`Self::view`], but up to [`CACHE_TTL`] old.
     pub async fn recent_view(&self) -> AvailabilityView {
-        if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHED) {
+        if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return view;
         }
         let view = self.view().await;

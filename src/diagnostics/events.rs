@@ -1,5 +1,5 @@
-//! The event stream reads the timeline's tail in memory. A restart empties that tail, and followers learn that they
-//! missed events. [`watcher`] finds the events.
+//! Serves the event stream from the timeline's tail in memory. A restart empties that tail, and subscribers learn that
+//! they missed events. [`watcher`] produces the events.
 
 use std::fmt;
 
@@ -44,7 +44,7 @@ impl fmt::Display for EventId {
 pub struct EventView {
     pub id: String,
     pub kind: String,
-    /// When this node saw it.
+    /// When this node observed the event.
     pub at: String,
     /// The node that the event is about, if any.
     pub node: Option<NodeId>,
@@ -92,23 +92,29 @@ impl Timeline {
     /// The kept events after `id`, or all of them without an id.
     #[must_use]
     pub fn events_after(&self, id: Option<EventId>) -> Following {
-        let mine = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
-        let known = id.filter(|id| (id.node, id.start) == (mine.node, mine.start));
+        let this_run = EventId { node: self.cluster.who.node, start: self.start_number(), seq: 0 };
+        let resume_from = id.filter(|id| (id.node, id.start) == (this_run.node, this_run.start));
+
         let kept = self.recent.lock();
-        let rest = kept.after(known.map_or(0, |id| id.seq));
-        let last = EventId { seq: kept.last(), ..mine };
-        let events = rest.events.into_iter().map(|told| view(EventId { seq: told.seq, ..mine }, told)).collect();
+        let replay = kept.after(resume_from.map_or(0, |id| id.seq));
+        let last = EventId { seq: kept.last(), ..this_run };
+        let events = replay
+            .events
+            .into_iter()
+            .map(|numbered| view(EventId { seq: numbered.seq, ..this_run }, numbered))
+            .collect();
         // A first request cannot have missed anything.
-        Following { missed: id.is_some() && (known.is_none() || rest.missed), events, last }
+        Following { missed: id.is_some() && (resume_from.is_none() || replay.missed), events, last }
     }
 
+    /// How often this node has started, which identifies the current run.
     pub(crate) fn start_number(&self) -> u64 {
         self.cluster.marks.read(|marks| marks.starts)
     }
 }
 
-fn view(id: EventId, told: NumberedEvent) -> EventView {
-    let NumberedEvent { at_ms, event: Event { kind, node, code, text, .. }, .. } = told;
+fn view(id: EventId, numbered: NumberedEvent) -> EventView {
+    let NumberedEvent { at_ms, event: Event { kind, node, code, text, .. }, .. } = numbered;
     EventView {
         id: id.to_string(),
         kind: kind.name().to_owned(),

@@ -1,5 +1,5 @@
-//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The charts, the outcomes and the
-//! availability all use this type.
+//! Keeps a history in memory, and in a file below `blackbox` so that it survives a restart. The charts, the outcomes
+//! and the availability all use this type.
 //!
 //! A history only serves diagnosis. Its file is therefore not synced, and an unreadable one starts a new history.
 
@@ -13,6 +13,7 @@ use crate::blackbox;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
+/// A history that can be saved in a [`HistoryFile`].
 pub(crate) trait Stored: Default + Send + 'static {
     /// `None` while there is nothing to save.
     fn to_bytes(&self) -> Option<Vec<u8>>;
@@ -28,7 +29,7 @@ pub(crate) struct HistoryFile<T> {
 }
 
 impl<T: Stored> HistoryFile<T> {
-    /// Reads the file, so it blocks.
+    /// Loads the history from its file. This blocks on disk I/O.
     pub(crate) fn open(data: &Path, name: &str) -> Arc<Self> {
         let path = data.join(blackbox::DIR).join(name);
         let history =
@@ -47,8 +48,8 @@ impl<T: Stored> HistoryFile<T> {
         self.history.lock()
     }
 
-    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns false if the previous
-    /// save is still running.
+    /// Saves in another task, because a hung disk must not stop the samples that reveal it. Returns false if the
+    /// previous save is still running.
     pub(crate) fn spawn_save(self: &Arc<Self>) -> bool {
         let Ok(saving) = Arc::clone(&self.saving).try_lock_owned() else { return false };
         let this = Arc::clone(self);

@@ -36,14 +36,14 @@ const SAMPLES_HOURLY: usize = 720;
 /// How often the minutes and hours are saved, about 150 KiB. After a crash the charts lack at most this much time.
 const HISTORY_SAVED_EVERY: Duration = Duration::from_secs(600);
 const SAMPLES_LAST_MINUTE: usize = 12;
-/// The history that a disk forecast needs. With less, one preallocated segment would look like a trend.
+/// The shortest history that allows a disk forecast. With less, one preallocated segment would look like a trend.
 const FORECAST_HISTORY_MIN: Duration = Duration::from_secs(45 * 60);
-/// The history that a forecast uses. The morning predicts the evening better than yesterday does.
+/// How far back a disk forecast looks. The last hours predict the next hours better than yesterday does.
 const FORECAST_WINDOW: Duration = Duration::from_secs(6 * 3600);
 /// How often the load of tasks and threads is sampled.
 const TASK_SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// A forecast beyond this counts as steady.
+/// If the disk would take longer than this to fill, its use counts as steady.
 const FORECAST_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// All counters at one instant.
@@ -54,6 +54,7 @@ pub struct Counters {
     /// Milliseconds since the node's start. Rates are computed from this.
     pub mono_ms: u64,
     pub operations: [Counts; OPERATION_COUNT],
+    /// Records written to the journal.
     pub records: u64,
     pub syncs: u64,
     /// Free bytes, if known.
@@ -76,7 +77,7 @@ pub struct Sample {
     pub at_ms: u64,
     /// The end of the sample, in milliseconds since the node's start.
     pub mono_ms: u64,
-    /// 0 for the first sample.
+    /// The duration of the sample. It is 0 for the first sample.
     pub span_ms: u64,
     /// By operation, in the order of [`ringfort_runtime::telemetry::OPERATIONS`].
     pub operations: [OperationSample; OPERATION_COUNT],
@@ -132,11 +133,11 @@ impl OperationSample {
     /// Merges two samples. The medians are averaged by count, and the higher p99 wins.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
-        let mine = u64::from(self.count);
-        let theirs = u64::from(other.count);
-        let between = |one: u32, other: u32| {
-            let sum = u64::from(one) * mine + u64::from(other) * theirs;
-            u32::try_from(sum / (mine + theirs).max(1)).unwrap_or(u32::MAX)
+        let own_count = u64::from(self.count);
+        let other_count = u64::from(other.count);
+        let weighted_mean = |one: u32, other: u32| {
+            let sum = u64::from(one) * own_count + u64::from(other) * other_count;
+            u32::try_from(sum / (own_count + other_count).max(1)).unwrap_or(u32::MAX)
         };
         Self {
             count: self.count.saturating_add(other.count),
@@ -144,7 +145,7 @@ impl OperationSample {
             p50_us: self
                 .p50_us
                 .zip(other.p50_us)
-                .map(|(one, other)| between(one, other))
+                .map(|(one, other)| weighted_mean(one, other))
                 .or(self.p50_us)
                 .or(other.p50_us),
             p99_us: self.p99_us.max(other.p99_us),
@@ -156,6 +157,7 @@ impl OperationSample {
         for (bucket, (from, to)) in latency.iter_mut().zip(from.latency.iter().zip(&to.latency)) {
             *bucket = to.saturating_sub(*from);
         }
+
         let all = |counts: &Counts| counts.classes.iter().sum::<u64>();
         let failed = |counts: &Counts| counts.classes.last().copied().unwrap_or(0);
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
@@ -184,15 +186,15 @@ pub(crate) fn quantile_us(latency: &[u64; LATENCY_BUCKETS], percent: u64) -> Opt
     None
 }
 
-/// The ring buffers.
+/// The samples of this node, in one ring buffer for each resolution.
 pub struct Series {
     fine: VecDeque<Sample>,
     coarse: VecDeque<Sample>,
     hourly: VecDeque<Sample>,
-    /// The offset that continues the monotonic clock of the node's earlier runs.
+    /// Added to the monotonic time of each sample, so that it continues from the node's earlier runs.
     lived_ms: u64,
     /// Counters of the last minute, oldest first.
-    lately: VecDeque<Counters>,
+    recent: VecDeque<Counters>,
     /// Where the next coarse sample begins.
     coarse_from: Option<Counters>,
 }
@@ -205,7 +207,7 @@ impl Default for Series {
             coarse: VecDeque::with_capacity(SAMPLES_COARSE),
             hourly: VecDeque::with_capacity(SAMPLES_HOURLY),
             lived_ms: 0,
-            lately: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
+            recent: VecDeque::with_capacity(SAMPLES_LAST_MINUTE + 1),
             coarse_from: None,
         }
     }
@@ -215,19 +217,20 @@ impl Series {
     /// Records what happened since the previous call.
     pub fn add(&mut self, mut now: Counters) {
         now.mono_ms += self.lived_ms;
-        if let Some(last) = self.lately.back() {
+        if let Some(last) = self.recent.back() {
             push(&mut self.fine, SAMPLES_FINE, Sample::between(last, &now));
         }
+
         let coarse_from = self.coarse_from.get_or_insert_with(|| now.clone());
         if now.mono_ms.saturating_sub(coarse_from.mono_ms) >= time::millis(SAMPLE_COARSE_EVERY) {
             let minute = Sample::between(coarse_from, &now);
             *coarse_from = now.clone();
             self.add_minute(minute);
         }
-        push(&mut self.lately, SAMPLES_LAST_MINUTE + 1, now);
+        push(&mut self.recent, SAMPLES_LAST_MINUTE + 1, now);
     }
 
-    /// The first minute of an hour completes the previous hour.
+    /// Adds a one-minute sample. The first sample of an hour also closes the previous hour.
     fn add_minute(&mut self, minute: Sample) {
         if self.coarse.back().is_some_and(|last| hour(last) != hour(&minute))
             && let Some(whole) = self.last_hour()
@@ -240,12 +243,13 @@ impl Series {
     /// The minutes of the newest hour, merged.
     fn last_hour(&self) -> Option<Sample> {
         let last = hour(self.coarse.back()?);
-        // Minutes of this hour from before a jump of the clock are in `hourly` already.
+        // Take only the last consecutive samples. If the clock has jumped, earlier samples of the same hour are in
+        // `hourly` already.
         let begin = self.coarse.iter().rposition(|sample| hour(sample) != last).map_or(0, |at| at + 1);
         Sample::together(self.coarse.iter().skip(begin))
     }
 
-    /// Oldest first.
+    /// The samples within `range`, oldest first.
     fn samples(&self, range: Range) -> Vec<Sample> {
         let newest = |ring: &VecDeque<Sample>, count: usize| {
             ring.iter().skip(ring.len().saturating_sub(count)).copied().collect::<Vec<_>>()
@@ -257,7 +261,8 @@ impl Series {
             Range::Week => [newest(&self.hourly, 7 * 24), Vec::from_iter(self.last_hour())].concat(),
             Range::Month => [newest(&self.hourly, SAMPLES_HOURLY), Vec::from_iter(self.last_hour())].concat(),
         };
-        let now_ms = self.lately.back().map_or(u64::MAX, |now| now.at_ms);
+
+        let now_ms = self.recent.back().map_or(u64::MAX, |now| now.at_ms);
         samples.retain(|sample| !dates::is_future(sample.at_ms, now_ms));
         samples
     }
@@ -265,7 +270,7 @@ impl Series {
     /// The last minute as one sample, or the time since the start if that is shorter.
     #[must_use]
     pub fn last_minute(&self) -> Option<Sample> {
-        Some(Sample::between(self.lately.front()?, self.lately.back()?))
+        Some(Sample::between(self.recent.front()?, self.recent.back()?))
     }
 
     #[must_use]
@@ -300,12 +305,14 @@ pub enum Forecast {
         /// Seconds of history used.
         over_s: u64,
     },
+    /// Free space will be down to the reserve in `seconds`.
     In {
         seconds: u64,
         bytes_per_day: u64,
         /// Seconds of history used.
         over_s: u64,
     },
+    /// Free space is already at or below the reserve.
     Reached,
 }
 
@@ -313,23 +320,29 @@ pub enum Forecast {
 fn forecast(samples: &VecDeque<Sample>, reserve: u64) -> Forecast {
     let window_ms = time::millis(FORECAST_WINDOW);
     let last_ms = samples.back().map_or(0, |last| last.mono_ms);
-    let lately = samples.iter().filter(|sample| last_ms - sample.mono_ms <= window_ms);
+    let recent = samples.iter().filter(|sample| last_ms - sample.mono_ms <= window_ms);
     let points: Vec<(f64, f64)> =
-        lately.filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64))).collect();
+        recent.filter_map(|sample| Some((sample.mono_ms as f64 / 1000.0, sample.disk_free? as f64))).collect();
+
     let need_s = FORECAST_HISTORY_MIN.as_secs();
     let span_s = points.last().zip(points.first()).map_or(0.0, |(last, first)| last.0 - first.0);
-    let have_s = whole(span_s);
+    let have_s = saturating_u64(span_s);
     let free = samples.back().and_then(|last| last.disk_free);
     if free.is_some_and(|free| free <= reserve) {
         return Forecast::Reached;
     }
     let (Some(free), true) = (free, have_s >= need_s) else { return Forecast::TooEarly { have_s, need_s } };
+
     let per_second = -slope(&points);
     let seconds = (free.saturating_sub(reserve)) as f64 / per_second;
     if per_second <= 0.0 || seconds > FORECAST_MAX.as_secs_f64() {
         return Forecast::Steady { over_s: have_s };
     }
-    Forecast::In { seconds: whole(seconds), bytes_per_day: whole(per_second * 86_400.0), over_s: have_s }
+    Forecast::In {
+        seconds: saturating_u64(seconds),
+        bytes_per_day: saturating_u64(per_second * 86_400.0),
+        over_s: have_s,
+    }
 }
 
 fn slope(points: &[(f64, f64)]) -> f64 {
@@ -343,7 +356,7 @@ fn slope(points: &[(f64, f64)]) -> f64 {
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates, and NaN becomes 0")]
-fn whole(number: f64) -> u64 {
+fn saturating_u64(number: f64) -> u64 {
     number as u64
 }
 
@@ -444,7 +457,7 @@ impl Sampler {
         }
     }
 
-    /// Changes with every sample, which makes live views refresh.
+    /// A counter that increases with every sample, so that live views know when to refresh.
     #[must_use]
     pub fn beat(&self) -> watch::Receiver<u64> {
         self.beat.subscribe()
@@ -456,18 +469,18 @@ impl Sampler {
         every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut sampled: Option<Instant> = None;
         let mut saved = time::mono();
-        let mut stops = false;
+        let mut has_saved_at_stop = false;
         loop {
-            let ends = tokio::select! {
+            let is_stopping = tokio::select! {
                 _at = every.tick() => false,
-                () = self.stopping.begun(), if !stops => true,
+                () = self.stopping.begun(), if !has_saved_at_stop => true,
             };
 
             if saved.elapsed() >= HISTORY_SAVED_EVERY && self.series.spawn_save() {
                 saved = time::mono();
             }
-            if ends {
-                stops = true;
+            if is_stopping {
+                has_saved_at_stop = true;
                 self.series.save().await;
             }
 
@@ -477,7 +490,7 @@ impl Sampler {
             }
             let now = self.counters();
             self.series.lock().add(now);
-            self.note_figures();
+            self.publish_load_report();
             self.beat.send_modify(|beat| *beat += 1);
         }
     }

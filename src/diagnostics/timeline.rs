@@ -1,5 +1,5 @@
-//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest events stay
-//! in memory, and the lasting kinds also go to disk. A full or slow disk loses entries and blocks nothing.
+//! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest events stay in memory,
+//! and all but the transient kinds also go to disk. A full or slow disk loses entries and blocks nothing.
 
 pub(crate) mod suspects;
 
@@ -45,17 +45,17 @@ const TIMELINE_LOG_BYTES: u64 = 16 * 1024 * 1024;
 /// Bytes of one segment. The oldest sixteenth is dropped at a time.
 const TIMELINE_SEGMENT_BYTES: u64 = 1024 * 1024;
 /// Entries queued for the disk: more than a cluster produces during the longest disk stall.
-const TIMELINE_WAITING_MAX: usize = 1000;
-/// How long a starting node waits for its supervisor's report about the previous end: a few supervisor ticks.
+const TIMELINE_QUEUE_MAX: usize = 1000;
+/// How long a starting node waits for its supervisor to report how the previous run ended: a few supervisor ticks.
 const END_FOUND_WITHIN: Duration = Duration::from_secs(1);
 
-/// Under `blackbox`.
+/// The timeline's directory within `blackbox`.
 pub const TIMELINE_DIR: &str = "timeline";
 
 const BOUNDS: Bounds = Bounds { segment_bytes: TIMELINE_SEGMENT_BYTES, total_bytes: TIMELINE_LOG_BYTES };
 
 /// The entries of all nodes.
-struct Gathered {
+struct MergedTimeline {
     linked: Vec<Linked>,
     unanswered: BTreeMap<NodeId, String>,
 }
@@ -66,10 +66,10 @@ pub struct Filter {
     pub since_ms: u64,
     /// Wall milliseconds, inclusive.
     pub until_ms: u64,
-    /// Only entries about this node, or about no node and reported by it alone.
+    /// Selects the entries about this node, and the cluster-wide entries that only this node has reported.
     pub node: Option<NodeId>,
     pub kind: Option<String>,
-    /// The newest entries are kept.
+    /// The most entries to return. If more match, the newest are returned.
     pub limit: usize,
 }
 
@@ -83,21 +83,21 @@ impl Default for Filter {
 #[schemars(rename = "TimelineEntry")]
 pub struct EntryView {
     pub id: String,
-    /// When it was first seen.
+    /// When a node first observed the change.
     #[schemars(transform = schema::time)]
     pub at: String,
     pub kind: String,
-    /// The node that it is about.
+    /// The node that the entry is about.
     pub node: Option<NodeId>,
     pub code: Option<String>,
-    /// Who ordered it.
+    /// The user who requested the change.
     pub by: Option<String>,
     pub text: String,
     pub told_by: Vec<NodeId>,
-    /// The id of the entry that caused it.
+    /// The id of the entry that caused this one.
     pub cause: Option<String>,
     pub cause_text: Option<String>,
-    /// The id of the entry that it ends.
+    /// For a cleared alarm, the id of the entry that raised the alarm.
     pub ends: Option<String>,
     /// Null in the response of an older release.
     #[serde(default, deserialize_with = "facts::if_known")]
@@ -111,7 +111,7 @@ pub struct TimelineView {
     pub entries: Vec<EntryView>,
     /// Whether older entries match too.
     pub more: bool,
-    /// The nodes that did not answer, with the reason.
+    /// The nodes that did not respond, with the reason.
     pub unanswered: BTreeMap<NodeId, String>,
 }
 
@@ -126,25 +126,26 @@ impl Filter {
         Self::period(text).map(|period| period.first_ms)
     }
 
-    fn takes(&self, link: &Linked) -> bool {
+    fn matches(&self, link: &Linked) -> bool {
         let Linked { entry, told_by, .. } = link;
         let is_shared = entry.code.as_deref().and_then(Code::named).is_some_and(Code::is_shared);
-        let of_node = |node: NodeId| {
+        let is_about = |node: NodeId| {
             entry.node == Some(node)
                 || (is_shared && told_by.contains(&node))
                 || (entry.node.is_none() && **told_by == [node])
         };
         (self.since_ms..=self.until_ms).contains(&entry.at_ms())
-            && self.node.is_none_or(of_node)
+            && self.node.is_none_or(is_about)
             && self.kind.as_ref().is_none_or(|kind| *kind == entry.kind)
     }
 }
 
-impl Gathered {
+impl MergedTimeline {
     fn view(&self, filter: &Filter) -> TimelineView {
         let texts: BTreeMap<&str, &str> = self.linked.iter().map(|link| (&*link.entry.id, &*link.entry.text)).collect();
-        let fitting: Vec<&Linked> = self.linked.iter().filter(|link| filter.takes(link)).collect();
-        let skip = fitting.len().saturating_sub(filter.limit);
+        let matching: Vec<&Linked> = self.linked.iter().filter(|link| filter.matches(link)).collect();
+        let skip = matching.len().saturating_sub(filter.limit);
+
         let view = |link: &&Linked| {
             let Linked { entry, told_by, cause, ends } = (*link).clone();
             let at = time::rfc3339(entry.at_ms());
@@ -153,31 +154,33 @@ impl Gathered {
             EntryView { id, at, kind, node, code, by, text, told_by, cause, cause_text, ends, facts: Some(facts) }
         };
         TimelineView {
-            entries: fitting.iter().skip(skip).map(view).collect(),
+            entries: matching.iter().skip(skip).map(view).collect(),
             more: skip > 0,
             unanswered: self.unanswered.clone(),
         }
     }
 }
 
-/// Stores this node's events: the latest in memory, and the lasting ones on disk.
+/// Stores this node's events: the latest in memory, and all but the transient kinds on disk.
 pub struct Timeline {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) disk: Arc<DataDisk>,
     pub(crate) black_box: Arc<BlackBox>,
     pub(crate) send: mpsc::Sender<Record>,
     pub(crate) queue: Mutex<Option<mpsc::Receiver<Record>>>,
-    /// Serves the event stream, and stands in for a disk whose directory is gone or hidden.
+    /// The latest events. They serve the event stream, and also timeline requests if the directory on disk is gone or
+    /// hidden.
     pub(crate) recent: Mutex<RecentEvents>,
-    /// Wakes the followers of the event stream.
+    /// Wakes the subscribers of the event stream.
     pub(crate) last_seq: watch::Sender<u64>,
     pub(crate) last_stamp: AtomicU64,
+    /// Entries dropped because the queue was full, since the last entry that was queued.
     pub(crate) lost: AtomicU64,
 }
 
 impl Timeline {
     pub fn new(runtime: &Runtime, black_box: Arc<BlackBox>) -> Self {
-        let (send, queue) = mpsc::channel(TIMELINE_WAITING_MAX);
+        let (send, queue) = mpsc::channel(TIMELINE_QUEUE_MAX);
         Self {
             cluster: runtime.cluster.clone(),
             disk: runtime.disk.clone(),
@@ -200,9 +203,10 @@ impl Timeline {
             while let Ok(next) = queue.try_recv() {
                 records.push(next);
             }
-            let stops =
+            let is_stop =
                 |record: &Record| record.fields.get("kind").is_some_and(|kind| kind == Kind::NodeStopped.name());
-            let ends = records.iter().any(stops);
+            let has_stop = records.iter().any(is_stop);
+
             let dir = self.dir();
             let written = worker::block("writing the timeline", move || {
                 write(log, &dir, &records).map_err(|source| NodeError::Io { doing: "writing the timeline", source })
@@ -213,17 +217,18 @@ impl Timeline {
                     Some(log)
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "what changed is not on disk");
+                    tracing::warn!(%error, "cannot write the timeline");
                     None
                 }
             };
-            if ends {
+
+            if has_stop {
                 return;
             }
         }
     }
 
-    /// Numbers the events and queues the lasting ones for the disk. Counts those that find the queue full.
+    /// Numbers the events and queues the persistent ones for the disk. If the queue is full, they are counted as lost.
     pub(super) fn append_to_timeline(&self, events: Vec<Event>) {
         let node = self.cluster.who.node;
         let start = self.start_number();
@@ -250,18 +255,19 @@ impl Timeline {
     /// How this node's previous run ended, if it did not stop cleanly.
     pub(crate) async fn last_unclean_exit(&self) -> Option<(String, CrashCause)> {
         let dir = self.dir();
-        let looked = worker::block("reading the timeline", move || {
+        let reading = worker::block("reading the timeline", move || {
             let last = logs::reader(dir).tail(1);
             last.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
         });
-        let lines = looked.await.unwrap_or_default();
+        let lines = reading.await.unwrap_or_default();
         let last = lines.last().and_then(|line| Record::parse(&line.bytes)).and_then(Entry::of_record)?;
         if last.kind == Kind::NodeStopped.name() {
             return None;
         }
+
         let deadline = time::mono() + END_FOUND_WITHIN;
         loop {
-            if let Some(report) = self.end_reported_since(last.at_ms()).await {
+            if let Some(report) = self.fatal_report_since(last.at_ms()).await {
                 return Some((format!("failed: {}", report.reason), report.cause()));
             }
             if time::mono() >= deadline {
@@ -269,46 +275,50 @@ impl Timeline {
                     format!("failed: {UNNOTED}: it crashed, was killed, lost its power, or could not write to it");
                 return Some((text, CrashCause::Unrecorded));
             }
-            // The supervisor is investigating at the same time.
+            // The supervisor may still be writing its crash report.
             tokio::time::sleep(WATCH_TICK).await;
         }
     }
 
     /// The last fatal report of this node since `since_ms`.
-    async fn end_reported_since(&self, since_ms: u64) -> Option<Short> {
+    async fn fatal_report_since(&self, since_ms: u64) -> Option<Short> {
         let me = self.cluster.who.node;
         let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
         let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
-        let mut its = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
+        let mut own_reports = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
         let since = since_ms..=dates::latest_ms(time::wall_ms().max(since_ms)).unwrap_or(u64::MAX);
-        its.find(|report| since.contains(&at_ms(&report.at)))
+        own_reports.find(|report| since.contains(&at_ms(&report.at)))
     }
 
     fn dir(&self) -> PathBuf {
         self.black_box.blackbox_dir().join(TIMELINE_DIR)
     }
 
-    /// The newest entries of this node, or with `of`, of the local copy of that node's timeline.
+    /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the newest entries in the
+    /// local copy of that node's timeline.
     pub async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.dir(), |node| self.black_box.box_of(node, TIMELINE_DIR));
-        let is_open = until_ms >= Filter::default().until_ms;
-        let until =
-            move |box_end| if is_open { logs::open_end(since_ms, box_end) } else { Stamp::end_of_ms(until_ms).0 };
+        let is_open_ended = until_ms >= Filter::default().until_ms;
+        let until = move |copy_end| {
+            if is_open_ended { logs::open_end(since_ms, copy_end) } else { Stamp::end_of_ms(until_ms).0 }
+        };
+
         let read = worker::block("reading the timeline", move || {
             let reader = logs::reader(dir);
-            let box_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
+            let copy_end = of.and_then(|_| reader.tail(1).ok()?.pop()).map(|line| Stamp(line.mark.stamp));
             let since = Stamp::of_ms(since_ms).0;
-            let until = until(box_end);
+            let until = until(copy_end);
             let want = Want { since, until, lines_max: TIMELINE_PAGE_MAX, ..Want::default() };
             let page = reader.page(ReadFrom::Before(u64::MAX), &want, &Everything);
             page.map_err(|source| NodeError::Io { doing: "reading the timeline", source })
         });
-        let read = read.await.inspect_err(|error| tracing::warn!(%error, "what changed cannot be read"));
+        let read = read.await.inspect_err(|error| tracing::warn!(%error, "cannot read the timeline"));
         let lines = match (read, of) {
             (Ok(page), _) => page.lines.into_iter().map(|line| line.bytes).collect(),
             (Err(_), None) => Vec::new(),
             (Err(_), Some(_)) => return DiagnosisResponse::Nothing,
         };
+
         let recent = if of.is_none() { self.recent_changes(since_ms, Stamp(until(None)).ms()) } else { Vec::new() };
         let all = with_recent(lines, recent);
         let skip = all.len().saturating_sub(TIMELINE_PAGE_MAX);
@@ -317,9 +327,9 @@ impl Timeline {
 
     /// This node's entries since `since_ms`, oldest first.
     pub(crate) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
-        let told = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
-        let DiagnosisResponse::Timeline(told) = told else { return Vec::new() };
-        let mut entries = read_told(self.cluster.who.node, &told);
+        let lines = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
+        let DiagnosisResponse::Timeline(lines) = lines else { return Vec::new() };
+        let mut entries = parse_entries(self.cluster.who.node, &lines);
         sort::by_key(&mut entries, |entry| entry.stamp);
         entries
     }
@@ -328,8 +338,8 @@ impl Timeline {
         let node = self.cluster.who.node;
         let start = self.start_number();
         let recent = self.recent.lock();
-        let fitting = recent.lasting().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
-        fitting.map(|numbered| record_of(node, start, numbered).encode()).collect()
+        let matching = recent.persistent().filter(|numbered| (since_ms..=until_ms).contains(&numbered.stamp.ms()));
+        matching.map(|numbered| record_of(node, start, numbered).encode()).collect()
     }
 
     /// The merged timeline of all nodes.
@@ -337,48 +347,52 @@ impl Timeline {
         self.gather(filter.since_ms, filter.until_ms).await.view(filter)
     }
 
-    async fn gather(&self, since_ms: u64, until_ms: u64) -> Gathered {
+    async fn gather(&self, since_ms: u64, until_ms: u64) -> MergedTimeline {
         let since_ms = since_ms.saturating_sub(TIMELINE_CAUSE_MS);
         let until_ms = until_ms.saturating_add(TIMELINE_CAUSE_MS).min(Filter::default().until_ms);
         let request = |of| DiagnosisRequest::Timeline { of, since_ms, until_ms };
+
         let mut entries = Vec::new();
         let mut unanswered = BTreeMap::new();
-        for said in self.cluster.diagnose_all(&request(None), self.answer_timeline(None, since_ms, until_ms)).await {
-            match said.found {
-                Ok(DiagnosisResponse::Timeline(told)) => entries.extend(read_told(said.node, &told)),
+        for response in self.cluster.diagnose_all(&request(None), self.answer_timeline(None, since_ms, until_ms)).await
+        {
+            match response.found {
+                Ok(DiagnosisResponse::Timeline(lines)) => entries.extend(parse_entries(response.node, &lines)),
                 Ok(_) => {
-                    unanswered.insert(said.node, "its answer is not understood".to_owned());
+                    unanswered.insert(response.node, "its answer is not understood".to_owned());
                 }
                 Err(why) => {
-                    unanswered.insert(said.node, why.to_owned());
+                    unanswered.insert(response.node, why.to_owned());
                 }
             }
         }
-        // For nodes that did not answer, use the copies on any other node.
+
+        // For nodes that did not respond, use the copies of their timelines that other nodes keep.
         for node in unanswered.keys() {
-            for said in self
+            for response in self
                 .cluster
                 .diagnose_all(&request(Some(*node)), self.answer_timeline(Some(*node), since_ms, until_ms))
                 .await
             {
-                if let Ok(DiagnosisResponse::Timeline(told)) = said.found {
-                    entries.extend(read_told(*node, &told));
+                if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {
+                    entries.extend(parse_entries(*node, &lines));
                 }
             }
         }
-        Gathered { linked: timeline::link(entries), unanswered }
+
+        MergedTimeline { linked: timeline::link(entries), unanswered }
     }
 }
 
 /// The form of an event on disk and between nodes.
-fn record_of(teller: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
+fn record_of(reporter: NodeId, start: u64, numbered: &NumberedEvent) -> Record {
     let NumberedEvent { seq, stamp, lost_before, event, .. } = numbered.clone();
     let Event { kind, node, code, text, epoch, by, facts } = event;
     let text = if lost_before > 0 { format!("{text} ({lost_before} entries before this one are lost)") } else { text };
-    let id = EventId { node: teller, start, seq }.to_string();
+    let id = EventId { node: reporter, start, seq }.to_string();
     let kind = kind.name().to_owned();
     let code = code.map(str::to_owned);
-    Entry { id, stamp, teller, kind, node, code, epoch, by, text, facts }.to_record(start, seq)
+    Entry { id, stamp, reporter, kind, node, code, epoch, by, text, facts }.to_record(start, seq)
 }
 
 /// The lines from disk, plus those in memory that are not among them, oldest first.
@@ -390,8 +404,8 @@ fn with_recent(mut lines: Vec<Vec<u8>>, recent: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
 }
 
 /// Parses the entries of `node`. Skips invalid lines and those of other nodes.
-fn read_told(node: NodeId, told: &[Blob]) -> Vec<Entry> {
-    let records = told.iter().take(TIMELINE_PAGE_MAX).filter_map(|line| Record::parse(&line.0));
+fn parse_entries(node: NodeId, lines: &[Blob]) -> Vec<Entry> {
+    let records = lines.iter().take(TIMELINE_PAGE_MAX).filter_map(|line| Record::parse(&line.0));
     records.filter(|record| record.node == node).filter_map(Entry::of_record).collect()
 }
 

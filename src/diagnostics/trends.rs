@@ -1,4 +1,5 @@
-//! Keeps this machine's history of outcomes, and compares those of all machines when somebody asks.
+//! Keeps this machine's history of outcomes. On request, it merges the histories of all machines and searches them for
+//! lasting changes.
 
 mod advice;
 pub mod load;
@@ -27,13 +28,13 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::subsystem::Subsystems;
 
 /// Steps between two saves: five minutes, which a crash may lose.
-const SAVED_EVERY: u64 = 30;
+const SAVE_EVERY_STEPS: u64 = 30;
 
-/// Steps in a period of the slowest requests and busiest keys: half an hour.
-const PERIOD: u64 = 180;
+/// The lists of the slowest requests and busiest keys begin a new period after this many steps: half an hour.
+const EXTREMES_PERIOD_STEPS: u64 = 180;
 
-/// A full history has some megabytes.
-const ASK_WITHIN: Duration = Duration::from_secs(4);
+/// The timeout for fetching a peer's history, which may have several megabytes.
+const HISTORY_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub struct Trends {
     cluster: Arc<Cluster>,
@@ -44,11 +45,12 @@ pub struct Trends {
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     history: Arc<HistoryFile<History>>,
-    /// The milliseconds that the outcomes of each series took. Older releases could not read them within `history`.
+    /// The summed durations of each series, in milliseconds. They are kept apart from `history` so that older releases
+    /// can still read that.
     times: Arc<HistoryFile<History>>,
-    /// One comparison at a time, because each holds the histories of all machines.
+    /// Allows one comparison at a time, because each holds the histories of all machines in memory.
     comparing: tokio::sync::Mutex<()>,
-    /// When the last comparison began, and the sentences of its changes.
+    /// When the last comparison began, and one sentence for each lasting change that it found.
     headlines: Mutex<(Option<Instant>, Vec<String>)>,
 }
 
@@ -82,18 +84,18 @@ impl Trends {
     pub async fn run(self: Arc<Self>) {
         const STEP_MS: u64 = STEP_S * 1000;
         let mut phase_ms = None;
-        for turn in 1_u64.. {
+        for tick_count in 1_u64.. {
             tokio::select! {
                 () = tick::next(Duration::from_secs(STEP_S)) => {}
                 () = self.stopping.begun() => break,
             }
 
-            // Rounded from the first tick, so that a late one still gets its own step.
+            // Round relative to the first tick, so that a late tick still gets its own step.
             let now_ms = time::steady_ms().0;
             let step = (now_ms - *phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
 
             let sums = Vec::from_iter(self.outcomes.take());
-            // Rounded up, so that a step with a count always has a time.
+            // Round up, so that a step with any outcomes never has a duration of zero.
             let in_ms = |took: Duration| time::millis(took + Duration::from_nanos(999_999));
             self.times.lock().add(step, sums.iter().map(|(series, sum)| (series.clone(), in_ms(sum.took))));
 
@@ -105,10 +107,10 @@ impl Trends {
             ));
             self.history.lock().add(step, samples);
 
-            if turn.is_multiple_of(PERIOD) {
+            if tick_count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
                 self.outcomes.extremes.begin_period();
             }
-            if turn.is_multiple_of(SAVED_EVERY) {
+            if tick_count.is_multiple_of(SAVE_EVERY_STEPS) {
                 self.history.spawn_save();
                 self.times.spawn_save();
             }
@@ -116,7 +118,8 @@ impl Trends {
         tokio::join!(self.history.save(), self.times.save());
     }
 
-    /// The numbers from [`PARTS`] on are those of the times. An older release returns an empty part for them.
+    /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and higher numbers select
+    /// durations, for which an older release returns an empty part.
     pub fn part(&self, number: u8) -> History {
         match number.checked_sub(PARTS) {
             Some(number) => self.times.lock().part(number),
@@ -125,16 +128,17 @@ impl Trends {
     }
 
     async fn gather(&self, parts: std::ops::Range<u8>) -> (Vec<History>, Vec<Unanswered>) {
-        let ask =
-            |number| self.cluster.ask_all(Question::Outcomes(number), ASK_WITHIN, async move { self.part(number) });
-        let (histories, unanswered): (Vec<_>, Vec<_>) = join_all(parts.map(ask)).await.into_iter().unzip();
+        let request = |number| {
+            self.cluster.ask_all(Question::Outcomes(number), HISTORY_REQUEST_TIMEOUT, async move { self.part(number) })
+        };
+        let (histories, unanswered): (Vec<_>, Vec<_>) = join_all(parts.map(request)).await.into_iter().unzip();
         let mut unanswered = unanswered.concat();
         sort::by(&mut unanswered, |one, other| one.machine.cmp(&other.machine));
         unanswered.dedup_by(|one, other| one.machine == other.machine);
         (histories.into_iter().flatten().collect(), unanswered)
     }
 
-    /// For `/metrics`. It lags by up to ten seconds.
+    /// The outcomes in Prometheus format, for `/metrics`. The values lag by up to ten seconds.
     pub fn prometheus(&self) -> String {
         let metrics = [
             (
@@ -153,14 +157,14 @@ impl Trends {
         ];
 
         let mut text = String::new();
-        for (history, name, of_type, help) in metrics {
+        for (history, name, metric_type, help) in metrics {
             let history = history.lock();
-            let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {of_type}");
-            for (it, value) in
-                history.latest().filter(|(it, _)| (it.measure == Measure::Count) == (of_type == "counter"))
+            let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
+            for (series, value) in
+                history.latest().filter(|(series, _)| (series.measure == Measure::Count) == (metric_type == "counter"))
             {
-                let detail = it.detail.replace(['(', ')', '`', '“', '”', '"', '\\', '\n'], "");
-                let Series { activity, object, token, result, .. } = it;
+                let detail = series.detail.replace(['(', ')', '`', '“', '”', '"', '\\', '\n'], "");
+                let Series { activity, object, token, result, .. } = series;
                 let labels = format!(
                     r#"activity="{activity}",object="{object}",token="{token}",result="{result}",detail="{detail}""#
                 );

@@ -23,7 +23,7 @@ pub mod remedy;
 #[cfg(test)]
 mod tests;
 
-/// Bounds the facts of an alarm, which every timeline entry about it repeats.
+/// The most resources that one alarm lists. Every timeline entry about the alarm repeats the list.
 const RESOURCES_MAX: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
@@ -70,7 +70,7 @@ pub struct Finding {
     pub cause: String,
     /// What to do, in one sentence.
     pub to_do: String,
-    /// How long it must last to become an alarm, if that is longer than its code requires.
+    /// How long the finding must last to become an alarm. The delay of its code applies if that is longer.
     pub doubt_ms: u64,
     pub facts: AlarmFacts,
 }
@@ -113,15 +113,15 @@ pub struct Alarm {
     pub to_do: String,
     pub subject: Subject,
     pub node: Option<NodeId>,
-    /// The node that reported it, if that is not the node that shows it.
+    /// The peer that gossiped this alarm. `None` if this node detected it.
     pub said_by: Option<NodeId>,
-    /// When it began, in wall milliseconds.
+    /// When the problem began, in wall milliseconds.
     pub since_ms: u64,
-    /// The active alarm that caused it.
+    /// The code of the active alarm that caused this one.
     pub follows_from: Option<Code>,
     /// How many alarms follow from this one.
     pub follow: usize,
-    /// Other nodes that have raised it too.
+    /// Other nodes that have raised the same alarm.
     pub also_on: Vec<NodeId>,
     pub facts: AlarmFacts,
 }
@@ -143,7 +143,7 @@ pub struct AlarmDocument {
     pub since: String,
     pub follows_from: Option<String>,
     pub follow: usize,
-    /// Other nodes that have raised it too.
+    /// Other nodes that have raised the same alarm.
     #[serde(default)]
     pub also_on: Vec<NodeId>,
     /// Null if the alarm comes from an older release.
@@ -158,7 +158,8 @@ impl AlarmDocument {
     }
 }
 
-/// Begins the cause of an alarm that a machine raises about itself, because other machines show that alarm too.
+/// The prefix for the cause of an alarm that a machine raises about itself. It names the machine, because other
+/// machines show the alarm too.
 #[must_use]
 pub fn machine_prefix(node: NodeId, name: &str) -> String {
     format!("Node {node} ({name}): ")
@@ -199,6 +200,7 @@ struct Entry {
     raised_at_ms: Option<u64>,
 }
 
+/// One instant, on both the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
     pub steady_ms: u64,
@@ -206,8 +208,8 @@ pub struct Moment {
 }
 
 impl Board {
-    /// Takes the current findings. A second call at the same moment changes nothing.
-    pub fn look(&mut self, found: Vec<Finding>, now: Moment) {
+    /// Raises and clears alarms according to the current findings. A second call at the same moment changes nothing.
+    pub fn update(&mut self, found: Vec<Finding>, now: Moment) {
         let Moment { steady_ms, wall_ms } = now;
         for finding in found {
             let wait_ms = finding.key.code.patience().raise_ms.max(finding.doubt_ms);
@@ -224,13 +226,15 @@ impl Board {
                 entry.raised_at_ms = Some(wall_ms.saturating_sub(stood_ms));
             }
         }
+
         self.entries.retain(|key, entry| {
             let gone_ms = steady_ms.saturating_sub(entry.last_ms);
             // A finding that is not an alarm yet starts over once it is missing from a check.
             gone_ms == 0 || (entry.raised_at_ms.is_some() && gone_ms < key.code.patience().clear_ms)
         });
+
         for entry in self.entries.values_mut() {
-            // After a jump of the wall clock, the start is expressed by the new clock.
+            // If the wall clock has jumped, recompute the alarm's start from the new time.
             let since_ms = wall_ms.saturating_sub(steady_ms.saturating_sub(entry.first_ms));
             if entry.raised_at_ms.is_some_and(|at_ms| at_ms.abs_diff(since_ms) >= millis(CLOCK_SKEW_MAX)) {
                 entry.raised_at_ms = Some(since_ms);
@@ -278,7 +282,7 @@ impl Alarm {
         Key { code: self.code, subject: self.subject }
     }
 
-    /// Like [`Self::key`], but the same whichever node stands for a shared alarm. It keeps traps from repeating it.
+    /// Like [`Self::key`], but a shared alarm has the same key on every node, so that it causes only one SNMP trap.
     #[must_use]
     pub fn key_of_cause(&self) -> Key {
         let is_merged = self.code.is_shared() && self.node.is_some() && self.follows_from.is_none();
@@ -286,13 +290,15 @@ impl Alarm {
         if is_merged { Key { code: self.code, subject: Subject::Node(NodeId(0)) } } else { self.key() }
     }
 
+    /// Whether both alarms have the same cause, and should be shown as one.
     #[must_use]
     pub fn has_cause_of(&self, other: &Self) -> bool {
         self.key_of_cause() == other.key_of_cause()
-            && (self.is_only_a_code() || other.is_only_a_code() || is_same_cause(self.code, &self.facts, &other.facts))
+            && (self.lacks_details() || other.lacks_details() || is_same_cause(self.code, &self.facts, &other.facts))
     }
 
-    fn is_only_a_code(&self) -> bool {
+    /// Whether only the alarm's code is known, because the alarm arrived by gossip.
+    fn lacks_details(&self) -> bool {
         self.facts.digest.is_none()
     }
 
@@ -304,20 +310,23 @@ impl Alarm {
 
     /// The alarm among `all` that caused this one.
     fn parent(&self, all: &[Self]) -> Option<Key> {
-        let fits = |other: &&Self| match (self.subject, other.subject) {
-            (Subject::Node(mine), Subject::Node(its)) => mine == its,
+        let has_matching_subject = |other: &&Self| match (self.subject, other.subject) {
+            (Subject::Node(own_node), Subject::Node(other_node)) => own_node == other_node,
             (Subject::Cluster | Subject::Partition(_) | Subject::App(_), _) => true,
             (Subject::Node(_), Subject::Cluster | Subject::Partition(_) | Subject::App(_)) => true,
         };
         let causes = self.code.follows_from();
-        causes.iter().find_map(|cause| all.iter().filter(fits).find(|other| other.code == *cause)).map(Self::key)
+        causes
+            .iter()
+            .find_map(|cause| all.iter().filter(has_matching_subject).find(|other| other.code == *cause))
+            .map(Self::key)
     }
 }
 
 /// Whether two nodes' facts for one shared code describe the same cause.
 #[must_use]
 pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
-    // These name no sink, token or bucket.
+    // These alarms name no resource, such as a sink or a bucket, so compare the digests of their causes.
     if matches!(
         code,
         Code::BackupFailed | Code::CertificateEnds | Code::MailFailing | Code::SyslogFailing | Code::SignOnFailing
@@ -327,7 +336,7 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
     resource::covers(&one.resources, &other.resources) || resource::covers(&other.resources, &one.resources)
 }
 
-/// Keeps one of the alarms that several nodes raise for one cause: the one that says most.
+/// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
 #[must_use]
 pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
     let mut merged: Vec<Alarm> = Vec::new();
@@ -336,7 +345,8 @@ pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
             merged.push(alarm);
             continue;
         };
-        if known.is_only_a_code() || !resource::covers(&known.facts.resources, &alarm.facts.resources) {
+
+        if known.lacks_details() || !resource::covers(&known.facts.resources, &alarm.facts.resources) {
             std::mem::swap(known, &mut alarm);
         }
         known.since_ms = known.since_ms.min(alarm.since_ms);
@@ -361,17 +371,20 @@ pub fn fold(mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         // The causes have no cycle, so no chain is longer than the number of codes.
         (0..CODES.len()).fold(key, |at, _| parents.get(&at).copied().unwrap_or(at))
     };
+
     let mut worst: BTreeMap<Key, (Severity, usize)> = BTreeMap::new();
     for alarm in &alarms {
         let (severity, members) = worst.entry(root_of(alarm.key())).or_insert((alarm.severity, 0));
         *severity = (*severity).min(alarm.severity);
         *members += 1;
     }
+
     for alarm in &mut alarms {
         alarm.follows_from = parents.get(&alarm.key()).map(|parent| parent.code);
         let members = worst.get(&alarm.key()).map_or(0, |(_, members)| *members);
         alarm.follow = members.saturating_sub(1);
     }
+
     sort::by_key(&mut alarms, |alarm| {
         let root = root_of(alarm.key());
         let severity = worst.get(&root).map_or(alarm.severity, |(severity, _)| *severity);

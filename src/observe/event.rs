@@ -1,5 +1,6 @@
-//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds the latest under
-//! consecutive numbers. A returning follower gets the events that it missed, or learns that some are gone.
+//! Derives events from the difference between two snapshots of the cluster. [`RecentEvents`] holds the latest events
+//! under consecutive numbers. A subscriber that reconnects gets the events that it missed, or learns that some are
+//! gone.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,12 +19,13 @@ pub mod presence;
 #[cfg(test)]
 mod tests;
 
-/// Events kept for returning followers: a day of a changing cluster, about 300 KiB.
+/// Events kept for subscribers that reconnect: about a day's worth in a changing cluster, or 300 KiB.
 const EVENTS_KEPT: usize = 1000;
-/// Checks without a further repair before the count is reported.
-const REPAIR_REST_LOOKS: u8 = 3;
-/// A node's repairs within this time become one entry. At most thirty an hour, so a page spans hours even if all nodes
-/// repair constantly. It is still within the time in which causes are searched (`TIMELINE_CAUSE_MS`).
+/// Repairs are reported after this many consecutive checks without a new repair.
+const REPAIR_IDLE_CHECKS: u8 = 3;
+/// A node's repairs within this time become one timeline entry. That allows thirty entries an hour, so a page of the
+/// timeline spans hours even if all nodes repair constantly. The delay is short enough for the entry to be linked to
+/// its cause (`TIMELINE_CAUSE_MS`).
 const REPAIRS_TOGETHER_MS: u64 = 2 * 60 * 1000;
 
 /// The cluster as one node sees it at one moment.
@@ -39,15 +41,16 @@ pub struct ClusterSnapshot {
     pub at_ms: u64,
     /// The leader of the control group and its term, or the last known one.
     pub leader: Option<(NodeId, u64)>,
+    /// The reason why handoff is paused, if it is.
     pub paused: Option<String>,
-    /// This node and the reason, while it recovers lost data.
+    /// While this node recovers lost data: its id, and why the data was lost.
     pub recovering: Option<(NodeId, String)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberSnapshot {
     pub name: String,
-    pub part: MemberState,
+    pub state: MemberState,
     pub addresses: Vec<String>,
     pub status: Status,
     pub reason: &'static str,
@@ -57,8 +60,9 @@ pub struct MemberSnapshot {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LayoutSnapshot {
-    /// The version of the last decision on ownership.
+    /// The layout version that last reassigned partitions.
     pub planned: u64,
+    /// Partitions that are not moving.
     pub settled: usize,
     /// Partitions that write to old and new owners and read from the old ones.
     pub both: usize,
@@ -209,9 +213,10 @@ pub struct Event {
     pub node: Option<NodeId>,
     pub code: Option<&'static str>,
     pub text: String,
-    /// A number by which all nodes identify the subject, or 0.
+    /// Identifies the change on all nodes, so that their reports can be merged: a term or a plan's number, for example.
+    /// 0 if there is no such number.
     pub epoch: u64,
-    /// Who ordered it.
+    /// The user who requested the change.
     pub by: Option<String>,
     pub facts: EventFacts,
 }
@@ -219,17 +224,17 @@ pub struct Event {
 impl Event {
     #[must_use]
     pub fn of_node(kind: Kind, node: NodeId, text: String) -> Self {
-        Self { node: Some(node), ..Self::of_all(kind, text) }
+        Self { node: Some(node), ..Self::of_cluster(kind, text) }
     }
 
-    fn of_all(kind: Kind, text: String) -> Self {
+    fn of_cluster(kind: Kind, text: String) -> Self {
         Self { kind, node: None, code: None, text, epoch: 0, by: None, facts: EventFacts::default() }
     }
 
     /// An operator's command.
     #[must_use]
     pub fn ordered(entry: &audit::Entry) -> Self {
-        let event = Self::of_all(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
+        let event = Self::of_cluster(Kind::Ordered, format!("{}: {}", entry.by.name, entry.what));
         Self { epoch: entry.seq, by: Some(entry.by.name.clone()), facts: entry.record.clone().into(), ..event }
     }
 
@@ -247,16 +252,16 @@ impl Event {
 pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> {
     let mut events = Vec::new();
     for (node, now) in &after.members {
-        member(*node, before.members.get(node), now, &mut events);
+        member_events(*node, before.members.get(node), now, &mut events);
     }
-    plan(before, after, &mut events);
-    layout(before.layout, after.layout, &mut events);
-    control(before, after, &mut events);
-    alarms(before, after, &mut events);
+    plan_events(before, after, &mut events);
+    layout_events(before.layout, after.layout, &mut events);
+    control_events(before, after, &mut events);
+    alarm_events(before, after, &mut events);
     events
 }
 
-fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
         && was != now
     {
@@ -264,13 +269,17 @@ fn control(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<E
         let facts = EventFacts { node: Some(was), ..EventFacts::default() };
         events.push(Event { epoch: term, facts, ..Event::of_node(Kind::LeaderChanged, now, text) });
     }
+
     match (&before.paused, &after.paused) {
         (was, Some(why)) if was.as_ref() != Some(why) => {
-            events.push(Event::of_all(Kind::HandoffPaused, format!("the copying of data is paused: {why}")));
+            events.push(Event::of_cluster(Kind::HandoffPaused, format!("the copying of data is paused: {why}")));
         }
-        (Some(_), None) => events.push(Event::of_all(Kind::HandoffResumed, "the copying of data continues".to_owned())),
+        (Some(_), None) => {
+            events.push(Event::of_cluster(Kind::HandoffResumed, "the copying of data continues".to_owned()));
+        }
         (_, _) => {}
     }
+
     match (&before.recovering, &after.recovering) {
         (None, Some((node, why))) => {
             let text = format!("node {node} lost data and gets it back from the others: {why}");
@@ -296,10 +305,10 @@ pub struct Repaired {
 /// Counts repairs until they pause. Recurring repairs are reported together, so that they do not fill the timeline.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Repairs {
-    seen: u64,
-    rest: u8,
+    last_total: u64,
+    idle_checks: u8,
     /// The unreported repairs, and when they began.
-    waits: Option<(Repaired, u64)>,
+    unreported: Option<(Repaired, u64)>,
     /// The last report, on the steady clock.
     told_ms: Option<u64>,
 }
@@ -308,58 +317,66 @@ impl Repairs {
     /// Takes the total of repaired keys. Returns the unreported repairs once they pause, unless the last report was
     /// recent.
     pub fn look(&mut self, count: u64, now_ms: u64) -> Option<Repaired> {
-        let new = count.saturating_sub(self.seen);
+        let new = count.saturating_sub(self.last_total);
         if new > 0 {
-            let again = u64::from(self.rest >= REPAIR_REST_LOOKS);
-            let (known, since_ms) = self.waits.unwrap_or((Repaired { keys: 0, times: 1 - again, over_ms: 0 }, now_ms));
+            let new_bursts = u64::from(self.idle_checks >= REPAIR_IDLE_CHECKS);
+            let (pending, since_ms) =
+                self.unreported.unwrap_or((Repaired { keys: 0, times: 1 - new_bursts, over_ms: 0 }, now_ms));
             let over_ms = now_ms.saturating_sub(since_ms);
-            self.waits = Some((Repaired { keys: known.keys + new, times: known.times + again, over_ms }, since_ms));
+            self.unreported =
+                Some((Repaired { keys: pending.keys + new, times: pending.times + new_bursts, over_ms }, since_ms));
         }
-        self.rest = if new == 0 { self.rest.saturating_add(1) } else { 0 };
-        self.seen = count;
-        let is_soon = self.told_ms.is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
-        if self.rest < REPAIR_REST_LOOKS || is_soon {
+        self.idle_checks = if new == 0 { self.idle_checks.saturating_add(1) } else { 0 };
+        self.last_total = count;
+
+        let was_just_reported =
+            self.told_ms.is_some_and(|told_ms| now_ms.saturating_sub(told_ms) < REPAIRS_TOGETHER_MS);
+        if self.idle_checks < REPAIR_IDLE_CHECKS || was_just_reported {
             return None;
         }
-        let told = self.end()?;
+
+        let report = self.end()?;
         self.told_ms = Some(now_ms);
-        Some(told)
+        Some(report)
     }
 
     /// Takes the unreported repairs at once, as at shutdown.
     pub fn end(&mut self) -> Option<Repaired> {
-        self.waits.take().map(|(repaired, _)| repaired)
+        self.unreported.take().map(|(repaired, _)| repaired)
     }
 }
 
-fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
-    let MemberSnapshot { name, part, addresses, status, reason, drained } = now;
-    let mut tell = |kind, text: String| events.push(Event::of_node(kind, node, format!("node {node} ({name}) {text}")));
-    let part_was = was.map(|was| was.part);
-    match part {
+fn member_events(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
+    let MemberSnapshot { name, state, addresses, status, reason, drained } = now;
+    let mut emit = |kind, text: String| events.push(Event::of_node(kind, node, format!("node {node} ({name}) {text}")));
+
+    let previous_state = was.map(|was| was.state);
+    match state {
         MemberState::Removed => {
             // A removed node causes no other events.
-            if part_was.is_some_and(|was| was != MemberState::Removed) {
-                tell(Kind::MemberRemoved, "is removed from the cluster".to_owned());
+            if previous_state.is_some_and(|was| was != MemberState::Removed) {
+                emit(Kind::MemberRemoved, "is removed from the cluster".to_owned());
             }
             return;
         }
-        MemberState::Leaving if part_was != Some(MemberState::Leaving) => {
-            tell(Kind::MemberLeaving, "leaves: its data is copied to the others".to_owned());
+        MemberState::Leaving if previous_state != Some(MemberState::Leaving) => {
+            emit(Kind::MemberLeaving, "leaves: its data is copied to the others".to_owned());
         }
         MemberState::Joining | MemberState::Member | MemberState::Leaving => {}
     }
-    if part_was.is_none_or(|was| was == MemberState::Removed) {
-        tell(Kind::MemberJoined, "joined the cluster".to_owned());
+    if previous_state.is_none_or(|was| was == MemberState::Removed) {
+        emit(Kind::MemberJoined, "joined the cluster".to_owned());
     }
-    let is_known = |was: &&MemberSnapshot| !was.addresses.is_empty() && was.part != MemberState::Removed;
+
+    let is_known = |was: &&MemberSnapshot| !was.addresses.is_empty() && was.state != MemberState::Removed;
     if let Some(was) = was.filter(is_known).filter(|was| was.addresses != *addresses) {
         let list = |addresses: &[String]| addresses.join(", ");
-        tell(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
+        emit(Kind::MemberMoved, format!("has another address: {}, before {}", list(addresses), list(&was.addresses)));
     }
-    // A node that was just admitted and has not been heard is not reported as down.
-    let unheard = was.is_none() && *status == Status::Down;
-    if was.map(|was| was.status) != Some(*status) && !unheard {
+
+    // A node that was just admitted and has not sent anything yet is not reported as down.
+    let is_never_seen = was.is_none() && *status == Status::Down;
+    if was.map(|was| was.status) != Some(*status) && !is_never_seen {
         let kind = match status {
             Status::Up => Kind::MemberUp,
             Status::Suspect => Kind::MemberSuspect,
@@ -367,53 +384,56 @@ fn member(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, even
             Status::Leaving => Kind::MemberStopping,
             Status::Gone => Kind::MemberGone,
         };
-        tell(kind, (*reason).to_owned());
+        emit(kind, (*reason).to_owned());
     }
+
     match (was.and_then(|was| was.drained.as_ref()), drained) {
-        (before, Some(why)) if before != Some(why) => tell(Kind::MemberDrained, format!("sends devices away: {why}")),
-        (Some(_), None) => tell(Kind::MemberUndrained, "takes devices again".to_owned()),
+        (before, Some(why)) if before != Some(why) => emit(Kind::MemberDrained, format!("sends devices away: {why}")),
+        (Some(_), None) => emit(Kind::MemberUndrained, "takes devices again".to_owned()),
         (_, _) => {}
     }
 }
 
-fn plan(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+fn plan_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     match (before.staged, after.staged) {
         (was, Some(number)) if was != Some(number) => {
             let text = format!("plan {number} waits to be committed");
-            events.push(Event { epoch: number, ..Event::of_all(Kind::PlanStaged, text) });
+            events.push(Event { epoch: number, ..Event::of_cluster(Kind::PlanStaged, text) });
         }
         (Some(number), None) if before.layout.planned == after.layout.planned => {
-            events.push(Event::of_all(Kind::PlanCleared, format!("plan {number} was dropped")));
+            events.push(Event::of_cluster(Kind::PlanCleared, format!("plan {number} was dropped")));
         }
         (_, _) => {}
     }
 }
 
-fn layout(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
+fn layout_events(was: LayoutSnapshot, now: LayoutSnapshot, events: &mut Vec<Event>) {
     let LayoutSnapshot { planned, settled, both, read_next } = now;
     if was.planned != planned {
         let text = format!("data is distributed anew, in layout version {planned}");
-        events.push(Event { epoch: planned, ..Event::of_all(Kind::LayoutCommitted, text) });
+        events.push(Event { epoch: planned, ..Event::of_cluster(Kind::LayoutCommitted, text) });
     }
+
     let phases = |seen: LayoutSnapshot| (seen.both > 0, seen.read_next > 0);
-    let moves = both + read_next > 0;
-    if moves && phases(was) != phases(now) {
+    let is_moving = both + read_next > 0;
+    if is_moving && phases(was) != phases(now) {
         let text = format!(
-            "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from their new machines \
-             already"
+            "{settled} of 256 parts of the data are in place, {both} are being copied, {read_next} are read from \
+             their new machines already"
         );
-        events.push(Event::of_all(Kind::LayoutPhase, text));
+        events.push(Event::of_cluster(Kind::LayoutPhase, text));
     }
+
     // This also reports a transition that began and ended between two snapshots.
-    if !moves && (was.both + was.read_next > 0 || was.planned != planned) {
-        events.push(Event::of_all(Kind::LayoutAtRest, "all data is in place".to_owned()));
+    if !is_moving && (was.both + was.read_next > 0 || was.planned != planned) {
+        events.push(Event::of_cluster(Kind::LayoutAtRest, "all data is in place".to_owned()));
     }
 }
 
-fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+fn alarm_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
     let event = |kind, key: &Key, alarm: &AlarmSnapshot, text: String| {
         let facts = EventFacts { resources: alarm.resources.clone(), ..EventFacts::default() };
-        Event { node: key.subject.node(), code: Some(key.code.name()), facts, ..Event::of_all(kind, text) }
+        Event { node: key.subject.node(), code: Some(key.code.name()), facts, ..Event::of_cluster(kind, text) }
     };
 
     for (key, alarm) in after.alarms.iter().filter(|(key, _)| !before.alarms.contains_key(key)) {
@@ -427,10 +447,10 @@ fn alarms(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Ev
     }
 }
 
-/// An alarm as it stood at a look.
+/// An active alarm at the time of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AlarmSnapshot {
-    /// Wall time.
+    /// When the problem began, in wall milliseconds.
     pub since_ms: u64,
     pub cause: String,
     pub to_do: String,
@@ -439,54 +459,56 @@ pub struct AlarmSnapshot {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NumberedEvent {
-    /// From 1, without a gap.
+    /// The sequence number. It starts at 1 and has no gaps.
     pub seq: u64,
     pub at_ms: u64,
-    /// Its position in the timeline.
+    /// The event's position in the timeline.
     pub stamp: Stamp,
-    /// How many entries directly before it were dropped because the queue to the disk was full.
+    /// How many entries directly before this event were dropped because the queue to the disk was full.
     pub lost_before: u64,
     pub event: Event,
 }
 
-/// The tail of the timeline in memory: the last [`EVENTS_KEPT`] events, and as many of the kinds that go to disk.
+/// The tail of the timeline in memory: the last [`EVENTS_KEPT`] events of any kind, and the last [`EVENTS_KEPT`]
+/// persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {
     last: u64,
     events: VecDeque<NumberedEvent>,
 }
 
-/// The events for a returning follower.
+/// The events for a subscriber that reconnects.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rest {
+pub struct EventReplay {
     /// Some events are no longer available.
     pub missed: bool,
     pub events: Vec<NumberedEvent>,
 }
 
 impl RecentEvents {
-    /// Adds the event that follows [`Self::last`]. Transient events never push out those that the disk may lack.
+    /// Adds the event that follows [`Self::last`]. Transient events never evict persistent events, which may not have
+    /// reached the disk.
     pub fn push(&mut self, event: NumberedEvent) {
         self.last = event.seq;
         self.events.push_back(event);
         let expired = self.expired();
         self.events.retain(|numbered| numbered.seq > expired || numbered.event.kind.is_kept());
-        if self.lasting().count() > EVENTS_KEPT {
+        if self.persistent().count() > EVENTS_KEPT {
             self.events.pop_front();
         }
     }
 
     /// The events of the kinds that go to disk, oldest first.
-    pub fn lasting(&self) -> impl Iterator<Item = &NumberedEvent> {
+    pub fn persistent(&self) -> impl Iterator<Item = &NumberedEvent> {
         self.events.iter().filter(|numbered| numbered.event.kind.is_kept())
     }
 
-    /// The number of the last event that a follower can no longer get.
+    /// The sequence number of the newest event that is too old to be replayed.
     fn expired(&self) -> u64 {
         self.last.saturating_sub(EVENTS_KEPT as u64)
     }
 
-    /// The number of the last one; 0 before the first.
+    /// The sequence number of the newest event, or 0 if there is none.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.last
@@ -494,9 +516,9 @@ impl RecentEvents {
 
     /// The events after `seq`. A number that was never issued comes from another node or run, and counts as a gap.
     #[must_use]
-    pub fn after(&self, seq: u64) -> Rest {
+    pub fn after(&self, seq: u64) -> EventReplay {
         let missed = seq > self.last || seq < self.expired();
         let from = if missed { self.expired() } else { seq };
-        Rest { missed, events: self.events.iter().filter(|told| told.seq > from).cloned().collect() }
+        EventReplay { missed, events: self.events.iter().filter(|numbered| numbered.seq > from).cloned().collect() }
     }
 }

@@ -1,5 +1,5 @@
-//! What clients got, as series over time. Each machine keeps a [`history`]. [`shift`] compares one series of the whole
-//! cluster with its own past, and [`trends`] chooses which shifts are worth a sentence.
+//! Time series of outcomes: the results that clients got for their requests. Each machine keeps a [`history`].
+//! [`shift`] compares one series of the whole cluster with its own past, and [`trends`] chooses which shifts to report.
 
 pub mod history;
 mod shift;
@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
-// Activities are stored in histories, and programs match them. These are the ones that a rule depends on.
+// The activity names that some rule depends on. Histories store these names and programs match them, so they must not
+// change.
 pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
@@ -26,32 +27,33 @@ pub const SERVER: &str = "server";
 pub const OK: &str = "ok";
 /// A list or a query without rows.
 pub const EMPTY: &str = "empty";
-/// A client asked for work or waited for a change, and there was none.
+/// A client polled for work or waited for a change, and there was none.
 pub const NOTHING_NEW: &str = "nothing_new";
-/// The client closed its connection before the end of the answer.
+/// The client closed its connection before the end of the response.
 pub const BROKE_OFF: &str = "broke_off";
-/// The result of a level that should not fall.
+/// The `result` of a gauge that is reported when it falls, such as the number of present devices.
 pub const PRESENT: &str = "present";
-/// The result of a level that should not rise.
+/// The `result` of a gauge that is reported when it rises, such as the number of waiting jobs.
 pub const WAITING: &str = "waiting";
 
-/// Stored: variants are appended, never reordered.
+/// Whether a series is a counter or a gauge. Histories store this, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Measure {
     /// How often something happened.
     #[default]
     Count,
-    /// How many there are at one machine.
+    /// A gauge of one machine. The cluster's value is the sum over all machines.
     Level,
-    /// How many there are in the cluster. Each machine knows the whole number.
+    /// A gauge of the whole cluster. Each machine reports the full value.
     ClusterLevel,
 }
 
-/// Names one series. Its texts come from the program or from definitions, never from a request. Any may be empty.
+/// Identifies one series. Its texts come from the program or from configured names, never from a request. Any of them
+/// may be empty.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
 pub struct Series {
-    /// Such as `reads` or `devices`.
+    /// What is counted, such as `reads` or `devices`.
     pub activity: String,
     /// What `object` is, such as `bucket` or `sink`.
     pub kind: String,
@@ -60,22 +62,23 @@ pub struct Series {
     pub token: String,
     /// `ok`, the code of a problem, or another word such as `empty`.
     pub result: String,
-    /// Such as the target of a redirect.
+    /// Refines the result, for example with the target of a redirect.
     pub detail: String,
     pub measure: Measure,
 }
 
-/// What a result means for the client. The first explains most.
+/// What a result means for the client. Trends are sorted in this order, so the most informative variant comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Meaning {
     Failed,
-    /// What it asked for is not there, which may be ordinary.
+    /// The requested item does not exist, which may be normal.
     Missed,
     Backlog,
     Present,
     Served,
-    /// Only a rise matters.
+    /// Work for the cluster. Only a rise is reported.
     Load,
+    /// Neither a rise nor a fall is reported.
     Idle,
 }
 
@@ -86,16 +89,16 @@ impl Series {
         Self { activity, kind, object, result, measure, ..Self::default() }
     }
 
-    /// Counts what finds no room in a table.
+    /// The catch-all series for outcomes that get no series of their own because the table is full.
     #[must_use]
     pub fn overflow() -> Self {
         Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
     }
 
-    /// The meaning of its result, and the words that follow the activity.
-    fn reading(&self) -> (Meaning, Option<&'static str>) {
-        let (meaning, words) = match self.result.as_str() {
-            // Tools and waiting copies of a program ask as often as they like.
+    /// The meaning of the result, and a verb phrase that describes it. A plain problem code has no phrase.
+    fn interpret(&self) -> (Meaning, Option<&'static str>) {
+        let (meaning, phrase) = match self.result.as_str() {
+            // Tools and standby instances of a program poll at arbitrary rates, so a change of rate means nothing.
             OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
             // The requests and jobs that cause these calls have series of their own, which show a change of rate.
             OK if self.kind == EXPORT || self.kind == SERVER => (Meaning::Idle, "succeed"),
@@ -136,7 +139,7 @@ impl Series {
             "taken_over" => (Meaning::Failed, "are taken from a silent holder"),
             _ => return (Meaning::Failed, None),
         };
-        (meaning, Some(words))
+        (meaning, Some(phrase))
     }
 
     /// What the series is about. The caller comes last.
@@ -153,11 +156,11 @@ impl Series {
     /// Whether the result is the code of a problem document.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        self.reading().1.is_none()
+        self.interpret().1.is_none()
     }
 
     fn meaning(&self) -> Meaning {
-        self.reading().0
+        self.interpret().0
     }
 
     /// The activity with its object and caller, such as "Reads of bucket `a` by token `b`".
@@ -190,16 +193,16 @@ impl Series {
 
     /// The result as a verb phrase, such as "find no such key".
     fn predicate(&self) -> String {
-        let result = self.reading().1.map_or_else(|| format!("get the answer `{}`", self.result), str::to_owned);
+        let result = self.interpret().1.map_or_else(|| format!("get the answer `{}`", self.result), str::to_owned);
         format!("{result} {}", self.detail).trim_end().to_owned()
     }
 
-    /// Whether both are results of the same requests.
+    /// Whether both series count the same requests, and differ at most in their results.
     fn is_sibling_of(&self, other: &Self) -> bool {
-        self.has_object_of(other) && self.token == other.token
+        self.has_same_object(other) && self.token == other.token
     }
 
-    fn has_object_of(&self, other: &Self) -> bool {
+    fn has_same_object(&self, other: &Self) -> bool {
         (&self.activity, &self.object, self.measure) == (&other.activity, &other.object, other.measure)
     }
 }

@@ -1,4 +1,4 @@
-//! Detects an alarm that all machines raise at once. A shared cause is then likelier than the same accident on each.
+//! Detects an alarm that all machines raise at once. A shared cause is then likelier than independent failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,8 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::{Alarm, AlarmDocument, is_same_cause, merge_shared};
 use ringfort_proto::resource;
 
-/// The fewest machines for which a shared cause is suggested. Two may fail alike by chance.
-const ALIKE_MACHINES_MIN: usize = 3;
+/// The fewest machines for which a shared cause is suggested. Two machines may have the same problem by chance.
+const CLUSTER_WIDE_MACHINES_MIN: usize = 3;
 
 impl Alarms {
     fn machines(&self) -> BTreeSet<NodeId> {
@@ -19,17 +19,23 @@ impl Alarms {
     }
 
     /// Adds a note to each alarm that every machine raises about itself.
-    pub(super) fn note_alike(&self, alarms: &mut [Alarm]) {
+    pub(super) fn note_cluster_wide(&self, alarms: &mut [Alarm]) {
         let machines = self.machines();
         let me = self.cluster.who.node;
-        let own = |alarm: &Alarm| alarm.node.filter(|node| alarm.said_by.unwrap_or(me) == *node);
-        let codes = of_every(&machines, alarms.iter().filter_map(|alarm| Some((alarm.code.name(), own(alarm)?))));
-        for alarm in alarms.iter_mut().filter(|alarm| own(alarm).is_some() && codes.contains(alarm.code.name())) {
-            alarm.cause += &words(machines.len());
+        let self_reporter = |alarm: &Alarm| alarm.node.filter(|node| alarm.said_by.unwrap_or(me) == *node);
+        let codes = cluster_wide_codes(
+            &machines,
+            alarms.iter().filter_map(|alarm| Some((alarm.code.name(), self_reporter(alarm)?))),
+        );
+        for alarm in
+            alarms.iter_mut().filter(|alarm| self_reporter(alarm).is_some() && codes.contains(alarm.code.name()))
+        {
+            alarm.cause += &cluster_wide_note(machines.len());
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
+    /// Merges alarms with a shared cause, and names the other affected machines in the text.
     pub(crate) fn merged(&self, folded: Vec<Alarm>) -> Vec<Alarm> {
         let mut alarms = merge_shared(folded);
         for alarm in alarms.iter_mut().filter(|alarm| !alarm.also_on.is_empty()) {
@@ -50,7 +56,8 @@ impl Alarms {
         }
     }
 
-    /// Makes one alarm of those with the same shared code, unless each names a sink, token or bucket that the other does not.
+    /// Merges the collected alarms that have the same shared code. Two alarms stay separate if each names a sink, token
+    /// or bucket that the other does not.
     pub(super) fn merge_shared_of_all(&self, all: &mut AllAlarms) {
         let is_shared = |it: &AlarmDocument| {
             it.node.is_some() && it.follows_from.is_none() && Code::named(&it.code).is_some_and(Code::is_shared)
@@ -58,60 +65,77 @@ impl Alarms {
         let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
             resource::covers(&one.alarm.facts().resources, &other.alarm.facts().resources)
         };
-        for mut told in std::mem::take(&mut all.alarms) {
+
+        for mut reported in std::mem::take(&mut all.alarms) {
             let is_same = |known: &&mut ReportedAlarm| {
-                known.alarm.code == told.alarm.code
+                known.alarm.code == reported.alarm.code
                     && is_shared(&known.alarm)
-                    && Code::named(&told.alarm.code)
-                        .is_some_and(|code| is_same_cause(code, &known.alarm.facts(), &told.alarm.facts()))
+                    && Code::named(&reported.alarm.code)
+                        .is_some_and(|code| is_same_cause(code, &known.alarm.facts(), &reported.alarm.facts()))
             };
-            let Some(known) = all.alarms.iter_mut().find(is_same).filter(|_| is_shared(&told.alarm)) else {
-                all.alarms.push(told);
+            let known = if is_shared(&reported.alarm) { all.alarms.iter_mut().find(is_same) } else { None };
+            let Some(known) = known else {
+                all.alarms.push(reported);
                 continue;
             };
-            if !covers(known, &told) {
-                std::mem::swap(known, &mut told);
+
+            if !covers(known, &reported) {
+                std::mem::swap(known, &mut reported);
             }
-            known.alarm.since = told.alarm.since.min(known.alarm.since.clone());
-            known.alarm.also_on.extend(told.alarm.node.into_iter().chain(told.alarm.also_on));
-            known.told_by.extend(told.told_by);
+            known.alarm.since = reported.alarm.since.min(known.alarm.since.clone());
+            known.alarm.also_on.extend(reported.alarm.node.into_iter().chain(reported.alarm.also_on));
+            known.told_by.extend(reported.told_by);
         }
+
         for ReportedAlarm { alarm, .. } in all.alarms.iter_mut().filter(|it| !it.alarm.also_on.is_empty()) {
             alarm.cause += &self.also_on(&alarm.also_on);
             alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
         }
     }
 
-    /// Like [`Self::note_alike`], for the alarms collected from all nodes.
-    pub(super) fn note_alike_of_all(&self, all: &mut AllAlarms) {
+    /// Like [`Self::note_cluster_wide`], for the alarms collected from all nodes.
+    pub(super) fn note_cluster_wide_in(&self, all: &mut AllAlarms) {
         let machines = self.machines();
-        let own = |told: &ReportedAlarm| told.alarm.node.filter(|node| told.told_by.contains(node));
-        let told = all.alarms.iter().filter_map(|told| Some((told.alarm.code.as_str(), own(told)?)));
-        let codes: BTreeSet<String> = of_every(&machines, told).into_iter().map(ToOwned::to_owned).collect();
-        for told in all.alarms.iter_mut().filter(|told| own(told).is_some() && codes.contains(&told.alarm.code)) {
-            told.alarm.cause += &words(machines.len());
-            told.alarm.text = format!("{} {}", told.alarm.cause, told.alarm.to_do);
+        let self_reporter =
+            |reported: &ReportedAlarm| reported.alarm.node.filter(|node| reported.told_by.contains(node));
+        let reported =
+            all.alarms.iter().filter_map(|reported| Some((reported.alarm.code.as_str(), self_reporter(reported)?)));
+        let codes: BTreeSet<String> =
+            cluster_wide_codes(&machines, reported).into_iter().map(ToOwned::to_owned).collect();
+        for reported in all
+            .alarms
+            .iter_mut()
+            .filter(|reported| self_reporter(reported).is_some() && codes.contains(&reported.alarm.code))
+        {
+            reported.alarm.cause += &cluster_wide_note(machines.len());
+            reported.alarm.text = format!("{} {}", reported.alarm.cause, reported.alarm.to_do);
         }
     }
 }
 
-fn words(machines: usize) -> String {
+fn cluster_wide_note(machines: usize) -> String {
     format!(
-        " All {machines} machines have this problem. Check first what they share, such as storage, a host, a network, or a \
-         job that runs on all of them at the same time."
+        " All {machines} machines have this problem. Check first what they share, such as storage, a host, a network, \
+         or a job that runs on all of them at the same time."
     )
 }
 
 /// The codes that each of `machines` reports about itself.
-fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str, NodeId)>) -> BTreeSet<&'c str> {
-    if machines.len() < ALIKE_MACHINES_MIN {
+fn cluster_wide_codes<'c>(
+    machines: &BTreeSet<NodeId>,
+    reported: impl Iterator<Item = (&'c str, NodeId)>,
+) -> BTreeSet<&'c str> {
+    if machines.len() < CLUSTER_WIDE_MACHINES_MIN {
         return BTreeSet::new();
     }
+
     let mut by_code: BTreeMap<&str, BTreeSet<NodeId>> = BTreeMap::new();
-    for (code, node) in told {
+    for (code, node) in reported {
         by_code.entry(code).or_default().insert(node);
     }
-    // A wrong token or relay is the same on all machines, and no shared disk or host explains it.
+
+    // Skip problems such as a wrong token or mail relay. They affect all machines anyway, and do not point to a shared
+    // disk or host.
     by_code.retain(|code, _| !Code::named(code).is_some_and(|code| code.is_of_use() || code.is_shared()));
     by_code.into_iter().filter(|(_, nodes)| machines.is_subset(nodes)).map(|(code, _)| code).collect()
 }
@@ -120,15 +144,16 @@ fn of_every<'c>(machines: &BTreeSet<NodeId>, told: impl Iterator<Item = (&'c str
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::of_every;
+    use super::cluster_wide_codes;
     use ringfort_base::id::NodeId;
 
     #[test]
     fn what_all_say_is_told_from_what_some_say() {
         let machines = |count: u64| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
-        let told =
+        let reported =
             [("slow_disk", 1), ("slow_disk", 3), ("starved", 1), ("slow_disk", 2), ("starved", 2), ("starved", 2)];
-        let of = |count| of_every(&machines(count), told.into_iter().map(|(code, node)| (code, NodeId(node))));
+        let of =
+            |count| cluster_wide_codes(&machines(count), reported.into_iter().map(|(code, node)| (code, NodeId(node))));
         assert_eq!(of(3), BTreeSet::from(["slow_disk"]));
         assert!(of(4).is_empty() && of(1).is_empty(), "one machine is alike to nobody");
     }

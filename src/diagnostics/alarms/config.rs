@@ -7,32 +7,32 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 impl Alarms {
     /// Records that the local control socket could not be created. The node runs without it.
     pub fn note_no_socket(&self, why: String) {
-        let _first_word_counts = self.no_socket.set(why);
+        let _already_set = self.no_socket.set(why);
     }
 
     pub(super) fn config_refused(&self) -> Option<Finding> {
-        self.not_taken().or_else(|| self.no_socket())
+        self.invalid_config().or_else(|| self.no_socket())
     }
 
     fn no_socket(&self) -> Option<Finding> {
         let why = self.no_socket.get()?;
         let cause = format!(
-            "It has no local control socket ({why}): on that machine the command `ringfort` works only with `--url` and a \
-             token. All else goes on."
+            "It has no local control socket ({why}): on that machine the command `ringfort` works only with `--url` \
+             and a token. All else goes on."
         );
         let to_do = "Look at that path and its rights, and whether its service may make Unix sockets (AF_UNIX in \
                      `RestrictAddressFamilies=`); then restart it.";
         Some(Finding::new(Code::ConfigRefused, self.me(), cause, to_do))
     }
 
-    fn not_taken(&self) -> Option<Finding> {
+    fn invalid_config(&self) -> Option<Finding> {
         let reason = self.configuration.now().refused.clone()?;
         let cause = format!(
-            "The new configuration has an error and is not used: {reason}. The old one stays in use, but after a restart \
-             Ringfort may not start."
+            "The new configuration has an error and is not used: {reason}. The old one stays in use, but after a \
+             restart Ringfort may not start."
         );
-        let to_do = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service before \
-                     that.";
+        let to_do = "Correct the error, then run `ringfort config reload`. Do not restart the machine or the service \
+            before that.";
         Some(Finding::new(Code::ConfigRefused, self.me(), cause, to_do))
     }
 }

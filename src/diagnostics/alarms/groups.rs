@@ -1,4 +1,4 @@
-//! Puts groups of refused requests into words, for the alarms `access_refused` and `requests_refused`.
+//! Describes groups of refused requests, for the alarms `access_refused` and `requests_refused`.
 
 use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::time;
@@ -8,11 +8,12 @@ use ringfort_observe::refusals::TokenState;
 use ringfort_proto::control::State;
 use ringfort_proto::resource::{CallerName, ResourceKind};
 
-/// Groups that an alarm names. The table of refusals lists all.
-const NAMED_MAX: usize = 4;
+/// The most groups that one alarm names. The table of refusals lists all of them.
+const GROUPS_NAMED_MAX: usize = 4;
 
-/// Merges groups with the same cause: a removed token may be refused in many buckets.
-pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
+/// Describes each cause once. Groups with the same cause are merged, because a removed token may be refused in many
+/// buckets.
+pub(super) fn describe(groups: &[RefusalView], state: &State) -> String {
     let mut sentences: Vec<(String, u64, &RefusalView)> = Vec::new();
     for group in groups {
         let cause = cause(group, state);
@@ -21,29 +22,31 @@ pub(super) fn in_words(groups: &[RefusalView], state: &State) -> String {
             None => sentences.push((cause, group.count, group)),
         }
     }
-    let more = sentences.len().checked_sub(NAMED_MAX + 1).map(|more| format!("{} more groups fail.", more + 1));
-    let named =
-        sentences.into_iter().take(NAMED_MAX).map(|(cause, count, RefusalView { first, from, route, reason, .. })| {
+
+    let more = sentences.len().checked_sub(GROUPS_NAMED_MAX + 1).map(|more| format!("{} more groups fail.", more + 1));
+    let named = sentences.into_iter().take(GROUPS_NAMED_MAX).map(
+        |(cause, count, RefusalView { first, from, route, reason, .. })| {
             let from = from.map(|from| format!(", the last from {from}")).unwrap_or_default();
             let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
             let last = route.as_ref().map(|route| format!(" That was `{route}`{reason}.")).unwrap_or_default();
             format!("{cause}: {count} refused since {first}{from}.{last}")
-        });
+        },
+    );
     named.chain(more).collect::<Vec<_>>().join(" ")
 }
 
-/// Adds the callers, buckets and starts of the groups to their alarm.
+/// Adds the callers, buckets and start times of the groups to the finding.
 pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &State) -> Finding {
     for group in groups {
         let caller = group.token.as_deref().map(|name| CallerName(name).resource());
-        let is_set_by_fleet =
+        let is_fleet_rule =
             group.is_of_token() || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
-        if is_set_by_fleet && let Some(fleet) = caller.as_ref().filter(|caller| caller.kind == ResourceKind::Fleet) {
+        if is_fleet_rule && let Some(fleet) = caller.as_ref().filter(|caller| caller.kind == ResourceKind::Fleet) {
             let name = if state.sections.fleets.contains_key(&fleet.name) { &fleet.name } else { "" };
             finding.facts.limiting_fleet.get_or_insert_with(|| ResourceKind::Fleet.named(name));
         }
 
-        // An invalid token fails in every bucket alike.
+        // A removed or expired token fails in every bucket, so the bucket is not part of the problem.
         let bucket = match group.token_state {
             TokenState::Removed | TokenState::Expired => None,
             TokenState::None | TokenState::Valid | TokenState::Unknown => group.bucket.as_deref(),
@@ -52,34 +55,37 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
     }
 
     finding.facts.onsets_ms =
-        groups.iter().take(NAMED_MAX).filter_map(|group| time::parse_rfc3339(&group.first)).collect();
+        groups.iter().take(GROUPS_NAMED_MAX).filter_map(|group| time::parse_rfc3339(&group.first)).collect();
     finding
 }
 
 fn cause(group: &RefusalView, state: &State) -> String {
     let RefusalView { code, token, token_state, bucket, .. } = group;
-    let is_of_fleet = token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX));
+    let is_fleet_token = token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX));
     let token = token
         .as_deref()
         .map(|name| CallerName(name).to_string())
-        .map(|it| if is_of_fleet { format!("a token of {it}") } else { it });
-    let with = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
-    let within = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
+        .map(|it| if is_fleet_token { format!("a token of {it}") } else { it });
+    let with_token = token.as_ref().map(|token| format!(" with {token}")).unwrap_or_default();
+    let in_bucket = bucket.as_ref().map(|name| format!(" in bucket `{name}`")).unwrap_or_default();
+
     match (code.as_str(), token_state, token, bucket) {
-        (_, TokenState::Removed, ..) if is_of_fleet => format!("Devices come{with} that is no longer valid"),
-        (_, TokenState::Expired, ..) if is_of_fleet => format!("Devices come{with} that has expired"),
-        (_, TokenState::Unknown, ..) if is_of_fleet => format!("Devices come{with} that is not accepted"),
-        ("forbidden", ..) if is_of_fleet => format!("Devices{with} ask for more than it allows{within}"),
+        (_, TokenState::Removed, ..) if is_fleet_token => format!("Devices come{with_token} that is no longer valid"),
+        (_, TokenState::Expired, ..) if is_fleet_token => format!("Devices come{with_token} that has expired"),
+        (_, TokenState::Unknown, ..) if is_fleet_token => format!("Devices come{with_token} that is not accepted"),
+        ("forbidden", ..) if is_fleet_token => format!("Devices{with_token} ask for more than it allows{in_bucket}"),
         (_, TokenState::Removed, Some(token), _) => format!("The {token} was removed, and is still in use"),
         (_, TokenState::Expired, Some(token), _) => format!("The {token} has expired, and is still in use"),
-        (_, TokenState::Unknown, ..) => format!("Requests{within} come with a token that this cluster does not know"),
-        ("too_many_requests", ..) => format!("A device{with} sends more requests than its fleet allows"),
-        ("unauthorized", ..) => format!("Requests{within} come without a token"),
-        ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{within}"),
+        (_, TokenState::Unknown, ..) => {
+            format!("Requests{in_bucket} come with a token that this cluster does not know")
+        }
+        ("too_many_requests", ..) => format!("A device{with_token} sends more requests than its fleet allows"),
+        ("unauthorized", ..) => format!("Requests{in_bucket} come without a token"),
+        ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{in_bucket}"),
         ("no_such_bucket", .., Some(name)) => {
             let was_removed = state.was_bucket_removed(name);
             format!(
-                "Requests{with} name bucket `{name}`, which {}",
+                "Requests{with_token} name bucket `{name}`, which {}",
                 if was_removed { "was removed" } else { "does not exist" }
             )
         }
@@ -91,6 +97,6 @@ fn cause(group: &RefusalView, state: &State) -> String {
         }
         ("busy", ..) => "This machine has reached its limit of requests at once, and answers `busy`".to_owned(),
         ("tls_handshake", ..) => "TLS handshakes fail".to_owned(),
-        _ => format!("Requests{with}{within} are answered with `{code}`"),
+        _ => format!("Requests{with_token}{in_bucket} are answered with `{code}`"),
     }
 }

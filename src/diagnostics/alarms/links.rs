@@ -10,33 +10,43 @@ use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
-/// Missed answers of one node that raise an alarm. One is brief load, and two may be one event that two nodes saw.
+/// A node that is suspected this often within [`FLAPS_WINDOW`] raises an alarm. One suspicion may be a load spike, and
+/// two may be the same event as seen by two nodes.
 const FLAPS_MIN: usize = 3;
-/// A round trip this long raises an alarm. Two continents are 200 ms apart.
+/// A round trip this long raises an alarm. For scale, a round trip between continents takes 200 ms.
 const LINK_SLOW: Duration = Duration::from_millis(250);
 /// Broken connections per minute that raise an alarm. A restart causes one or two.
 const BREAKS_MIN: usize = 6;
 
-/// `from` names the node that cannot reach `node`. `why` begins with a space.
-pub(super) fn of_link(node: NodeId, member: &Member, seen: &PeerState, from: &str, why: &str) -> Option<Finding> {
-    if seen.status != Status::Up || seen.link != Link::Broken {
+/// Reports a node that is up but cannot be reached from the node named `from`. `why` is appended to the cause, so it
+/// begins with a space.
+pub(super) fn broken_link(node: NodeId, member: &Member, peer: &PeerState, from: &str, why: &str) -> Option<Finding> {
+    if peer.status != Status::Up || peer.link != Link::Broken {
         return None;
     }
+
     let cause =
         format!("{from} cannot reach node {node} ({}), although both are up.{why} Nothing is lost.", member.name);
-    let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until then, \
-                 the failure of one more machine may stop requests.";
+    let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
+        then, the failure of one more machine may stop requests.";
     Some(Finding::new(Code::LinkBroken, Subject::Node(node), cause, to_do))
 }
 
-/// `breaks` counts the connections to `node` that broke recently.
-pub(super) fn of_breaks(node: NodeId, member: &Member, seen: &PeerState, from: &str, breaks: usize) -> Option<Finding> {
-    if breaks < BREAKS_MIN || seen.status != Status::Up {
+/// Reports a link whose connections keep breaking. `breaks` counts the connections to `node` that broke recently.
+pub(super) fn flapping_link(
+    node: NodeId,
+    member: &Member,
+    peer: &PeerState,
+    from: &str,
+    breaks: usize,
+) -> Option<Finding> {
+    if breaks < BREAKS_MIN || peer.status != Status::Up {
         return None;
     }
+
     let cause = format!(
-        "Connections between {from} and node {node} ({}) broke {breaks} times in the last {} s, although both machines are \
-         up. Nothing is lost, but requests may be slow.",
+        "Connections between {from} and node {node} ({}) broke {breaks} times in the last {} s, although both \
+         machines are up. Nothing is lost, but requests may be slow.",
         member.name,
         FLAPS_WINDOW.as_secs()
     );
@@ -45,68 +55,70 @@ pub(super) fn of_breaks(node: NodeId, member: &Member, seen: &PeerState, from: &
     Some(Finding::new(Code::LinkFlaps, Subject::Node(node), cause, to_do))
 }
 
-/// `took` is the round-trip time of the smallest request.
-pub(super) fn of_pace(
+/// Reports a slow link. `round_trip` is measured with the smallest request.
+pub(super) fn slow_link(
     node: NodeId,
     member: &Member,
-    seen: &PeerState,
+    peer: &PeerState,
     from: &str,
-    took: Option<Duration>,
+    round_trip: Option<Duration>,
 ) -> Option<Finding> {
-    let took = took.filter(|took| *took >= LINK_SLOW && seen.status == Status::Up)?;
+    let round_trip = round_trip.filter(|round_trip| *round_trip >= LINK_SLOW && peer.status == Status::Up)?;
     let cause = format!(
-        "The network between {from} and node {node} ({}) is slow: the smallest question and its answer take {} ms. Requests that \
-         need both wait as long. Nothing is lost.",
+        "The network between {from} and node {node} ({}) is slow: the smallest request and its response take {} ms. \
+         Requests that need both wait as long. Nothing is lost.",
         member.name,
-        took.as_millis()
+        round_trip.as_millis()
     );
-    let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and at what else \
-                 runs on both machines.";
+    let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
+        at what else runs on both machines.";
     Some(Finding::new(Code::LinkSlow, Subject::Node(node), cause, to_do))
 }
 
-/// `doubts` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that has several peers and
-/// suspects them all blames its own network.
-pub(super) fn of_doubts<'n>(
+/// `suspicions` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that has several peers
+/// and suspects them all blames its own network.
+pub(super) fn flapping_members<'n>(
     me: NodeId,
-    doubts: &BTreeMap<NodeId, usize>,
+    suspicions: &BTreeMap<NodeId, usize>,
     name: impl Fn(&NodeId) -> &'n str,
 ) -> Vec<Finding> {
     let seconds = FLAPS_WINDOW.as_secs();
-    let flapping: Vec<_> = doubts.iter().filter(|(_, doubts)| **doubts >= FLAPS_MIN).collect();
+    let flapping: Vec<_> = suspicions.iter().filter(|(_, suspicions)| **suspicions >= FLAPS_MIN).collect();
     let to_do = "Look at its cable, its port and the switch, and at what else runs on it.";
     let finding = |node: NodeId, cause: String| Finding::new(Code::MemberFlaps, Subject::Node(node), cause, to_do);
-    if flapping.len() > 1 && flapping.len() == doubts.len() {
+
+    if flapping.len() > 1 && flapping.len() == suspicions.len() {
         let cause = format!(
-            "Node {me} ({}) has a bad connection to all other machines: in the last {seconds} s each of them gave it no \
-             answer {FLAPS_MIN} times or more. Either its own network is bad, or it is overloaded. Nothing is lost, but \
-             requests may be slow.",
+            "Node {me} ({}) has a bad connection to all other machines: in the last {seconds} s each of them gave it \
+             no answer {FLAPS_MIN} times or more. Either its own network is bad, or it is overloaded. Nothing is \
+             lost, but requests may be slow.",
             name(&me)
         );
         return vec![finding(me, cause)];
     }
-    let told = flapping.into_iter().map(|(node, doubts)| {
+
+    let findings = flapping.into_iter().map(|(node, suspicions)| {
         let cause = format!(
-            "Node {node} ({}) does not always answer: in the last {seconds} s it gave no answer {doubts} times. Either the \
-             network to it is bad, or it is overloaded. Nothing is lost, but requests may be slow.",
+            "Node {node} ({}) does not always answer: in the last {seconds} s it gave no answer {suspicions} times. \
+             Either the network to it is bad, or it is overloaded. Nothing is lost, but requests may be slow.",
             name(node)
         );
         finding(*node, cause)
     });
-    told.collect()
+    findings.collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::of_doubts;
+    use super::flapping_members;
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::Subject;
 
     #[test]
     fn one_doubt_is_a_moments_load_and_some_within_a_minute_are_told() {
-        let told = |doubts: [usize; 2]| {
-            let doubts = [(NodeId(2), doubts[0]), (NodeId(3), doubts[1])].into();
-            of_doubts(NodeId(1), &doubts, |_| "gamma")
+        let told = |suspicions: [usize; 2]| {
+            let suspicions = [(NodeId(2), suspicions[0]), (NodeId(3), suspicions[1])].into();
+            flapping_members(NodeId(1), &suspicions, |_| "gamma")
         };
         assert!(told([0, 0]).is_empty() && told([2, 2]).is_empty());
         let three = told([0, 3]);
@@ -114,7 +126,7 @@ mod tests {
         assert!(three[0].cause.contains("in the last 60 s it gave no answer 3 times"));
         let all = told([3, 4]);
         assert_eq!((all.len(), all[0].key.subject), (1, Subject::Node(NodeId(1))), "it is the one itself");
-        let of_two = of_doubts(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
+        let of_two = flapping_members(NodeId(1), &[(NodeId(2), 3)].into(), |_| "beta");
         assert_eq!(of_two[0].key.subject, Subject::Node(NodeId(2)), "of two nobody knows which");
     }
 }

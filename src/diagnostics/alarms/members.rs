@@ -12,88 +12,98 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// What is known about a node besides its [`PeerState`].
 #[derive(Debug, Default)]
-pub(super) struct Known {
-    /// How it ended, if that was reported.
-    pub(super) told: Option<String>,
-    /// The result of the last attempt to reach it.
+pub(super) struct PeerEvidence {
+    /// How the node's process ended, if that was reported.
+    pub(super) exit_reason: Option<String>,
+    /// Why the last attempt to connect to the node failed.
     pub(super) trouble: Option<Trouble>,
-    pub(super) heard: bool,
+    /// Whether messages from the node have arrived recently.
+    pub(super) is_sending: bool,
 }
 
-pub(super) fn of_member(node: NodeId, member: &Member, seen: &PeerState, known: Known) -> Vec<Finding> {
-    let Known { told, trouble, heard } = known;
+pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evidence: PeerEvidence) -> Vec<Finding> {
+    let PeerEvidence { exit_reason, trouble, is_sending } = evidence;
     let subject = Subject::Node(node);
     let name = &member.name;
     let mut found = Vec::new();
-    let fails_at_its_start = seen.status == Status::Leaving && told.is_some();
-    // Another node answers at its address, however it went down.
+
+    let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
+    // A different node at the member's address is reported regardless of how the member went down.
     let stranger =
-        trouble.clone().filter(|trouble| matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_there(seen));
-    if !matches!(seen.status, Status::Down | Status::Gone) && !fails_at_its_start && stranger.is_none() {
+        trouble.clone().filter(|trouble| matches!(trouble.kind, Kind::Stranger | Kind::Untrusted) && !is_alive(peer));
+    if !matches!(peer.status, Status::Down | Status::Gone) && !fails_at_startup && stranger.is_none() {
         return found;
     }
-    if seen.reason == Reason::NoAnswer && told.is_none() && heard {
+
+    if peer.reason == Reason::NoAnswer && exit_reason.is_none() && is_sending {
         let cause = format!(
-            "Node {node} ({name}) does not answer the other machines, although messages from it still arrive. Nothing is lost.{}",
-            trouble.as_ref().map(in_words).unwrap_or_default()
+            "Node {node} ({name}) does not answer the other machines, although messages from it still arrive. Nothing \
+             is lost.{}",
+            trouble.as_ref().map(describe_trouble).unwrap_or_default()
         );
         let to_do =
             "Look at what keeps packets from reaching it: its firewall, its cable, the network. Do not replace it.";
-        // The last messages of a machine that was killed or frozen count as recent for a moment, too.
+        // Delay the alarm: a machine that was just killed or frozen also has recent messages for a moment.
         found.push(Finding {
             doubt_ms: 2 * millis(HEARD_LATELY),
             ..Finding::new(Code::MemberDown, subject, cause, to_do)
         });
         return found;
     }
-    if seen.reason == Reason::NoAnswer && told.is_none() {
-        let said = match &seen.news {
+
+    if peer.reason == Reason::NoAnswer && exit_reason.is_none() {
+        let last_report = match &peer.news {
             Some(news) => {
                 format!(
                     " Its last figures: {} requests a second, load {} %, {} MiB of disk free.",
                     news.requests_per_s,
                     news.load,
                     mib(news.disk.free)
-                ) + &gossiped::last_words(news.alarms)
+                ) + &gossiped::describe_last_alarms(news.alarms)
             }
             None => String::new(),
         };
-        let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), in_words);
-        let cause = format!("Node {node} ({name}) suddenly stopped answering.{why}{said}");
+        let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), describe_trouble);
+        let cause = format!("Node {node} ({name}) suddenly stopped answering.{why}{last_report}");
         let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
-    let why = told.unwrap_or_else(|| seen.reason.in_words().to_owned());
-    let cause =
-        format!("Node {node} ({name}) is down: it {why}.{}", stranger.as_ref().map(in_words).unwrap_or_default());
+
+    let why = exit_reason.unwrap_or_else(|| peer.reason.in_words().to_owned());
+    let cause = format!(
+        "Node {node} ({name}) is down: it {why}.{}",
+        stranger.as_ref().map(describe_trouble).unwrap_or_default()
+    );
     let to_do = match &stranger {
         Some(stranger) => to_do(Some(stranger.kind), name),
         None => format!(
-            "Start it again: on {name}, `systemctl start ringfort`. If it runs but has a new address, run `ringfort members \
-             find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace {name}`) or \
-             remove it (`ringfort remove {name}`)."
+            "Start it again: on {name}, `systemctl start ringfort`. If it runs but has a new address, run `ringfort \
+             members find ADDRESS`. Only if it will never come back, replace it with a new machine (`ringfort replace \
+             {name}`) or remove it (`ringfort remove {name}`)."
         ),
     };
+
     let down = Finding::new(Code::MemberDown, subject, cause, to_do);
-    let unheard = seen.reason == Reason::NeverHeard;
-    found.push(Finding { doubt_ms: if unheard { millis(UNHEARD_DOUBT) } else { 0 }, ..down });
+    let is_never_seen = peer.reason == Reason::NeverHeard;
+    found.push(Finding { doubt_ms: if is_never_seen { millis(UNHEARD_DOUBT) } else { 0 }, ..down });
     found
 }
 
-fn is_there(seen: &PeerState) -> bool {
-    matches!(seen.status, Status::Up | Status::Suspect)
+fn is_alive(peer: &PeerState) -> bool {
+    matches!(peer.status, Status::Up | Status::Suspect)
 }
 
 /// Describes the last attempt to connect, with a leading space. It states observations, not causes.
-fn in_words(trouble: &Trouble) -> String {
-    let seen = match trouble.kind {
+fn describe_trouble(trouble: &Trouble) -> String {
+    let observation = match trouble.kind {
         Kind::Refused => "Its machine is up, and refuses connections to Ringfort's port",
         Kind::NobodyThere => "No machine on the network has its address",
         Kind::NoAnswer => "Nothing answers at its address",
         Kind::Mute => "Its machine accepts connections, but Ringfort on it does not answer",
         Kind::Untrusted => "A machine answers in its name, but cannot prove it",
         Kind::Stranger => {
-            "Another node answers at its address: another machine has the address now, or Ringfort was started there with an empty or a wrong data directory"
+            "Another node answers at its address: another machine has the address now, or Ringfort was started there \
+             with an empty or a wrong data directory"
         }
         Kind::Here => {
             "This machine opens no further connections: its local ports are used up, or it has lost its address"
@@ -101,7 +111,7 @@ fn in_words(trouble: &Trouble) -> String {
         Kind::NoSuchName => "DNS does not know its name",
         Kind::Other => "The last try to connect failed",
     };
-    format!(" {seen} (\"{trouble}\").")
+    format!(" {observation} (\"{trouble}\").")
 }
 
 fn to_do(kind: Option<Kind>, name: &str) -> String {
@@ -118,26 +128,26 @@ fn to_do(kind: Option<Kind>, name: &str) -> String {
             format!("Restart it: on {name}, `systemctl restart ringfort`. If it hangs again, look at its disk.")
         }
         Some(Kind::Untrusted) => format!(
-            "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from an old or \
-             copied data directory, and let it join with an empty one."
+            "If {name} is still joining, start it again with its invite. Otherwise find out which machine runs from \
+             an old or copied data directory, and let it join with an empty one."
         ),
         Some(Kind::Stranger) => format!(
-            "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is not mounted. Do \
-             not remove {name}."
+            "Find out which machine has the address of {name}, and with which `--data` it runs. Perhaps its disk is \
+             not mounted. Do not remove {name}."
         ),
         Some(Kind::Here) => "Look at this machine first: at its addresses, and at who uses its ports.".to_owned(),
-        Some(Kind::NoSuchName) => "Look at DNS, or give machines addresses that are no names.".to_owned(),
+        Some(Kind::NoSuchName) => "Look at DNS, or give the machines IP addresses instead of host names.".to_owned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::in_words;
+    use super::describe_trouble;
     use ringfort_net::peer::trouble::{Kind, Trouble};
 
     #[test]
     fn what_the_last_try_said_is_told_with_its_meaning() {
-        let words = |kind| in_words(&Trouble { kind, text: "10.0.0.3:7400 does so".to_owned() });
+        let words = |kind| describe_trouble(&Trouble { kind, text: "10.0.0.3:7400 does so".to_owned() });
         assert!(words(Kind::Refused).contains("refuses connections to Ringfort's port (\"10.0.0.3:7400 does so\")."));
         assert!(words(Kind::NobodyThere).contains("No machine on the network has its address"));
         assert_eq!(words(Kind::Other), " The last try to connect failed (\"10.0.0.3:7400 does so\").");

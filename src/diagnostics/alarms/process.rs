@@ -14,32 +14,34 @@ use ringfort_runtime::procfs::Paging;
 
 /// The alarm lasts this long after the node hit its limit of open files. Waiting connections make it hit the limit
 /// repeatedly.
-const FILES_MET_WITHIN: Duration = Duration::from_secs(5);
+const FILE_LIMIT_WINDOW: Duration = Duration::from_secs(5);
 /// The share of time spent waiting for a processor at which a node is starved. With two programs per core it is 10 %.
 const STARVED_PERCENT: u64 = 40;
-/// With so many major page faults a second, requests wait for memory: each takes some milliseconds of a disk.
+/// This rate of major page faults raises an alarm. Each fault waits some milliseconds for the disk, which slows
+/// requests.
 const FAULTS_PER_S: u64 = 50;
 
 impl Alarms {
     pub(super) fn findings_of_the_process(&self) -> Vec<Finding> {
-        let lacks = [
+        let findings = [
             self.lacks_files(),
             self.lacks_threads(),
             self.lacks_memory(),
             self.lacks_processor(),
-            self.lacks_its_program(),
+            self.program_replaced(),
         ];
-        lacks.into_iter().flatten().collect()
+        findings.into_iter().flatten().collect()
     }
 
     fn lacks_files(&self) -> Option<Finding> {
-        if !open_files::met_within(FILES_MET_WITHIN) {
+        if !open_files::met_within(FILE_LIMIT_WINDOW) {
             return None;
         }
+
         let limit = open_files::limit();
         let cause = format!(
-            "It can open no more files or connections ({limit} are allowed): devices get no answer from it. What is stored \
-             is safe."
+            "It can open no more files or connections ({limit} are allowed): devices get no answer from it. What is \
+             stored is safe."
         );
         let to_do = "See who holds so many connections, or raise LimitNOFILE of the service and start it again.";
         Some(Finding::new(Code::FilesUsedUp, self.me(), cause, to_do))
@@ -50,9 +52,10 @@ impl Alarms {
         if !self.refused_threads.lock().look(time::steady_ms().0, refused) {
             return None;
         }
+
         let cause = format!(
-            "It cannot start more threads: its service or container may have only {limit} threads and processes. Requests \
-             are slow or get no answer. Stored data is safe."
+            "It cannot start more threads: its service or container may have only {limit} threads and processes. \
+             Requests are slow or get no answer. Stored data is safe."
         );
         let to_do =
             "Raise that limit (`TasksMax=` of the service, `--pids-limit` of the container) and start it again.";
@@ -65,9 +68,10 @@ impl Alarms {
         if per_s < FAULTS_PER_S {
             return None;
         }
+
         let cause = format!(
-            "It has too little memory: {per_s} times a second it waits for memory that was moved to a disk, and {} MiB of it \
-             are in swap. Requests are slow. Stored data is safe.",
+            "It has too little memory: {per_s} times a second it waits for memory that was moved to a disk, and {} \
+             MiB of it are in swap. Requests are slow. Stored data is safe.",
             swapped / (1024 * 1024)
         );
         let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
@@ -75,7 +79,7 @@ impl Alarms {
         Some(Finding::new(Code::MemoryShort, self.me(), cause, to_do))
     }
 
-    fn lacks_its_program(&self) -> Option<Finding> {
+    fn program_replaced(&self) -> Option<Finding> {
         let path = program::replaced()?;
         let (what, to_do) = if Path::new(&path).exists() {
             ("replaced", "If this was an update, restart its service. If not, put the old program back first.")
@@ -83,8 +87,8 @@ impl Alarms {
             ("removed", "Put a program back there before anything restarts the service: it could not start.")
         };
         let cause = format!(
-            "Its program file {path} was {what}. It still runs the old program, release {}, until its service restarts. Stored \
-             data is safe.",
+            "Its program file {path} was {what}. It still runs the old program, release {}, until its service \
+             restarts. Stored data is safe.",
             release::own()
         );
         Some(Finding::new(Code::ProgramReplaced, self.me(), cause, to_do))
@@ -96,20 +100,22 @@ impl Alarms {
         });
         if let Some((limit, held_back)) = limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT) {
             let cause = format!(
-                "It gets too little processor time: its service or container may use only {limit} % of one processor, and \
-                 needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",
+                "It gets too little processor time: its service or container may use only {limit} % of one processor, \
+                 and needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",
                 self.clients.who_asks_most()
             );
             let to_do = "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
             return Some(Finding::new(Code::Starved, self.me(), cause, to_do));
         }
+
         let (percent, longest_ms) = self.membership.lateness();
         if percent < STARVED_PERCENT {
             return None;
         }
+
         let cause = format!(
-            "It gets too little processor time: for {percent} % of the last seconds it had to wait, up to {longest_ms} ms. \
-             Requests are slow. Stored data is safe.{}",
+            "It gets too little processor time: for {percent} % of the last seconds it had to wait, up to \
+             {longest_ms} ms. Requests are slow. Stored data is safe.{}",
             self.clients.who_asks_most()
         );
         let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";

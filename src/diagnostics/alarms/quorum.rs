@@ -13,24 +13,25 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::margin;
 use ringfort_runtime::cluster::view::now_ms;
 
-/// Machines that an alarm names, few enough to read at a glance.
+/// The most machines that one alarm names, so that the list can be read at a glance.
 const ALARM_NAMES_MAX: usize = 5;
 
 impl Alarms {
-    pub(super) fn of_quorums(&self, state: &State) -> Vec<Finding> {
+    pub(super) fn quorum_findings(&self, state: &State) -> Vec<Finding> {
         let voters = self.control.group.voters().into_iter().collect();
-        let mut found = of_voters(state, &voters, &self.cluster.live());
-        found.extend(of_owners(state, &self.cluster.reached()));
-        // A starting node has not heard from all peers yet, and they may be starting too.
+        let mut found = voter_findings(state, &voters, &self.cluster.live());
+        found.extend(replica_finding(state, &self.cluster.reached()));
+
+        // Delay the alarms while this node is starting and still waits for some peers, which may be starting too.
         let now_ms = now_ms();
-        if self.cluster.peer_status().values().any(|seen| seen.is_awaited(now_ms)) {
+        if self.cluster.peer_status().values().any(|peer| peer.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }
         found
     }
 }
 
-fn of_voters(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> Vec<Finding> {
+fn voter_findings(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> Vec<Finding> {
     let gone: Vec<NodeId> = voters.difference(live).copied().collect();
     let mut found = Vec::new();
     if 2 * gone.len() >= voters.len() {
@@ -39,34 +40,36 @@ fn of_voters(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) 
              changed. This alone does not stop devices from reading and writing.",
             gone.len(),
             voters.len(),
-            named(state, &gone)
+            list_nodes(state, &gone)
         );
-        let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find ADDRESS...`. \
-                     Only if they will never come back, run `ringfort recover control`.";
+        let to_do = "Start the missing machines. If they run but have new addresses, run `ringfort members find \
+            ADDRESS...`. Only if they will never come back, run `ringfort recover control`.";
         found.push(Finding::new(Code::NoControl, Subject::Cluster, cause, to_do));
     }
+
     for voter in &gone {
         let cause =
-            format!("{} is missing. It is one of the machines that decide on settings.", sentence_of(state, *voter));
+            format!("{} is missing. It is one of the machines that decide on settings.", node_label(state, *voter));
         let to_do = "Start it again. If there are enough machines, another one takes over this task by itself.";
         found.push(Finding::new(Code::VoterLost, Subject::Node(*voter), cause, to_do));
     }
     found
 }
 
-/// `there` holds the nodes that this node reaches.
-fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
-    let Margin { left, cause } = margin(state, there)?;
+/// Reports that the replicas on the `reachable` nodes are too few for a quorum, or would be after one more failure.
+fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Finding> {
+    let Margin { left, cause } = margin(state, reachable)?;
     let Cause { partition, owners, need, .. } = cause;
-    let owners_of_it = &state.layout.assignment(partition).read_from().owners;
-    let missing: Vec<NodeId> = owners_of_it.iter().filter(|owner| !there.contains(owner)).copied().collect();
+    let partition_owners = &state.layout.assignment(partition).read_from().owners;
+    let missing: Vec<NodeId> = partition_owners.iter().filter(|owner| !reachable.contains(owner)).copied().collect();
+
     // Capitals depend on whether a leading clause begins the sentence.
     let (lead, some, the) = match missing.as_slice() {
         [] => (String::new(), "Some", "The"),
-        [_] => (format!("While {} is missing, ", named(state, &missing)), "some", "the"),
-        _ => (format!("While {} are missing, ", named(state, &missing)), "some", "the"),
+        [_] => (format!("While {} is missing, ", list_nodes(state, &missing)), "some", "the"),
+        _ => (format!("While {} are missing, ", list_nodes(state, &missing)), "some", "the"),
     };
-    let (safe, to_do) = if owners_of_it.iter().any(|owner| state.layout.is_lost(*owner)) {
+    let (safe, to_do) = if partition_owners.iter().any(|owner| state.layout.is_lost(*owner)) {
         ("", "Start any machine that is down, and see the alarm `recovering`.")
     } else {
         (
@@ -74,33 +77,36 @@ fn of_owners(state: &State, there: &BTreeSet<NodeId>) -> Option<Finding> {
             "Start the machines that are down, or repair the network to them.",
         )
     };
+
     if left.is_none() {
         let cause = format!(
-            "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs {need} complete \
-             copies and has only {owners}.{safe}"
+            "{lead}{some} requests are refused with 503 `no_quorum`. For example, part {partition} of the data needs \
+             {need} complete copies and has only {owners}.{safe}"
         );
         return Some(Finding::new(Code::NoQuorum, Subject::Cluster, cause, to_do));
     }
-    // No alarm if the margin is no better with all nodes up. The cluster was set up that way, and the badge shows it.
+
+    // Raise no alarm if the margin is no better with all nodes up. The cluster was set up that way, and the console's
+    // status badge shows that.
     let everyone = state.members.keys().copied().collect();
     if left == Some(0) && margin(state, &everyone).is_some_and(|margin| margin.left > Some(0)) {
         let cause = format!(
-            "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the machines that \
-             are up. Nothing is lost."
+            "{lead}{the} failure of one more machine would stop some requests. Some data has no spare copy on the \
+             machines that are up. Nothing is lost."
         );
         return Some(Finding::new(Code::QuorumAtRisk, Subject::Cluster, cause, to_do));
     }
     None
 }
 
-fn sentence_of(state: &State, node: NodeId) -> String {
+fn node_label(state: &State, node: NodeId) -> String {
     let name = state.members.get(&node).map(|member| format!(" ({})", member.name)).unwrap_or_default();
     format!("Node {node}{name}")
 }
 
 /// Names the first few nodes, for use in the middle of a sentence.
-fn named(state: &State, nodes: &[NodeId]) -> String {
-    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| sentence_of(state, *node).replacen('N', "n", 1));
+fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
+    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| node_label(state, *node).replacen('N', "n", 1));
     let names = names.collect::<Vec<_>>().join(", ");
     match nodes.len().saturating_sub(ALARM_NAMES_MAX) {
         0 => names,
@@ -112,7 +118,7 @@ fn named(state: &State, nodes: &[NodeId]) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{named, of_voters};
+    use super::{list_nodes, voter_findings};
     use ringfort_base::id::NodeId;
     use ringfort_proto::control::State;
     use ringfort_proto::diagnostics::alarm_code::Code;
@@ -121,15 +127,15 @@ mod tests {
     fn who_is_missing_is_named_and_a_few_of_many() {
         let nodes = |ids: std::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         let state = State::default();
-        assert_eq!(named(&state, &nodes(2..=3)), "node 2, node 3");
-        assert_eq!(named(&state, &nodes(1..=8)), "node 1, node 2, node 3, node 4, node 5 and 3 more");
+        assert_eq!(list_nodes(&state, &nodes(2..=3)), "node 2, node 3");
+        assert_eq!(list_nodes(&state, &nodes(1..=8)), "node 1, node 2, node 3, node 4, node 5 and 3 more");
     }
 
     #[test]
     fn the_control_plane_needs_more_than_half_of_its_voters() {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
         let codes = |live: &[u64]| {
-            let found = of_voters(&State::default(), &set(&[1, 2, 3]), &set(live));
+            let found = voter_findings(&State::default(), &set(&[1, 2, 3]), &set(live));
             found.iter().map(|finding| finding.key.code).collect::<Vec<_>>()
         };
         assert_eq!(codes(&[1, 2, 3]), []);

@@ -18,11 +18,15 @@ impl Alarms {
             (Some(many), _) => (many.code, many.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Theirs),
         };
-        let asks = if matches!(code, "busy" | "too_slow") { self.clients.who_asks_most() } else { String::new() };
-        let named = (!failing.is_empty()).then(|| groups::in_words(failing, &state));
-        let cause: Vec<String> = named.into_iter().chain(many.as_ref().map(|many| in_words(many, &state))).collect();
 
-        let finding = Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &asks, to_do(code, fault));
+        let top_clients =
+            if matches!(code, "busy" | "too_slow") { self.clients.who_asks_most() } else { String::new() };
+        let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
+        let cause: Vec<String> =
+            group_text.into_iter().chain(many.as_ref().map(|many| describe(many, &state))).collect();
+
+        let finding =
+            Finding::new(Code::RequestsRefused, self.me(), cause.join(" ") + &top_clients, to_do(code, fault));
         let removed = many.as_ref().and_then(|many| removed_bucket(many, &state));
         Some(groups::add_facts(finding, failing, &state).about(removed.map(|name| ResourceKind::Bucket.named(name))))
     }
@@ -32,42 +36,42 @@ impl Alarms {
 fn reason(many: &ManyRejected, state: &State) -> Option<String> {
     match (many.code, many.fault) {
         (_, Fault::Ours) | ("tls_handshake" | "connections_of_one_address" | "connections_full" | "misdirected", _) => {
-            Some(many.last.clone())
+            Some(many.last_message.clone())
         }
         (_, Fault::Theirs) => removed_bucket(many, state).map(|name| format!("bucket `{name}` was removed")),
     }
 }
 
-/// A misspelt bucket is named by the groups instead, once it recurs.
+/// The requested bucket, if it has been removed. A misspelt name is reported by [`groups`] instead, once it recurs.
 fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> {
     many.bucket.as_deref().filter(|name| many.code == "no_such_bucket" && state.was_bucket_removed(name))
 }
 
-fn in_words(many: &ManyRejected, state: &State) -> String {
-    let ManyRejected { asked, refused, fault, code, times, most, .. } = many;
+fn describe(many: &ManyRejected, state: &State) -> String {
+    let ManyRejected { requests, refused, fault, code, times, top_address, .. } = many;
     let reason = reason(many, state).map(|reason| format!(" ({reason})")).unwrap_or_default();
-    let percent = refused.saturating_mul(100) / (*asked).max(1);
-    let whose = match fault {
+    let percent = refused.saturating_mul(100) / (*requests).max(1);
+    let blame = match fault {
         Fault::Ours => "though nothing was wrong with them",
         Fault::Theirs => "for what was asked",
     };
-    let most = most.filter(|(_, count)| count.saturating_mul(2) > *times);
-    let most = most.map(|(from, _)| format!(", most of these from {from}")).unwrap_or_default();
+    let top_address = top_address.filter(|(_, count)| count.saturating_mul(2) > *times);
+    let top_address = top_address.map(|(from, _)| format!(", most of these from {from}")).unwrap_or_default();
     format!(
-        "In the last minute {refused} of {asked} requests of devices ({percent} %) were refused, {whose}: {times} with `{code}`\
-         {reason}{most}."
+        "In the last minute {refused} of {requests} requests of devices ({percent} %) were refused, {blame}: {times} \
+         with `{code}`{reason}{top_address}."
     )
 }
 
 fn to_do(code: &str, fault: Fault) -> &'static str {
     match (code, fault) {
-        ("busy" | "too_slow", _) => "Look who asks so much, spread it over more machines, or add one.",
+        ("busy" | "too_slow", _) => "Find the busiest clients, spread their load over more machines, or add one.",
         ("connections_of_one_address" | "connections_full", _) => {
             "Look which program there opens connections and does not end them."
         }
         ("tls_handshake", _) => {
-            "Look whether these devices trust the cluster's authority, or the certificate that is configured, and ask for \
-             a name that it has."
+            "Look whether these devices trust the cluster's authority, or the certificate that is configured, and ask \
+             for a name that it has."
         }
         ("no_such_bucket", _) => {
             "Give these devices the name of a bucket that is there. If it was there, the timeline says who \

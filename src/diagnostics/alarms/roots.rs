@@ -8,8 +8,8 @@ use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_store::roots::Taken;
 
-/// `gone` is the former path of the directory.
-pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
+/// Reports a directory that was removed, renamed or hidden by a mount. `gone` is its former path.
+pub(super) fn missing_directory(gone: &str, me: Subject) -> Finding {
     let (what, to_do) = match is_mounted_over(Path::new(gone)) {
         true => (
             "is hidden: another file system was mounted over it",
@@ -22,51 +22,58 @@ pub(super) fn of_roots(gone: &str, me: Subject) -> Finding {
              The command is `ringfort leave`.",
         ),
     };
+
     let cause = format!(
-        "{gone} {what} while the node runs. Ringfort can use the data there only until it stops. New writes are refused here."
+        "{gone} {what} while the node runs. Ringfort can use the data there only until it stops. New writes are \
+         refused here."
     );
     Finding::new(Code::FilesGone, me, cause, to_do)
 }
 
 /// Whether `path` is the root of a file system.
 fn is_mounted_over(path: &Path) -> bool {
-    let device = |path: &Path| path.metadata().map(|there| there.dev()).ok();
-    let here = device(path);
-    let above = path.parent().and_then(device);
-    here.is_some() && above.is_some() && here != above
+    let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
+    let own_device = device(path);
+    let parent_device = path.parent().and_then(device);
+    own_device.is_some() && parent_device.is_some() && own_device != parent_device
 }
 
 impl Alarms {
     /// Detects a missing file in directories that still exist.
-    pub(super) fn file_taken(&self) -> Option<Finding> {
+    pub(super) fn missing_file(&self) -> Option<Finding> {
         let health = self.disk.health();
         if health.gone.is_some() {
             return None;
         }
+
         let has_others = self.control.state().layout.has_others(self.cluster.who.node);
-        let gone = match has_others {
+        let advice_if_deleted = match has_others {
             true => {
-                "If it is gone, leave this node running until all others are up and nothing else is wrong, then restart it \
-                 and stop no other one meanwhile: it fetches from them what it lost."
+                "If it is gone, leave this node running until all others are up and nothing else is wrong, then \
+                 restart it and stop no other one meanwhile: it fetches from them what it lost."
             }
             false => {
-                "If it is gone, export what is stored before this node is stopped: no other one has it. The command is \
-                 `ringfort export`, and its next start goes on without that file only after `ringfort doctor --accept-loss`."
+                "If it is gone, export what is stored before this node is stopped: no other one has it. The command \
+                 is `ringfort export`, and its next start goes on without that file only after `ringfort doctor \
+                 --accept-loss`."
             }
         };
+
         let cause = match health.taken? {
             Taken::Journal(path) => format!(
-                "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to it when \
-                 this process ends; copies on other machines are whole. New writes are refused here.",
+                "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to \
+                 it when this process ends; copies on other machines are whole. New writes are refused here.",
                 path.display()
             ),
             Taken::Index(path) => format!(
-                "{} was removed or renamed while the node runs: what is in it can be read here only where this process has it \
-                 open, and is refused otherwise; copies on other machines are whole. All else goes on.",
+                "{} was removed or renamed while the node runs: what is in it can be read here only where this \
+                 process has it open, and is refused otherwise; copies on other machines are whole. All else goes \
+                 on.",
                 path.display()
             ),
         };
-        let to_do = format!("If it was renamed, put it back. {gone}");
+
+        let to_do = format!("If it was renamed, put it back. {advice_if_deleted}");
         Some(Finding::new(Code::FilesGone, Subject::Node(self.cluster.who.node), cause, to_do))
     }
 }
@@ -75,13 +82,13 @@ impl Alarms {
 mod tests {
     use std::path::Path;
 
-    use super::{is_mounted_over, of_roots};
+    use super::{is_mounted_over, missing_directory};
     use ringfort_observe::alarm::Subject;
 
     #[test]
     fn a_place_that_another_file_system_hides_is_told_apart_from_one_that_is_gone() {
         assert!(is_mounted_over(Path::new("/proc")) && !is_mounted_over(Path::new("/usr/bin")));
-        let told = |path: &str| of_roots(path, Subject::Cluster);
+        let told = |path: &str| missing_directory(path, Subject::Cluster);
         assert!(told("/proc").cause.contains("another file system was mounted over it while the node runs"));
         assert!(told("/proc").to_do.starts_with("Unmount that one."));
         assert!(

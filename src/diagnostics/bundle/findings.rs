@@ -1,6 +1,6 @@
-//! The first section of the report: each cause once, with its evidence, its consequences and what remains unknown. An
-//! alarm is one machine's view of one moment, so this combines the views and history of all machines. It reads only
-//! documents.
+//! The first section of a bundle's report: each cause once, with its evidence, its consequences and what remains
+//! unknown. An alarm is one machine's view of one moment, so this module combines the views and history of all
+//! machines. Its only input is the bundle's JSON documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,19 +23,19 @@ mod network;
 mod tests;
 
 /// Entries in each list of past events. The timeline has the rest.
-const PAST_MAX: usize = 8;
+const PAST_EVENTS_MAX: usize = 8;
 /// Stack frames that are shown: enough to see the caller.
 const FRAMES_MAX: usize = 3;
-/// Bytes of each frame. The rest is generic type parameters.
+/// Stack frames are truncated to this length, which drops their generic type parameters.
 const FRAME_BYTES_MAX: usize = 100;
 const POOL_FULL_PERCENT: u64 = 95;
 /// The exit status after `SIGKILL`.
-const KILLED: i32 = 128 + 9;
+const SIGKILL_EXIT_STATUS: i32 = 128 + 9;
 
 /// A limit below half a processor slows requests before the load is high enough for an alarm.
 const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 
-/// One cause. An empty text is not shown.
+/// One cause of problems. The report omits empty fields.
 #[derive(Debug, Default)]
 pub struct Finding {
     pub cause: String,
@@ -45,19 +45,21 @@ pub struct Finding {
     /// What the evidence leaves open.
     pub unknown: String,
     pub to_do: String,
+    /// The consequences of this cause.
     pub follow: Vec<String>,
-    /// Lasting changes of the same things, from about the same time.
+    /// Lasting changes in the outcomes of the same resources, from about the same time.
     pub beside: Vec<String>,
-    /// Changes that are only near in time.
+    /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
 }
 
 #[derive(Debug)]
 pub struct Findings {
+    /// The current problems.
     pub now: Vec<Finding>,
     /// Lasting changes that no alarm covers.
     pub trends: Vec<Finding>,
-    /// What is staged or paused.
+    /// Staged document versions, and paused tasks, sources and sinks.
     pub pending: Vec<String>,
     /// The latest changes that are not among `removals`, newest first.
     pub latest: Vec<String>,
@@ -71,12 +73,12 @@ pub struct Findings {
 
 impl Findings {
     pub fn of(documents: &Documents) -> Self {
-        let mut now = of_alarms(documents);
-        now.extend(of_limits(documents));
-        now.extend(of_pools(documents));
-        now.extend(of_orders(documents));
-        let mut earlier = of_crashes(documents);
-        earlier.extend(of_losses(documents));
+        let mut now = alarm_findings(documents);
+        now.extend(cpu_limit_findings(documents));
+        now.extend(full_pool_findings(documents));
+        now.extend(operator_findings(documents));
+        let mut earlier = crash_findings(documents);
+        earlier.extend(loss_findings(documents));
         sort::by(&mut earlier, |one, other| other.since.cmp(&one.since));
 
         let trends = changes::trends(documents, &mut now);
@@ -87,7 +89,7 @@ impl Findings {
             latest: changes::latest(documents),
             earlier,
             removals: changes::removals(documents),
-            over: over(documents),
+            over: cleared_alarms(documents),
         }
     }
 }
@@ -102,12 +104,13 @@ impl fmt::Display for Findings {
             for Finding { cause, since, unknown, to_do, .. } in findings {
                 writeln!(f, "{cause}")?;
                 let lines = [(when, since), ("Not known:", unknown), ("To do:", to_do)];
-                for (label, words) in lines.iter().filter(|(_, words)| !words.is_empty()) {
-                    writeln!(f, "{label} {words}")?;
+                for (label, value) in lines.iter().filter(|(_, value)| !value.is_empty()) {
+                    writeln!(f, "{label} {value}")?;
                 }
                 writeln!(f)?;
             }
         }
+
         if !self.pending.is_empty() {
             writeln!(f, "Staged or paused:\n{}\n", self.pending.join("\n"))?;
         }
@@ -118,21 +121,26 @@ impl fmt::Display for Findings {
     }
 }
 
-fn of_alarms(documents: &Documents) -> Vec<Finding> {
+fn alarm_findings(documents: &Documents) -> Vec<Finding> {
     let alarms: Vec<&Value> =
-        list(documents, "alarms", "/alarms").iter().filter_map(|told| told.get("alarm")).collect();
-    let mut lossy = network::of_loss(documents);
+        list(documents, "alarms", "/alarms").iter().filter_map(|reported| reported.get("alarm")).collect();
+    let mut lossy = network::packet_loss(documents);
+
     let mut groups: Vec<Vec<&Value>> = Vec::new();
     for root in alarms.iter().copied().filter(|alarm| parent(&alarms, alarm).is_none()) {
-        // Shared alarms that are still apart have different causes.
+        // Shared alarms with the same cause were merged when they were collected, so do not group the remaining ones.
         let is_shared = Code::named(&text(root, "/code")).is_some_and(Code::is_shared);
-        let is_alike =
-            |other: &&Value| !is_shared && other.get("code") == root.get("code") && own(other).and(own(root)).is_some();
+        let is_alike = |other: &&Value| {
+            !is_shared
+                && other.get("code") == root.get("code")
+                && split_machine_name(other).and(split_machine_name(root)).is_some()
+        };
         match groups.iter_mut().find(|group| group.iter().any(is_alike)) {
             Some(group) => group.push(root),
             None => groups.push(vec![root]),
         }
     }
+
     let mut found = Vec::new();
     for roots in groups {
         let Some(root) = roots.first() else { continue };
@@ -145,18 +153,19 @@ fn of_alarms(documents: &Documents) -> Vec<Finding> {
             }
             continue;
         }
-        let mut finding = network::of_silence(documents, root).unwrap_or_else(|| of_alike(root, &roots));
+
+        let mut finding = network::explain_silence(documents, root).unwrap_or_else(|| merge_same_alarms(root, &roots));
         finding.follow.extend(follow);
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
-        finding.evidence.extend(flood(documents, root));
+        finding.evidence.extend(flooding_log_line(documents, root));
         found.push(finding);
     }
     found.extend(lossy.map(|lossy| lossy.finding));
     found
 }
 
-/// The alarm that this one follows from. It is never about another machine.
+/// The alarm that caused `alarm`. If both are about a machine, it must be the same machine.
 fn parent<'d>(alarms: &[&'d Value], alarm: &Value) -> Option<&'d Value> {
     let code = alarm.get("follows_from")?.as_str()?;
     let fits =
@@ -169,33 +178,34 @@ fn root_of<'d>(alarms: &[&'d Value], alarm: &'d Value) -> &'d Value {
     (0..CODES.len()).fold(alarm, |at, _| parent(alarms, at).unwrap_or(at))
 }
 
-fn typed<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
+fn parse_at<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
     T::deserialize(document.pointer(pointer)?).ok()
 }
 
 fn alarm_facts(alarm: &Value) -> AlarmFacts {
-    typed(alarm, "/facts").unwrap_or_else(|| legacy::alarm_facts(&text(alarm, "/code"), &text(alarm, "/cause")))
+    parse_at(alarm, "/facts").unwrap_or_else(|| legacy::alarm_facts(&text(alarm, "/code"), &text(alarm, "/cause")))
 }
 
 /// For an alarm that a machine raises about itself: the machine's name, and the cause without that name.
-fn own(alarm: &Value) -> Option<(String, &str)> {
+fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     let name = alarm_facts(alarm).machine?;
     let cause = alarm.get("cause")?.as_str()?;
-    let prefix = machine_prefix(typed(alarm, "/node")?, &name);
+    let prefix = machine_prefix(parse_at(alarm, "/node")?, &name);
     Some((name, cause.strip_prefix(&prefix).unwrap_or(cause)))
 }
 
-/// One finding for the same alarm on several machines; figures that differ are kept.
-fn of_alike(first: &Value, all: &[&Value]) -> Finding {
+/// Makes one finding of the same alarm on several machines. Texts that differ from the first are kept as evidence.
+fn merge_same_alarms(first: &Value, all: &[&Value]) -> Finding {
     let since = all.iter().map(|alarm| text(alarm, "/since")).min().unwrap_or_default();
     let mut finding =
         Finding { cause: text(first, "/cause"), since, to_do: text(first, "/to_do"), ..Finding::default() };
-    let said: Vec<(String, &str)> = all.iter().filter_map(|alarm| own(alarm)).collect();
-    if let [(_, words), _, ..] = said.as_slice() {
+
+    let causes: Vec<(String, &str)> = all.iter().filter_map(|alarm| split_machine_name(alarm)).collect();
+    if let [(_, details), _, ..] = causes.as_slice() {
         finding.cause =
-            format!("{}: {words}", said.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
-        let differing = said.iter().filter(|(_, other)| other != words);
-        finding.evidence = differing.map(|(name, words)| format!("{name}: {words}")).collect();
+            format!("{}: {details}", causes.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", "));
+        let differing = causes.iter().filter(|(_, other)| other != details);
+        finding.evidence = differing.map(|(name, details)| format!("{name}: {details}")).collect();
     }
     finding
 }
@@ -205,15 +215,18 @@ fn entries<'d>(documents: &'d Documents, kind: &str) -> impl Iterator<Item = &'d
     list(documents, "timeline", "/entries").iter().rev().filter(move |entry| text(entry, "/kind") == kind)
 }
 
-/// The order that the timeline records as the cause of an entry.
-fn order_of(documents: &Documents, entry: &Value) -> Option<String> {
+/// Describes the operator's command that the timeline records as the cause of `entry`.
+fn causing_command(documents: &Documents, entry: &Value) -> Option<String> {
     let order = entries(documents, "ordered").find(|order| order.get("id") == entry.get("cause"))?;
     Some(format!("It began after this order, at {}: {}", text(order, "/at"), text(order, "/text")))
 }
 
-/// The line that floods a log.
-fn flood(documents: &Documents, alarm: &Value) -> Option<String> {
-    alarm.get("code").filter(|code| *code == "log_dropped")?;
+/// For a `log_dropped` alarm, describes the most frequent line in that machine's log.
+fn flooding_log_line(documents: &Documents, alarm: &Value) -> Option<String> {
+    if text(alarm, "/code") != "log_dropped" {
+        return None;
+    }
+
     let mut counts = BTreeMap::<_, usize>::new();
     for line in list(documents, "log", "/lines").iter().filter(|line| line.get("node") == alarm.get("node")) {
         *counts.entry((text(line, "/target"), text(line, "/message"))).or_default() += 1;
@@ -222,13 +235,14 @@ fn flood(documents: &Documents, alarm: &Value) -> Option<String> {
     Some(format!("Its most frequent line, {count} times in this report: {target}: {message}"))
 }
 
-fn of_limits(documents: &Documents) -> Vec<Finding> {
+fn cpu_limit_findings(documents: &Documents) -> Vec<Finding> {
     let alarms = list(documents, "alarms", "/alarms");
     let limited = list(documents, "machines", "/machines").iter().filter_map(|machine| {
         let percent = number(machine, "/process/cpu_limit_percent").filter(|limit| *limit < CPU_LIMIT_LOW_PERCENT)?;
-        let tells =
-            |told: &Value| text(told, "/alarm/code") == "starved" && told.pointer("/alarm/node") == machine.get("node");
-        (!alarms.iter().any(tells)).then(|| Finding {
+        let is_starved_alarm = |reported: &Value| {
+            text(reported, "/alarm/code") == "starved" && reported.pointer("/alarm/node") == machine.get("node")
+        };
+        (!alarms.iter().any(is_starved_alarm)).then(|| Finding {
             cause: format!(
                 "{} may use only {percent} % of one processor. Under load its requests are slow.",
                 text(machine, "/name")
@@ -240,31 +254,31 @@ fn of_limits(documents: &Documents) -> Vec<Finding> {
     limited.collect()
 }
 
-/// A full pool closes idle connections or ends waits early, which no client reports as an error.
-fn of_pools(documents: &Documents) -> Vec<Finding> {
+/// Reports pools that are nearly full. A full pool closes idle connections or ends long polls early, which no client
+/// reports as an error.
+fn full_pool_findings(documents: &Documents) -> Vec<Finding> {
     let full = list(documents, "requests", "/pools").iter().filter_map(|pool| {
         let (used, limit) = number(pool, "/used").zip(number(pool, "/limit"))?;
         (used * 100 >= limit * POOL_FULL_PERCENT)
             .then(|| format!("{} on {}: {used} of {limit}.", text(pool, "/what"), text(pool, "/machine")))
     });
+    let Some(pools) = full.reduce(|one, next| format!("{one} {next}")) else { return Vec::new() };
+
     let to_do = "Raise `connections_max`, or spread the clients over more machines.".to_owned();
-    let cause = full.reduce(|one, next| format!("{one} {next}"));
-    Vec::from_iter(cause.map(|all| Finding {
-        cause: format!("A limit is used up. {all}"),
-        to_do,
-        ..Finding::default()
-    }))
+    vec![Finding { cause: format!("A limit is used up. {pools}"), to_do, ..Finding::default() }]
 }
 
-/// Orders that are still in force. They raise no alarm and are easily forgotten.
-fn of_orders(documents: &Documents) -> Vec<Finding> {
+/// Reports operators' commands that are still in force, such as a drain or a pause. They raise no alarm and are easily
+/// forgotten.
+fn operator_findings(documents: &Documents) -> Vec<Finding> {
     let finding = |cause: String, entry: Option<&Value>, to_do: &str| Finding {
         cause,
         since: entry.map(|entry| text(entry, "/at")).unwrap_or_default(),
-        evidence: entry.and_then(|entry| order_of(documents, entry)).into_iter().collect(),
+        evidence: entry.and_then(|entry| causing_command(documents, entry)).into_iter().collect(),
         to_do: to_do.to_owned(),
         ..Finding::default()
     };
+
     let mut found = Vec::new();
     for member in list(documents, "members", "/members") {
         let [name, state, serving, reason] =
@@ -277,14 +291,16 @@ fn of_orders(documents: &Documents) -> Vec<Finding> {
             found.push(finding(format!("{name} is up and does not serve devices."), None, ""));
         }
     }
+
     if let Some(pause) = documents.get("ring").and_then(|ring| ring.get("pause")).filter(|pause| pause.is_object()) {
         let cause =
             format!("Somebody paused the copying of data until {}: {}", text(pause, "/until"), text(pause, "/reason"));
         found.push(finding(cause, entries(documents, "handoff_paused").next(), "`ringfort ring resume`."));
     }
-    let of_plans =
+
+    let is_plan_event =
         |entry: &&Value| ["plan_staged", "plan_cleared", "layout_committed"].contains(&text(entry, "/kind").as_str());
-    let last = list(documents, "timeline", "/entries").iter().rfind(of_plans);
+    let last = list(documents, "timeline", "/entries").iter().rfind(is_plan_event);
     if let Some(staged) = last.filter(|entry| text(entry, "/kind") == "plan_staged") {
         let cause = format!("Data does not move: {}.", text(staged, "/text"));
         found.push(finding(cause, last, "`ringfort plan show`, then `commit` or `clear`."));
@@ -292,50 +308,54 @@ fn of_orders(documents: &Documents) -> Vec<Finding> {
     found
 }
 
-/// One for each machine and cause.
-fn of_crashes(documents: &Documents) -> Vec<Finding> {
+/// One finding for each combination of machine and crash fingerprint.
+fn crash_findings(documents: &Documents) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
     let mut seen = BTreeSet::new();
-    let newest = crashes.iter().filter(|crash| seen.insert(key(crash))).take(PAST_MAX);
+    let newest = crashes.iter().filter(|crash| seen.insert(key(crash))).take(PAST_EVENTS_MAX);
     let times = |crash: &Value| {
         let alike = crashes.iter().filter(|other| key(other) == key(crash));
         alike.map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1)).fold(0, u64::saturating_add)
     };
-    newest.map(|crash| of_crash(crash, times(crash))).collect()
+    newest.map(|crash| crash_finding(crash, times(crash))).collect()
 }
 
-fn of_crash(crash: &Value, times: u64) -> Finding {
+fn crash_finding(crash: &Value, times: u64) -> Finding {
     let [name, kind, reason] = ["/name", "/kind", "/reason"].map(|at| text(crash, at));
     let what = if text(crash, "/fatal") == "false" { "met a bug and went on" } else { "went down" };
-    let often = if times > 1 { format!(", {times} times") } else { String::new() };
+    let repeats = if times > 1 { format!(", {times} times") } else { String::new() };
     let frames = items(crash, "/backtrace").iter().filter_map(Value::as_str);
     if kind == "app" {
         let stack = frames.take(FRAMES_MAX).collect::<Vec<_>>().join(" < ");
         return Finding {
             cause: format!("On {name}, {reason}"),
             since: text(crash, "/at"),
-            evidence: Vec::from_iter((!stack.is_empty()).then(|| format!("Stack: {stack}"))),
+            evidence: if stack.is_empty() { Vec::new() } else { vec![format!("Stack: {stack}")] },
             unknown: "Texts that may come from devices. `ringfort app logs` shows them at the site.".to_owned(),
             to_do: "The app's vendor corrects it. app.json counts how often it happened.".to_owned(),
             ..Finding::default()
         };
     }
+
     // Skip the frames of the panic machinery.
     let frames =
         frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));
     let frames: Vec<String> = frames.take(FRAMES_MAX).map(|frame| cut(frame.to_owned(), FRAME_BYTES_MAX)).collect();
-    let mut evidence = Vec::from_iter((!frames.is_empty()).then(|| format!("Stack: {}", frames.join(" < "))));
+    let mut evidence = Vec::new();
+    if !frames.is_empty() {
+        evidence.push(format!("Stack: {}", frames.join(" < ")));
+    }
     evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
-    evidence.extend(memory(crash, "/memory/resident", "/memory/machine_free"));
+    evidence.extend(describe_memory(crash, "/memory/resident", "/memory/machine_free"));
 
-    let exit_status = typed(crash, "/exit_status").or_else(|| legacy::exit_status(&reason));
+    let exit_status = parse_at(crash, "/exit_status").or_else(|| legacy::exit_status(&reason));
     let (unknown, to_do) = match kind.as_str() {
         "oom" => ("", "Give it more memory, or take away what else runs there."),
         "power" => {
             ("Who or what did it: no process was left to see it.", "Read that machine's system journal for that time.")
         }
-        "signal" if exit_status == Some(KILLED) => (
+        "signal" if exit_status == Some(SIGKILL_EXIT_STATUS) => (
             "Who sent the signal: Linux tells that only to its audit log.",
             "Read that machine's system journal for that time.",
         ),
@@ -347,8 +367,9 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
         "watchdog" => ("Where in the program it stood. What each thread waited for is under Crashes.", ""),
         _ => ("", ""),
     };
+
     Finding {
-        cause: format!("Ringfort on {name} {what}{often}: {reason}"),
+        cause: format!("Ringfort on {name} {what}{repeats}: {reason}"),
         since: text(crash, "/at"),
         evidence,
         unknown: unknown.to_owned(),
@@ -357,52 +378,60 @@ fn of_crash(crash: &Value, times: u64) -> Finding {
     }
 }
 
-fn memory(of: &Value, used: &str, free: &str) -> Option<String> {
-    Some(format!("Shortly before, it used {} of memory, and its machine had {} free.", mib(of, used)?, mib(of, free)?))
+fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {
+    Some(format!(
+        "Shortly before, it used {} of memory, and its machine had {} free.",
+        mib(document, used)?,
+        mib(document, free)?
+    ))
 }
 
-/// Lost data and machines. The cluster recovers from these in seconds, but the cause remains.
-fn of_losses(documents: &Documents) -> Vec<Finding> {
-    let data = entries(documents, "recovery_begun").take(PAST_MAX).map(|entry| {
+/// Reports lost data and removed machines. The cluster recovers in seconds, but the cause of the loss may remain.
+fn loss_findings(documents: &Documents) -> Vec<Finding> {
+    let data = entries(documents, "recovery_begun").take(PAST_EVENTS_MAX).map(|entry| {
         let ended = entries(documents, "recovery_ended").find(|end| end.get("cause") == entry.get("id"));
         Finding {
             cause: format!("Files on a disk were damaged, deleted or replaced: {}", text(entry, "/text")),
             since: text(entry, "/at"),
             to_do: "Check that disk, and ask who worked on the data directory.".to_owned(),
-            follow: ended.map(dated).into_iter().collect(),
+            follow: ended.map(with_time).into_iter().collect(),
             ..Finding::default()
         }
     });
-    let machines = entries(documents, "member_removed").take(PAST_MAX).map(|entry| Finding {
+
+    let machines = entries(documents, "member_removed").take(PAST_EVENTS_MAX).map(|entry| Finding {
         cause: text(entry, "/text"),
         since: text(entry, "/at"),
-        evidence: order_of(documents, entry).into_iter().collect(),
+        evidence: causing_command(documents, entry).into_iter().collect(),
         ..Finding::default()
     });
-    // Damage that a machine repairs from its own second copy is not in the timeline.
+
+    // Damage that a machine repairs from a local second copy is not in the timeline, so search the log for it.
     let is_damage = |line: &&Value| {
         text(line, "/target").starts_with("ringfort::node::open") && line.pointer("/fields/kept_as").is_some()
     };
-    let repaired = list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_MAX).map(|line| Finding {
-        cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
-        since: text(line, "/at"),
-        to_do: "Check that disk.".to_owned(),
-        ..Finding::default()
-    });
+    let repaired =
+        list(documents, "log", "/lines").iter().rev().filter(is_damage).take(PAST_EVENTS_MAX).map(|line| Finding {
+            cause: format!("{} found damage on its disk: {}", text(line, "/name"), text(line, "/message")),
+            since: text(line, "/at"),
+            to_do: "Check that disk.".to_owned(),
+            ..Finding::default()
+        });
+
     data.chain(repaired).chain(machines).collect()
 }
 
 /// The last cleared alarm of each code and machine, without those that only repeat that a machine was gone.
-fn over(documents: &Documents) -> Vec<String> {
+fn cleared_alarms(documents: &Documents) -> Vec<String> {
     let key = |entry: &Value| (text(entry, "/code"), number(entry, "/node"));
     let vanished = entries(documents, "alarm_cleared").map(key).filter(|(code, _)| code == "member_vanished");
     let mut seen: BTreeSet<_> = vanished.map(|(_, node)| ("member_down".to_owned(), node)).collect();
-    let over = entries(documents, "alarm_cleared").filter(|entry| {
+    let cleared = entries(documents, "alarm_cleared").filter(|entry| {
         !["quorum_at_risk", "voter_lost"].contains(&text(entry, "/code").as_str()) && seen.insert(key(entry))
     });
-    over.take(PAST_MAX).map(dated).collect()
+    cleared.take(PAST_EVENTS_MAX).map(with_time).collect()
 }
 
-fn dated(entry: &Value) -> String {
+fn with_time(entry: &Value) -> String {
     format!("{}: {}", text(entry, "/at"), text(entry, "/text"))
 }

@@ -21,31 +21,32 @@ use ringfort_store::data_dir;
 
 /// The timeout for the audit log and for the disk. Either may be the fault that the bundle is meant to explain.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// A JSON list of [`Step`].
-const FILE: &str = "bundles/unaudited.json";
-/// Steps kept in that file and shown: more than a year of support cases.
+/// The steps that could not be written to the audit log, as a JSON list of [`Step`].
+const UNAUDITED_FILE: &str = "bundles/unaudited.json";
+/// The most steps that are stored in [`UNAUDITED_FILE`] or shown: more than a year of support cases.
 const STEPS_MAX: usize = 100;
 
-/// Somebody made, fetched or sent a bundle.
+/// One entry in the history of bundles: a user made, downloaded or sent a bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Step {
     #[schemars(transform = schema::time)]
     pub at: String,
     pub by: String,
-    /// Null for the control socket.
+    /// The client's address. Null for the control socket.
     pub from: Option<IpAddr>,
     pub what: String,
-    /// Null in the steps that an older release has recorded without the audit.
+    /// Null if an older release recorded this step outside the audit log.
     #[serde(default)]
     pub action: Option<AuditAction>,
 }
 
 impl Bundles {
-    /// Newest first.
+    /// Who made, downloaded or sent bundles, newest first.
     pub async fn history(&self) -> Vec<Step> {
-        let path = self.disk.dir().join(FILE);
+        let path = self.disk.dir().join(UNAUDITED_FILE);
         let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
         let mut steps = tokio::time::timeout(TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or_default();
+
         let state = self.control.state();
         let actions = [AuditAction::ShareBundle, AuditAction::ReadBundleFile];
         let audited = state.audit.entries().filter(|entry| actions.contains(&entry.record.action));
@@ -56,6 +57,7 @@ impl Bundles {
             what: entry.what.clone(),
             action: Some(entry.record.action),
         }));
+
         sort::by(&mut steps, |one, other| one.at.cmp(&other.at));
         newest(steps)
     }
@@ -81,7 +83,8 @@ impl Bundles {
         if matches!(noted, Ok(Ok(_))) {
             return;
         }
-        tracing::warn!(by = %caller.name, what, "the audit could not be told");
+
+        tracing::warn!(by = %caller.name, what, "cannot write to the audit log");
         let step = Step {
             at: time::rfc3339(time::wall_ms()),
             by: caller.name.to_string(),
@@ -89,22 +92,23 @@ impl Bundles {
             what,
             action: Some(action),
         };
+
         let this = self.clone();
         let doing = "noting who got a bundle";
         let writing = worker::block(doing, move || {
-            let _alone = this.noting.lock();
-            append(&this.disk.dir().join(FILE), step).map_err(|source| NodeError::Io { doing, source })
+            let _guard = this.noting.lock();
+            append(&this.disk.dir().join(UNAUDITED_FILE), step).map_err(|source| NodeError::Io { doing, source })
         });
-        let _the_log_has_it = tokio::time::timeout(TIMEOUT, writing).await;
+        let _already_logged = tokio::time::timeout(TIMEOUT, writing).await;
     }
 }
 
 /// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
-    let mut places_for_reads = 0..STEPS_MAX / 2;
+    let mut read_quota = 0..STEPS_MAX / 2;
     let action = |step: &Step| step.action.unwrap_or_else(|| legacy::audit::record(&step.what).action);
-    let has_place = |step: &Step| action(step) != AuditAction::ReadBundleFile || places_for_reads.next().is_some();
-    steps.into_iter().rev().filter(has_place).take(STEPS_MAX).collect()
+    let is_within_quota = |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();
+    steps.into_iter().rev().filter(is_within_quota).take(STEPS_MAX).collect()
 }
 
 fn read(path: &Path) -> Vec<Step> {

@@ -33,8 +33,8 @@ use ringfort_runtime::stopping::Stopping;
 /// How often a node polls for changes that nothing signals, such as its own alarms.
 const EVENTS_TICK: Duration = Duration::from_secs(1);
 
-/// How long the start waits for the disk to show how the previous run ended.
-const TIMELINE_LOOK_BACK: Duration = Duration::from_secs(2);
+/// The timeout for reading from disk, at startup, how the previous run ended.
+const LAST_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Turns changes of the cluster into events.
 pub struct EventWatcher {
@@ -71,18 +71,20 @@ impl EventWatcher {
 
     /// Checks the cluster whenever something may have changed, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut control_changes = self.control.moved();
         let mut peer_status_changes = self.cluster.peer_status_changes();
         let mut tick = Ticks::every(EVENTS_TICK);
+
         // Start without alarms, so that the first check reports those that already exist.
-        let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.scene() };
+        let mut before = ClusterSnapshot { alarms: BTreeMap::new(), recovering: None, ..self.snapshot() };
         note_members(&before);
         let mut presence = Presence::default();
         log_members(&mut presence, &before);
         let mut repairs = Repairs::default();
         let mut state = self.control.state();
-        let mut orders = self.control.state().audit_chain(Chain::All).head().seq;
+        let mut last_audit_seq = self.control.state().audit_chain(Chain::All).head().seq;
         self.record_start().await;
+
         loop {
             tokio::select! {
                 () = self.stopping.begun() => {
@@ -92,23 +94,26 @@ impl EventWatcher {
                     events.push(Event::of_node(Kind::NodeStopped, node, stops));
                     return self.timeline.record_events(events);
                 }
-                Ok(()) = moved.changed() => {}
+                Ok(()) = control_changes.changed() => {}
                 Ok(()) = peer_status_changes.changed() => {}
                 _late = tick.tick() => {}
             }
-            let mut after = self.scene();
+
+            let mut after = self.snapshot();
             after.leader = after.leader.or(before.leader);
             if before.members != after.members {
                 note_members(&after);
             }
             log_members(&mut presence, &after);
-            let mut events = self.orders_behind(&mut orders);
+
+            let mut events = self.commands_after(&mut last_audit_seq);
             events.extend(event::between(&before, &after));
             let earlier = std::mem::replace(&mut state, self.control.state());
             events.extend(event::data::between(&earlier, &state));
             let brought = self.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, time::steady_ms().0);
             events.extend(repaired.map(|repaired| Event::repaired(self.cluster.who.node, repaired)));
+
             self.timeline.record_events(events);
             before = after;
         }
@@ -118,7 +123,7 @@ impl EventWatcher {
     async fn record_start(&self) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
-        let ended = tokio::time::timeout(TIMELINE_LOOK_BACK, self.timeline.last_unclean_exit()).await.ok().flatten();
+        let ended = tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit()).await.ok().flatten();
         let mut events = Vec::new();
         if let Some((how, cause)) = ended {
             let mut crash = Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}"));
@@ -131,41 +136,42 @@ impl EventWatcher {
         self.timeline.record_events(events);
     }
 
-    /// The orders of operators since the last check.
-    fn orders_behind(&self, seen: &mut u64) -> Vec<Event> {
+    /// Returns events for the operators' commands in the audit log after `last_seq`, and advances `last_seq`.
+    fn commands_after(&self, last_seq: &mut u64) -> Vec<Event> {
         let state = self.control.state();
         let chain = state.audit_chain(Chain::All);
-        let entries = chain.after(*seen).map(|(_, entry)| entry);
+        let entries = chain.after(*last_seq).map(|(_, entry)| entry);
         let events = entries
             .filter(|entry| Effects::of(entry.record.action).impact != Impact::None)
             .map(Event::ordered)
             .collect();
-        *seen = chain.head().seq;
+        *last_seq = chain.head().seq;
         events
     }
 
-    fn scene(&self) -> ClusterSnapshot {
+    fn snapshot(&self) -> ClusterSnapshot {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
         let member = |(node, member): (&NodeId, &Member)| {
             let (status, reason) = match peer_status.get(node) {
                 _ if *node == me => (Status::Up, Reason::Answers),
-                Some(seen) => (seen.status, seen.reason),
+                Some(peer) => (peer.status, peer.reason),
                 None => (Status::Down, Reason::NeverHeard),
             };
             let drained = drain_of(member).map(|drain| drain.reason);
             let name = member.name.clone();
             let reason = reason.in_words();
             let addresses = member.addresses.clone();
-            (*node, MemberSnapshot { name, part: member.state, addresses, status, reason, drained })
+            (*node, MemberSnapshot { name, state: member.state, addresses, status, reason, drained })
         };
+
         let message::Status { leader, term, .. } = self.control.group.status();
         // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
-        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), seen(alarm))).collect();
+        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
         ClusterSnapshot {
             members: state.members.iter().map(member).collect(),
-            layout: layout_seen(&state),
+            layout: layout_snapshot(&state),
             staged: state.staged.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
             paused: self.handoff.pause().map(|pause| pause.reason),
@@ -176,21 +182,21 @@ impl EventWatcher {
     }
 }
 
-fn seen(alarm: Alarm) -> AlarmSnapshot {
+fn alarm_snapshot(alarm: Alarm) -> AlarmSnapshot {
     let Alarm { since_ms, cause, to_do, facts, .. } = alarm;
     AlarmSnapshot { since_ms, cause, to_do, resources: facts.resources }
 }
 
 /// Records the members in the crash buffer.
-fn note_members(scene: &ClusterSnapshot) {
-    let line = |(node, seen): (&NodeId, &MemberSnapshot)| {
-        format!("node {node} ({}) {:?}: {}", seen.name, seen.status, seen.reason)
+fn note_members(snapshot: &ClusterSnapshot) {
+    let line = |(node, member): (&NodeId, &MemberSnapshot)| {
+        format!("node {node} ({}) {:?}: {}", member.name, member.status, member.reason)
     };
-    flight::note_members(&scene.members.iter().map(line).collect::<Vec<_>>());
+    flight::note_members(&snapshot.members.iter().map(line).collect::<Vec<_>>());
 }
 
-fn log_members(presence: &mut Presence, scene: &ClusterSnapshot) {
-    for (machine, change) in presence.look(scene) {
+fn log_members(presence: &mut Presence, snapshot: &ClusterSnapshot) {
+    for (machine, change) in presence.update(snapshot) {
         match change {
             Change::Down(cause) => tracing::warn!(machine, cause, "another machine is down"),
             Change::UpAgain => tracing::info!(machine, "another machine is up again"),
@@ -201,7 +207,7 @@ fn log_members(presence: &mut Presence, scene: &ClusterSnapshot) {
     }
 }
 
-fn layout_seen(state: &State) -> LayoutSnapshot {
+fn layout_snapshot(state: &State) -> LayoutSnapshot {
     let ring::Phases { settled, both, read_next } = ring::phases_of(&state.layout);
     LayoutSnapshot { planned: state.layout.planned, settled, both, read_next }
 }

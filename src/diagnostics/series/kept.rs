@@ -7,7 +7,7 @@ use crate::series::{Sample, Series};
 use ringfort_base::{codec, time};
 
 const VERSION: u8 = 1;
-/// Distinguishes these bytes from other sealed bytes.
+/// Distinguishes a history from other data that `codec::seal` encodes.
 const CONTEXT: &[u8] = b"history";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -29,27 +29,27 @@ pub fn unseal(bytes: &[u8]) -> Vec<Sample> {
 }
 
 impl Series {
-    pub(super) fn keep(&self) -> StoredHistory {
+    pub(super) fn to_stored(&self) -> StoredHistory {
         StoredHistory { minutes: self.coarse.iter().copied().collect(), hours: self.hourly.iter().copied().collect() }
     }
 
     /// Continues from the stored history.
-    pub(super) fn go_on(&mut self, kept: StoredHistory, now_ms: u64) {
-        let Some(last) = kept.minutes.last() else { return };
+    pub(super) fn restore(&mut self, stored: StoredHistory, now_ms: u64) {
+        let Some(last) = stored.minutes.last() else { return };
         self.lived_ms = last.mono_ms + now_ms.saturating_sub(last.at_ms);
-        self.coarse.extend(kept.minutes.into_iter().take(self.coarse.capacity()));
-        self.hourly.extend(kept.hours.into_iter().take(self.hourly.capacity()));
+        self.coarse.extend(stored.minutes.into_iter().take(self.coarse.capacity()));
+        self.hourly.extend(stored.hours.into_iter().take(self.hourly.capacity()));
     }
 }
 
 impl Stored for Series {
     fn to_bytes(&self) -> Option<Vec<u8>> {
-        Some(codec::seal(VERSION, CONTEXT, &self.keep()))
+        Some(codec::seal(VERSION, CONTEXT, &self.to_stored()))
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut series = Self::default();
-        series.go_on(codec::unseal(VERSION, CONTEXT, bytes).ok()?, time::wall_ms());
+        series.restore(codec::unseal(VERSION, CONTEXT, bytes).ok()?, time::wall_ms());
         Some(series)
     }
 }

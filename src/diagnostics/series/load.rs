@@ -11,7 +11,7 @@ use ringfort_proto::cluster::member::message::{DiskNews, HandoffNews};
 use ringfort_runtime::cluster::status::LoadReport;
 
 impl Sampler {
-    pub(crate) fn note_figures(&self) {
+    pub(crate) fn publish_load_report(&self) {
         let requests_per_s = self.requests_per_s();
         let space = self.disk.space();
         let disk = DiskNews {
@@ -19,11 +19,13 @@ impl Sampler {
             total: space.map_or(0, |space| space.total),
             stored: self.repair.surveyed_bytes().unwrap_or_else(|| self.store.index_bytes()),
         };
+
         let Progress { bytes, eta, .. } = self.handoff.progress();
         let eta_s = eta.map(|eta| eta.as_secs());
         let digests = Some(self.repair.digests_now());
-        let came = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
-        let handoff = HandoffNews { bytes, bytes_per_s: came / SAMPLE_EVERY.as_secs().max(1), eta_s };
+        let received_bytes = bytes.saturating_sub(self.cluster.own_load().handoff.bytes);
+        let handoff = HandoffNews { bytes, bytes_per_s: received_bytes / SAMPLE_EVERY.as_secs().max(1), eta_s };
+
         let load = self.busy.lock().look();
         self.cluster.publish_load(LoadReport {
             load,
@@ -33,9 +35,11 @@ impl Sampler {
             digests,
             wall_ms: time::wall_ms(),
         });
-        let took = &self.store.journal().stats().took;
-        let syncs = std::array::from_fn(|bucket| took.get(bucket).map_or(0, |count| count.load(Ordering::Relaxed)));
-        self.syncs.lock().look(syncs);
+
+        let sync_histogram = &self.store.journal().stats().took;
+        let syncs =
+            std::array::from_fn(|bucket| sync_histogram.get(bucket).map_or(0, |count| count.load(Ordering::Relaxed)));
+        self.syncs.lock().record(syncs);
     }
 
     fn requests_per_s(&self) -> u32 {
@@ -45,7 +49,7 @@ impl Sampler {
         u32::try_from(per_s).unwrap_or(u32::MAX)
     }
 
-    /// The time of the slowest percent of the last minute's syncs, if that is too long.
+    /// The 99th percentile of the last minute's sync durations, if it is high enough for an alarm.
     pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
         self.syncs.lock().too_slow_ms()
     }

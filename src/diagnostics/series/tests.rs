@@ -43,7 +43,7 @@ fn a_sample_is_what_happened_in_between() {
 fn rings_never_outgrow_their_size() {
     let telemetry = Telemetry::default();
     let mut series = Series::default();
-    let capacity = |series: &Series| (series.fine.capacity(), series.coarse.capacity(), series.lately.capacity());
+    let capacity = |series: &Series| (series.fine.capacity(), series.coarse.capacity(), series.recent.capacity());
     let before = capacity(&series);
     for tick in 0..=30_000 {
         series.add(at(tick * 5, &telemetry));
@@ -61,9 +61,9 @@ fn minutes_become_hours_and_both_survive_a_restart() {
     let mut before = Series::default();
     (0..=5 * 720).for_each(|tick| before.add(at(tick * 5, &telemetry)));
     assert_eq!(before.hourly.len(), 5);
-    let bytes = codec::seal(1, b"history", &before.keep());
+    let bytes = codec::seal(1, b"history", &before.to_stored());
     let mut after = Series::default();
-    after.go_on(codec::unseal(1, b"history", &bytes).unwrap(), at(5 * 3600 + 120, &telemetry).at_ms);
+    after.restore(codec::unseal(1, b"history", &bytes).unwrap(), at(5 * 3600 + 120, &telemetry).at_ms);
     (0..=24).for_each(|tick| {
         after.add(Counters { at_ms: at(5 * 3600 + 120 + tick * 5, &telemetry).at_ms, ..at(tick * 5, &telemetry) })
     });

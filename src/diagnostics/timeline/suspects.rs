@@ -1,4 +1,5 @@
-//! Chooses the changes that are shown beside a problem. Only a change of something that the problem names may be its cause.
+//! Chooses the changes that are shown beside a problem. A change is presented as a possible cause only if it altered a
+//! resource that the problem is about.
 
 use std::ops::RangeInclusive;
 
@@ -8,24 +9,25 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::Resource;
 
-/// A changed TTL or a paused sink may show only this much later.
+/// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 const DEFINITION_ACTS_MS: u64 = 3_600_000;
-/// New content takes effect at once.
+/// How long changed content may take to cause a problem. This is short, because content takes effect at once.
 const CONTENT_ACTS_MS: u64 = 20_000;
+/// An unrelated change is listed if it precedes the problem by at most this time.
 const SHORTLY_MS: u64 = 30_000;
 const SHOWN_MAX: usize = 3;
 
 #[derive(Debug, Default)]
 pub struct Suspects {
-    /// Changes of something that the problem names, the latest first.
+    /// Changes to a resource that the problem is about, newest first.
     pub linked: Vec<String>,
-    /// Changes that are only near in time.
+    /// Changes made shortly before the problem began, with no known link to it.
     pub shortly_before: Vec<String>,
 }
 
 /// A timeline entry about a change that a person or a schedule has made.
 pub struct Change {
-    /// RFC 3339.
+    /// When the change was made, in RFC 3339 form.
     pub at: String,
     pub text: String,
     pub facts: EventFacts,
@@ -33,14 +35,14 @@ pub struct Change {
 }
 
 impl Change {
-    /// `None` for any other entry.
+    /// Returns `None` if the entry records no action, as with an alarm.
     pub fn new(at: String, text: String, facts: EventFacts) -> Option<Self> {
         Some(Self { at, text, effects: Effects::of(facts.action?), facts })
     }
 }
 
 impl Suspects {
-    /// `all` has the latest change first. The problem began within `began_ms`.
+    /// Selects the suspects from `all`, which is sorted newest first. The problem began within `began_ms`.
     pub fn of(all: &[Change], problem: &[Resource], code: Option<Code>, began_ms: &RangeInclusive<u64>) -> Self {
         let mut found = Self::default();
         for Change { at, text, facts, effects } in all.iter().filter(|change| change.effects.alters()) {

@@ -1,4 +1,4 @@
-//! The slowest requests, the busiest keys, and the pools of each machine beside their limits.
+//! Collects the slowest requests, the busiest keys, and the use and limit of each machine's pools.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::outcomes::extremes::{self, BusyKey, ROWS_MAX, SlowRequest};
 
-/// One machine's answer to [`Question::Load`].
+/// One machine's response to [`Question::Load`].
 #[derive(Serialize, Deserialize)]
 pub struct OwnLoad {
     slowest: Vec<SlowRequest>,
@@ -23,7 +23,7 @@ pub struct OwnLoad {
     pools: Vec<PoolView>,
 }
 
-/// The lists cover the last 30 to 60 minutes.
+/// The load on the cluster. The slowest requests and busiest keys are those of the last 30 to 60 minutes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Requests")]
 pub struct LoadView {
@@ -37,11 +37,11 @@ pub struct LoadView {
 #[schemars(rename = "BusyKey")]
 pub struct KeyView {
     pub bucket: String,
-    /// Only for callers who may read it.
+    /// The key, or null if the caller may not read it.
     pub key: Option<String>,
-    /// Stands for the key in bundles. Only this cluster can compute it.
+    /// A keyed hash that replaces the key in bundles. Only this cluster can compute it.
     pub hash: String,
-    /// An estimate from sampling.
+    /// The number of requests, estimated by sampling.
     pub requests: u64,
 }
 
@@ -77,13 +77,15 @@ impl Trends {
         }
         extremes::keep_slowest(&mut view.slowest);
         sort::by(&mut view.pools, |one, other| one.machine.cmp(&other.machine));
-        // A plain hash of a meter's number could be guessed.
+
+        // Use an HMAC, because a short key such as a meter's number could be recovered from a plain hash.
         let secret = HmacKey::new(&self.control.state().birth.as_ref().map_or([0; 32], |birth| birth.context_secret));
         view.busiest.extend(sums.into_iter().map(|((bucket, key), requests)| {
             let may_read = reader.may(Need::ReadData) && reader.reaches(Need::ReadValues, &bucket, Target::Key(&key));
             let hash = codec::hex(&secret.mac_16(&[b"busy key", &key])[..6]);
             KeyView { key: may_read.then(|| String::from_utf8_lossy(&key).into_owned()), bucket, hash, requests }
         }));
+
         sort::by_key(&mut view.busiest, |it| std::cmp::Reverse(it.requests));
         view.busiest.truncate(ROWS_MAX);
         view

@@ -8,50 +8,51 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
-/// How long a refused thread is reported. The existing threads keep running, and work that needs another is rare.
-const THREADS_MET_WITHIN: Duration = Duration::from_secs(60);
-/// Refused tokens are counted over this window, in steps of the next constant.
+/// How long the alarm lasts after the system has refused to start a thread. Refusals are rare even at the limit,
+/// because the existing threads do most of the work.
+const THREAD_REFUSAL_WINDOW: Duration = Duration::from_secs(60);
+/// Refused tokens are counted over this window, in steps of [`ACCESS_REFUSED_STEP`].
 const ACCESS_REFUSED_WINDOW: Duration = Duration::from_secs(60);
 const ACCESS_REFUSED_STEP: Duration = Duration::from_secs(5);
-/// Fewer refusals in the window raise no alarm. Four broken devices that retry each second cause 240, a person who
-/// mistypes a few.
+/// Fewer refusals in the window raise no alarm. For scale, four broken devices that retry each second cause 240.
 const ACCESS_REFUSED_MIN: u64 = 300;
-/// The refusals must span this many steps. A program that stops within ten seconds is already fixed.
+/// The refusals must span this many steps. A burst that ends within ten seconds needs no operator.
 const ACCESS_REFUSED_STEPS_MIN: usize = 3;
 /// The alarm ends after this long without a refusal. Locked-out devices retry within seconds.
-const ACCESS_REFUSED_OVER: Duration = Duration::from_secs(15);
+const ACCESS_REFUSED_CLEAR_AFTER: Duration = Duration::from_secs(15);
 /// Addresses that are counted separately in each step. This keeps the total below 40 KiB.
 const ACCESS_REFUSED_ADDRESSES: usize = 64;
 /// The window over which scheduling delay is measured.
 const STARVED_WINDOW: Duration = Duration::from_secs(10);
 /// How often the time that a CPU limit throttled this process is sampled.
-const HELD_BACK_EVERY: Duration = Duration::from_millis(500);
-/// The most that a single delay counts. A process that is stopped for a minute has one delay; a throttled one has many.
-const LATE_AT_ONCE: Duration = Duration::from_secs(1);
+const THROTTLING_SAMPLE_EVERY: Duration = Duration::from_millis(500);
+/// The cap on a single delay. A process that is stopped for a minute has one long delay; a starved process has many.
+const SINGLE_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The limit on the 99th percentile of syncs: four times what the worn disk of a small machine takes.
 const SLOW_SYNC: Duration = Duration::from_millis(500);
-/// Fewer syncs in the window are not judged, because one slow sync among few is no pattern.
+/// With fewer syncs in the window no alarm is raised, because one slow sync would decide the percentile.
 const SLOW_SYNCS_MIN: u64 = 20;
 /// Samples of the sync histogram in the window: one minute.
-const SYNC_WINDOW_LOOKS: usize = 13;
+const SYNC_WINDOW_SAMPLES: usize = 13;
 /// The step in which major page faults are counted.
 const FAULTS_STEP: Duration = Duration::from_secs(2);
 /// The faults must last this many steps in a row.
 const FAULTS_STEPS: usize = 4;
 
 /// The nodes whose clocks are wrong, with their offsets from the median. `ahead_ms` holds each node's offset from this
-/// node, including 0 for itself. With two nodes either may be wrong, and the other one is named.
+/// node, including 0 for itself. With two nodes either clock may be wrong, and each node reports its peer.
 #[must_use]
 pub fn skewed(ahead_ms: &[(NodeId, i64)], me: NodeId) -> Vec<(NodeId, i64)> {
     let mut sorted: Vec<i64> = ahead_ms.iter().map(|(_, ahead)| *ahead).collect();
     sorted.sort_unstable();
-    let middle = match ahead_ms.len() {
+    let median = match ahead_ms.len() {
         0 => return Vec::new(),
         2 => 0,
         all => sorted.get((all - 1) / 2).copied().unwrap_or(0),
     };
+
     let max = i64::try_from(millis(CLOCK_SKEW_MAX)).unwrap_or(i64::MAX);
-    let off = ahead_ms.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(middle)));
+    let off = ahead_ms.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(median)));
     off.filter(|(node, off)| off.saturating_abs() > max && (ahead_ms.len() != 2 || *node != me)).collect()
 }
 
@@ -67,23 +68,23 @@ pub fn sync_bucket(took_ms: u64) -> usize {
 /// The syncs of the last minute.
 #[derive(Debug, Clone, Default)]
 pub struct Syncs {
-    looks: VecDeque<[u64; SYNC_BUCKETS]>,
+    samples: VecDeque<[u64; SYNC_BUCKETS]>,
 }
 
 impl Syncs {
     /// Takes the histogram of all syncs since the start.
-    pub fn look(&mut self, counts: [u64; SYNC_BUCKETS]) {
-        if self.looks.len() >= SYNC_WINDOW_LOOKS {
-            self.looks.pop_front();
+    pub fn record(&mut self, counts: [u64; SYNC_BUCKETS]) {
+        if self.samples.len() >= SYNC_WINDOW_SAMPLES {
+            self.samples.pop_front();
         }
-        self.looks.push_back(counts);
+        self.samples.push_back(counts);
     }
 
     /// The 99th percentile of the last minute, if it is too slow.
     #[must_use]
     pub fn too_slow_ms(&self) -> Option<u64> {
-        let first = self.looks.front()?;
-        let last = self.looks.back()?;
+        let first = self.samples.front()?;
+        let last = self.samples.back()?;
         let counts: Vec<u64> = last.iter().zip(first).map(|(now, then)| now.saturating_sub(*then)).collect();
         let all: u64 = counts.iter().sum();
         if all < SLOW_SYNCS_MIN {
@@ -98,24 +99,26 @@ impl Syncs {
 pub fn sync_p99_ms(counts: &[u64]) -> Option<u64> {
     let rank = (counts.iter().sum::<u64>() * 99).div_ceil(100);
     let mut below = 0;
-    let fits = |(_, count): &(usize, &u64)| {
+    let reaches_rank = |(_, count): &(usize, &u64)| {
         below += **count;
         below >= rank.max(1)
     };
-    counts.iter().enumerate().find(fits).map(|(bucket, _)| 1_u64 << bucket)
+    counts.iter().enumerate().find(reaches_rank).map(|(bucket, _)| 1_u64 << bucket)
 }
 
 /// How late a periodic check ran recently.
 #[derive(Debug, Clone, Default)]
 pub struct Lateness {
-    looks: VecDeque<Look>,
+    samples: VecDeque<DelaySample>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Look {
-    /// The time since the previous check, with the delay capped; then the capped and the full delay.
+struct DelaySample {
+    /// The time since the previous check, with the delay capped.
     took_ms: u64,
+    /// The delay, capped at [`SINGLE_DELAY_MAX`].
     counts_ms: u64,
+    /// The full delay.
     late_ms: u64,
 }
 
@@ -123,21 +126,21 @@ impl Lateness {
     /// Records a check that was due after `due_ms` and ran `late_ms` late. The delay is capped, because a single long
     /// one means that the process was stopped, not starved.
     pub fn look(&mut self, due_ms: u64, late_ms: u64) {
-        let counts_ms = late_ms.min(millis(LATE_AT_ONCE));
-        self.looks.push_back(Look { took_ms: due_ms.saturating_add(counts_ms), counts_ms, late_ms });
-        let mut all_ms: u64 = self.looks.iter().map(|look| look.took_ms).sum();
-        while let Some(first) = self.looks.front().filter(|first| all_ms - first.took_ms >= millis(STARVED_WINDOW)) {
+        let counts_ms = late_ms.min(millis(SINGLE_DELAY_MAX));
+        self.samples.push_back(DelaySample { took_ms: due_ms.saturating_add(counts_ms), counts_ms, late_ms });
+        let mut all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
+        while let Some(first) = self.samples.front().filter(|first| all_ms - first.took_ms >= millis(STARVED_WINDOW)) {
             all_ms -= first.took_ms;
-            self.looks.pop_front();
+            self.samples.pop_front();
         }
     }
 
     /// The delay as a percentage of the window, and the longest single delay in milliseconds.
     #[must_use]
     pub fn late(&self) -> (u64, u64) {
-        let all_ms: u64 = self.looks.iter().map(|look| look.took_ms).sum();
-        let late_ms: u64 = self.looks.iter().map(|look| look.counts_ms).sum();
-        let longest = self.looks.iter().map(|look| look.late_ms).max().unwrap_or(0);
+        let all_ms: u64 = self.samples.iter().map(|sample| sample.took_ms).sum();
+        let late_ms: u64 = self.samples.iter().map(|sample| sample.counts_ms).sum();
+        let longest = self.samples.iter().map(|sample| sample.late_ms).max().unwrap_or(0);
         if all_ms < millis(STARVED_WINDOW) / 2 { (0, longest) } else { (late_ms * 100 / all_ms, longest) }
     }
 }
@@ -145,88 +148,93 @@ impl Lateness {
 /// Measures how long a transfer has made no progress.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Stall {
-    seen: Option<((usize, u64), u64)>,
+    /// The partitions left and the bytes received, and the time at which either last changed.
+    last_progress: Option<((usize, u64), u64)>,
 }
 
 impl Stall {
     /// Returns the milliseconds for which neither number has changed; 0 if nothing is left.
-    pub fn look(&mut self, left: usize, came: u64, now_ms: u64) -> u64 {
-        self.seen = match self.seen {
-            _ if left == 0 => None,
-            Some((figure, since_ms)) if figure == (left, came) => Some((figure, since_ms)),
-            Some(_) | None => Some(((left, came), now_ms)),
+    pub fn look(&mut self, partitions_left: usize, received_bytes: u64, now_ms: u64) -> u64 {
+        self.last_progress = match self.last_progress {
+            _ if partitions_left == 0 => None,
+            Some((progress, since_ms)) if progress == (partitions_left, received_bytes) => Some((progress, since_ms)),
+            Some(_) | None => Some(((partitions_left, received_bytes), now_ms)),
         };
-        self.seen.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms))
+        self.last_progress.map_or(0, |(_, since_ms)| now_ms.saturating_sub(since_ms))
     }
 }
 
 /// How long a CPU limit throttled this process within [`STARVED_WINDOW`].
 #[derive(Debug, Clone, Default)]
-pub struct HeldBack {
+pub struct CpuThrottling {
     /// The time of each sample, and the total throttled time until then.
-    looks: VecDeque<(u64, u64)>,
+    samples: VecDeque<(u64, u64)>,
 }
 
-impl HeldBack {
+impl CpuThrottling {
     /// Takes the total throttled time and returns its percentage of the window, or 0 while the samples are too few.
-    /// Calls within [`HELD_BACK_EVERY`] add no sample.
+    /// Calls within [`THROTTLING_SAMPLE_EVERY`] add no sample.
     pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
-        if self.looks.back().is_some_and(|(_, last)| *last > held_back_ms) {
-            // The counter has restarted under another limit.
-            self.looks.clear();
+        if self.samples.back().is_some_and(|(_, last)| *last > held_back_ms) {
+            // The counter has gone down, so it belongs to a different CPU limit now.
+            self.samples.clear();
         }
-        if self.looks.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(HELD_BACK_EVERY)) {
-            self.looks.push_back((now_ms, held_back_ms));
+        if self.samples.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(THROTTLING_SAMPLE_EVERY))
+        {
+            self.samples.push_back((now_ms, held_back_ms));
         }
+
         let is_old = |at_ms: u64| now_ms.saturating_sub(at_ms) > millis(STARVED_WINDOW);
-        while self.looks.get(1).is_some_and(|(at_ms, _)| is_old(*at_ms)) {
-            self.looks.pop_front();
+        while self.samples.get(1).is_some_and(|(at_ms, _)| is_old(*at_ms)) {
+            self.samples.pop_front();
         }
-        let Some((since_ms, before_ms)) = self.looks.front().copied() else { return 0 };
+
+        let Some((since_ms, before_ms)) = self.samples.front().copied() else { return 0 };
         let took_ms = now_ms.saturating_sub(since_ms);
         let held_ms = held_back_ms.saturating_sub(before_ms);
         if took_ms < millis(STARVED_WINDOW) / 2 { 0 } else { (held_ms.saturating_mul(100) / took_ms).min(100) }
     }
 }
 
-/// Watches the system's count of refused threads.
+/// Watches how often the system has refused to start a thread.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RefusedThreads {
-    seen: Option<u64>,
+    last_count: Option<u64>,
     rose_ms: Option<u64>,
 }
 
 impl RefusedThreads {
-    /// Whether the count rose within [`THREADS_MET_WITHIN`]. Refusals before the first call are ignored.
+    /// Whether the count rose within [`THREAD_REFUSAL_WINDOW`]. Refusals before the first call are ignored.
     pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
-        if self.seen.replace(refused).is_some_and(|seen| refused > seen) {
+        if self.last_count.replace(refused).is_some_and(|last_count| refused > last_count) {
             self.rose_ms = Some(now_ms);
         }
-        self.rose_ms.is_some_and(|rose| now_ms.saturating_sub(rose) <= millis(THREADS_MET_WITHIN))
+        self.rose_ms.is_some_and(|rose| now_ms.saturating_sub(rose) <= millis(THREAD_REFUSAL_WINDOW))
     }
 }
 
 /// The rate of this process's major page faults.
 #[derive(Debug, Clone, Default)]
-pub struct Faults {
+pub struct PageFaults {
     /// The time of each sample, and the total faults until then.
-    looks: VecDeque<(u64, u64)>,
+    samples: VecDeque<(u64, u64)>,
 }
 
-impl Faults {
+impl PageFaults {
     /// Takes the total and returns the lowest rate per second of the last [`FAULTS_STEPS`] steps, or 0 while the
     /// samples are too few. The minimum ignores the short burst in which a start loads the program.
     pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
-        if self.looks.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP)) {
-            self.looks.push_back((now_ms, faults));
+        if self.samples.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP)) {
+            self.samples.push_back((now_ms, faults));
         }
-        while self.looks.len() > FAULTS_STEPS + 1 {
-            self.looks.pop_front();
+        while self.samples.len() > FAULTS_STEPS + 1 {
+            self.samples.pop_front();
         }
-        if self.looks.len() <= FAULTS_STEPS {
+        if self.samples.len() <= FAULTS_STEPS {
             return 0;
         }
-        let steps = self.looks.iter().zip(self.looks.iter().skip(1));
+
+        let steps = self.samples.iter().zip(self.samples.iter().skip(1));
         let rates = steps.map(|((since_ms, before), (at_ms, now))| {
             now.saturating_sub(*before).saturating_mul(1000) / at_ms.saturating_sub(*since_ms).max(1)
         });
@@ -238,27 +246,27 @@ impl Faults {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenRefusal {
     Missing,
-    /// It is unknown, removed or expired.
+    /// The token is unknown, removed or expired.
     Unknown,
-    /// It is valid but lacks the right.
+    /// The token is valid, but does not permit the request.
     NotEnough,
 }
 
 /// Requests refused because of their token within [`ACCESS_REFUSED_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct RefusedTokens {
-    steps: VecDeque<Step>,
+    steps: VecDeque<WindowStep>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Step {
+struct WindowStep {
     began_ms: u64,
     missing: u64,
     unknown: u64,
-    not_enough: u64,
-    /// Refusals by address. Those beyond the limit count only in the totals.
+    forbidden: u64,
+    /// Refusals by client address. Addresses beyond [`ACCESS_REFUSED_ADDRESSES`] count only in the totals.
     from: BTreeMap<IpAddr, u64>,
-    not_all: bool,
+    has_more_addresses: bool,
 }
 
 /// A summary of refusals that justify an alarm.
@@ -266,68 +274,72 @@ struct Step {
 pub struct ManyRefused {
     pub missing: u64,
     pub unknown: u64,
-    pub not_enough: u64,
+    pub forbidden: u64,
     /// Distinct addresses that were recorded.
     pub addresses: usize,
     /// Some addresses were not recorded.
-    pub not_all: bool,
+    pub has_more_addresses: bool,
     /// The most frequent address, with a lower bound on its count.
-    pub most: Option<(IpAddr, u64)>,
+    pub top_address: Option<(IpAddr, u64)>,
 }
 
 impl RefusedTokens {
     pub fn note(&mut self, why: TokenRefusal, from: Option<IpAddr>, now_ms: u64) {
-        self.forget(now_ms);
-        let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
+        self.drop_old_steps(now_ms);
+        let is_new = |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(ACCESS_REFUSED_STEP);
         if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(Step { began_ms: now_ms, ..Step::default() });
+            self.steps.push_back(WindowStep { began_ms: now_ms, ..WindowStep::default() });
         }
+
         let Some(step) = self.steps.back_mut() else { return };
         match why {
             TokenRefusal::Missing => step.missing += 1,
             TokenRefusal::Unknown => step.unknown += 1,
-            TokenRefusal::NotEnough => step.not_enough += 1,
+            TokenRefusal::NotEnough => step.forbidden += 1,
         }
+
         let has_room = step.from.len() < ACCESS_REFUSED_ADDRESSES;
         match from.map(|from| from.to_canonical()) {
             Some(from) if has_room || step.from.contains_key(&from) => *step.from.entry(from).or_default() += 1,
-            Some(_) | None => step.not_all = true,
+            Some(_) | None => step.has_more_addresses = true,
         }
     }
 
-    /// A summary, if the refusals are many, have lasted and still continue.
+    /// Returns a summary if the refusals justify an alarm: they are numerous, span several steps and have not stopped.
     pub fn many(&mut self, now_ms: u64) -> Option<ManyRefused> {
-        self.forget(now_ms);
+        self.drop_old_steps(now_ms);
         let last_ms = self.steps.back()?.began_ms;
-        let sum = |of: fn(&Step) -> u64| self.steps.iter().map(of).sum::<u64>();
+        let sum = |of: fn(&WindowStep) -> u64| self.steps.iter().map(of).sum::<u64>();
         let missing = sum(|step| step.missing);
         let unknown = sum(|step| step.unknown);
-        let not_enough = sum(|step| step.not_enough);
-        let are_over = now_ms.saturating_sub(last_ms) >= millis(ACCESS_REFUSED_OVER);
-        if are_over
+        let forbidden = sum(|step| step.forbidden);
+
+        let have_ended = now_ms.saturating_sub(last_ms) >= millis(ACCESS_REFUSED_CLEAR_AFTER);
+        if have_ended
             || self.steps.len() < ACCESS_REFUSED_STEPS_MIN
-            || missing + unknown + not_enough < ACCESS_REFUSED_MIN
+            || missing + unknown + forbidden < ACCESS_REFUSED_MIN
         {
             return None;
         }
+
         let mut from: BTreeMap<IpAddr, u64> = BTreeMap::new();
         for (address, count) in self.steps.iter().flat_map(|step| &step.from) {
             *from.entry(*address).or_default() += count;
         }
-        let not_all = self.steps.iter().any(|step| step.not_all);
+        let has_more_addresses = self.steps.iter().any(|step| step.has_more_addresses);
         let addresses = from.len();
         Some(ManyRefused {
             missing,
             unknown,
-            not_enough,
+            forbidden,
             addresses,
-            not_all,
-            most: from.into_iter().max_by_key(|(_, count)| *count),
+            has_more_addresses,
+            top_address: from.into_iter().max_by_key(|(_, count)| *count),
         })
     }
 
-    fn forget(&mut self, now_ms: u64) {
-        let is_old = |step: &Step| now_ms.saturating_sub(step.began_ms) >= millis(ACCESS_REFUSED_WINDOW);
+    fn drop_old_steps(&mut self, now_ms: u64) {
+        let is_old = |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(ACCESS_REFUSED_WINDOW);
         while self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }

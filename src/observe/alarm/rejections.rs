@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use ringfort_base::time::millis;
 
-/// Rejections are counted over this window, in steps of the next constant.
+/// Rejections are counted over this window, in steps of [`REJECTED_STEP`].
 const REJECTED_WINDOW: Duration = Duration::from_secs(60);
 const REJECTED_STEP: Duration = Duration::from_secs(5);
 /// Fewer rejections in the window raise no alarm. One device that retries every few seconds causes this many.
 const REJECTED_MIN: u64 = 20;
 /// The rejections must span this many steps, because the loss of a machine fails some requests briefly.
 const REJECTED_STEPS_MIN: usize = 3;
-/// The minimum share of requests if the cluster is at fault.
-const REJECTED_PERCENT: u64 = 5;
-/// The minimum share if the clients are at fault. Some programs routinely ask for missing keys.
-const REJECTED_THEIRS_PERCENT: u64 = 50;
+/// The share of rejected requests that raises an alarm if the cluster is at fault.
+const REJECTED_CLUSTER_FAULT_PERCENT: u64 = 5;
+/// The share that raises an alarm if the clients are at fault. It is higher, because some programs routinely request
+/// missing keys.
+const REJECTED_CLIENT_FAULT_PERCENT: u64 = 50;
 /// The alarm ends after this long without a rejection. Devices retry within seconds.
-const REJECTED_OVER: Duration = Duration::from_secs(15);
+const REJECTED_CLEAR_AFTER: Duration = Duration::from_secs(15);
 /// Codes that are counted separately in each step.
 const REJECTED_CODES: usize = 8;
 /// Addresses that are counted separately for each code and step. This keeps the total below 300 KiB.
@@ -27,8 +28,9 @@ const REJECTED_ADDRESSES: usize = 64;
 /// Who is at fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// The request was valid.
+    /// The cluster is at fault: the request was valid.
     Ours,
+    /// The client is at fault.
     Theirs,
 }
 
@@ -38,72 +40,81 @@ pub struct Rejection<'t> {
     pub code: &'static str,
     pub fault: Fault,
     pub text: &'t str,
-    /// The bucket that the request names, unchecked.
+    /// The bucket name from the request, not validated.
     pub bucket: Option<&'t str>,
     pub from: Option<IpAddr>,
-    /// Whether the total of requests includes it.
+    /// Whether the node's request counter includes this rejection. It does not include rejected connections.
     pub counted: bool,
 }
 
 /// The rejections within [`REJECTED_WINDOW`].
 #[derive(Debug, Clone, Default)]
 pub struct Rejections {
-    steps: VecDeque<Step>,
+    steps: VecDeque<WindowStep>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Step {
+struct WindowStep {
     began_ms: u64,
     /// The total of requests when the step began.
-    asked: u64,
-    by_code: BTreeMap<&'static str, Count>,
+    requests: u64,
+    by_code: BTreeMap<&'static str, CodeCount>,
     /// Rejected connections, which never became requests.
     uncounted: u64,
 }
 
 #[derive(Debug, Clone)]
-struct Count {
+struct CodeCount {
     times: u64,
     fault: Fault,
-    last: String,
+    last_message: String,
     bucket: Option<String>,
-    /// Addresses beyond the limit count only in `times`.
+    /// Rejections by client address. Addresses beyond [`REJECTED_ADDRESSES`] count only in `times`.
     from: BTreeMap<IpAddr, u64>,
 }
 
 /// A summary of rejections that justify an alarm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManyRejected {
-    pub asked: u64,
+    /// All requests in the window, including rejected connections.
+    pub requests: u64,
     /// Rejections with this `fault`.
     pub refused: u64,
     pub fault: Fault,
     /// The most frequent code. `times` is its count.
     pub code: &'static str,
     pub times: u64,
-    /// Its latest message. It may quote the request, so it must not be shown unchecked.
-    pub last: String,
-    /// The bucket of that latest request, unchecked.
+    /// The latest message with that code. It may quote the request, so it must not be shown unchecked.
+    pub last_message: String,
+    /// The bucket name from the request with that message, not validated.
     pub bucket: Option<String>,
-    /// Its most frequent address, with a lower bound on the count.
-    pub most: Option<(IpAddr, u64)>,
+    /// The address that got that code most often, with a lower bound on its count.
+    pub top_address: Option<(IpAddr, u64)>,
 }
 
 impl Rejections {
-    pub fn note(&mut self, rejection: Rejection<'_>, asked: u64, now_ms: u64) {
-        self.look(asked, now_ms);
+    pub fn note(&mut self, rejection: Rejection<'_>, requests: u64, now_ms: u64) {
+        self.advance(requests, now_ms);
         let Some(step) = self.steps.back_mut() else { return };
         step.uncounted += u64::from(!rejection.counted);
         if step.by_code.len() >= REJECTED_CODES && !step.by_code.contains_key(rejection.code) {
             return;
         }
-        let new = Count { times: 0, fault: rejection.fault, last: String::new(), bucket: None, from: BTreeMap::new() };
+
+        let new = CodeCount {
+            times: 0,
+            fault: rejection.fault,
+            last_message: String::new(),
+            bucket: None,
+            from: BTreeMap::new(),
+        };
         let count = step.by_code.entry(rejection.code).or_insert(new);
         count.times += 1;
-        if count.last != rejection.text {
-            rejection.text.clone_into(&mut count.last);
+        if count.last_message != rejection.text {
+            rejection.text.clone_into(&mut count.last_message);
             count.bucket = rejection.bucket.map(str::to_owned);
         }
+
         if let Some(from) = rejection.from.map(|from| from.to_canonical())
             && (count.from.len() < REJECTED_ADDRESSES || count.from.contains_key(&from))
         {
@@ -111,71 +122,78 @@ impl Rejections {
         }
     }
 
-    /// Advances the window. `asked` is the total of requests since the start.
-    pub fn look(&mut self, asked: u64, now_ms: u64) {
-        let is_new = |last: &Step| now_ms.saturating_sub(last.began_ms) >= millis(REJECTED_STEP);
+    /// Advances the window. `requests` is the total of requests since the start.
+    pub fn advance(&mut self, requests: u64, now_ms: u64) {
+        let is_new = |last: &WindowStep| now_ms.saturating_sub(last.began_ms) >= millis(REJECTED_STEP);
         if self.steps.back().is_none_or(is_new) {
-            self.steps.push_back(Step { began_ms: now_ms, asked, ..Step::default() });
+            self.steps.push_back(WindowStep { began_ms: now_ms, requests, ..WindowStep::default() });
         }
-        let is_old = |step: &Step| now_ms.saturating_sub(step.began_ms) >= millis(REJECTED_WINDOW);
+
+        let is_old = |step: &WindowStep| now_ms.saturating_sub(step.began_ms) >= millis(REJECTED_WINDOW);
         while self.steps.len() > 1 && self.steps.front().is_some_and(is_old) {
             self.steps.pop_front();
         }
     }
 
-    /// A summary, if the rejections are a large share, have lasted and still continue.
+    /// Returns a summary if the rejections justify an alarm: they are a large share of all requests, span several steps
+    /// and have not stopped.
     #[must_use]
-    pub fn many(&mut self, asked: u64, now_ms: u64) -> Option<ManyRejected> {
-        self.look(asked, now_ms);
-        let asked =
-            asked.saturating_sub(self.steps.front()?.asked) + self.steps.iter().map(|s| s.uncounted).sum::<u64>();
-        let of = |fault, percent| self.many_of(fault, percent, asked, now_ms);
-        of(Fault::Ours, REJECTED_PERCENT).or_else(|| of(Fault::Theirs, REJECTED_THEIRS_PERCENT))
+    pub fn many(&mut self, requests: u64, now_ms: u64) -> Option<ManyRejected> {
+        self.advance(requests, now_ms);
+        let requests =
+            requests.saturating_sub(self.steps.front()?.requests) + self.steps.iter().map(|s| s.uncounted).sum::<u64>();
+        let summary_for = |fault, percent| self.summarize(fault, percent, requests, now_ms);
+        summary_for(Fault::Ours, REJECTED_CLUSTER_FAULT_PERCENT)
+            .or_else(|| summary_for(Fault::Theirs, REJECTED_CLIENT_FAULT_PERCENT))
     }
 
-    fn many_of(&self, fault: Fault, percent: u64, asked: u64, now_ms: u64) -> Option<ManyRejected> {
-        let counts = |step: &'_ Step| -> Vec<(&'static str, Count)> {
-            let of_it = step.by_code.iter().filter(|(_, count)| count.fault == fault);
-            of_it.map(|(code, count)| (*code, count.clone())).collect()
+    fn summarize(&self, fault: Fault, percent: u64, requests: u64, now_ms: u64) -> Option<ManyRejected> {
+        let counts = |step: &'_ WindowStep| -> Vec<(&'static str, CodeCount)> {
+            let matching = step.by_code.iter().filter(|(_, count)| count.fault == fault);
+            matching.map(|(code, count)| (*code, count.clone())).collect()
         };
-        let with: Vec<(u64, Vec<_>)> = self
+        let affected_steps: Vec<(u64, Vec<_>)> = self
             .steps
             .iter()
             .map(|step| (step.began_ms, counts(step)))
             .filter(|(_, counts)| !counts.is_empty())
             .collect();
-        let last_ms = with.last()?.0;
-        let mut all: BTreeMap<&'static str, Count> = BTreeMap::new();
-        for (code, count) in with.iter().flat_map(|(_, counts)| counts) {
+        let last_ms = affected_steps.last()?.0;
+
+        let mut all: BTreeMap<&'static str, CodeCount> = BTreeMap::new();
+        for (code, count) in affected_steps.iter().flat_map(|(_, counts)| counts) {
             all.entry(*code).and_modify(|sum| sum.add(count)).or_insert_with(|| count.clone());
         }
+
         let refused: u64 = all.values().map(|count| count.times).sum();
-        let is_over = now_ms.saturating_sub(last_ms) >= millis(REJECTED_OVER);
+        let is_over = now_ms.saturating_sub(last_ms) >= millis(REJECTED_CLEAR_AFTER);
         if is_over
-            || with.len() < REJECTED_STEPS_MIN
+            || affected_steps.len() < REJECTED_STEPS_MIN
             || refused < REJECTED_MIN
-            || refused.saturating_mul(100) < asked.saturating_mul(percent)
+            || refused.saturating_mul(100) < requests.saturating_mul(percent)
         {
             return None;
         }
-        let (code, Count { times, last, from, bucket, .. }) = all.into_iter().max_by_key(|(_, count)| count.times)?;
+
+        let (code, CodeCount { times, last_message, from, bucket, .. }) =
+            all.into_iter().max_by_key(|(_, count)| count.times)?;
         Some(ManyRejected {
-            asked,
+            requests,
             refused,
             fault,
             code,
             times,
-            last,
+            last_message,
             bucket,
-            most: from.into_iter().max_by_key(|(_, count)| *count),
+            top_address: from.into_iter().max_by_key(|(_, count)| *count),
         })
     }
 }
 
-impl Count {
+impl CodeCount {
     fn add(&mut self, later: &Self) {
         self.times += later.times;
-        self.last.clone_from(&later.last);
+        self.last_message.clone_from(&later.last_message);
         self.bucket.clone_from(&later.bucket);
         for (from, times) in &later.from {
             *self.from.entry(*from).or_default() += times;
@@ -198,13 +216,13 @@ mod tests {
         }
     }
 
-    /// Simulates `asked` requests in each second, including the `refused` ones.
-    fn after(seconds: u64, asked: u64, refused: &[Rejection<'_>]) -> (Rejections, u64) {
+    /// Simulates `requests` requests in each second, including the `refused` ones.
+    fn after(seconds: u64, requests: u64, refused: &[Rejection<'_>]) -> (Rejections, u64) {
         let mut away = Rejections::default();
         let mut all = 0;
         for second in 0..seconds {
-            all += asked;
-            away.look(all, second * 1000);
+            all += requests;
+            away.advance(all, second * 1000);
             refused.iter().for_each(|no| away.note(*no, all, second * 1000));
         }
         (away, all)
@@ -216,9 +234,9 @@ mod tests {
         let (mut away, all) = after(30, 20, &refused);
         let many = away.many(all, 29_000).unwrap();
         assert_eq!((many.code, many.times, many.refused), ("no_quorum", 60, 90));
-        assert_eq!((many.fault, many.most), (Fault::Ours, Some(([10, 0, 0, 2].into(), 60))));
-        assert_eq!(many.last, "two of three owners");
-        assert!((560..=600).contains(&many.asked), "{}", many.asked);
+        assert_eq!((many.fault, many.top_address), (Fault::Ours, Some(([10, 0, 0, 2].into(), 60))));
+        assert_eq!(many.last_message, "two of three owners");
+        assert!((560..=600).contains(&many.requests), "{}", many.requests);
         assert!(away.many(all, 29_000 + 60_000).is_none(), "it is over");
     }
 
@@ -241,7 +259,7 @@ mod tests {
         let shut = [Rejection { counted: false, ..no("tls_handshake", Fault::Theirs, 1) }; 3];
         let (mut away, all) = after(30, 0, &shut);
         let many = away.many(all, 29_000).unwrap();
-        assert_eq!((many.asked, many.refused), (90, 90));
+        assert_eq!((many.requests, many.refused), (90, 90));
     }
 
     #[test]

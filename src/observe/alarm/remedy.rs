@@ -1,12 +1,13 @@
-//! Says what to do about an alarm without a shell: the console's page that fixes it, and advice in place of commands.
+//! Advice for operators who have no shell: the console page on which to fix an alarm, and a text that replaces the
+//! commands in the alarm.
 
 use ringfort_base::id::NodeId;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::resource::ResourceKind;
 
-/// How a command begins in the text of an alarm.
-const COMMANDS: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "];
+/// The prefixes that identify a shell command in the text of an alarm.
+const COMMAND_PREFIXES: [&str; 3] = ["`ringfort ", "`systemctl ", "`journalctl "];
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remedy {
@@ -16,6 +17,7 @@ pub struct Remedy {
     advice: &'static str,
 }
 
+// Console pages, each as its URL path and its position in the menus.
 const MACHINE: (&str, &str) = ("/members", "Machines");
 const RING: (&str, &str) = ("/ring", "Machines › Ring");
 const DATA: (&str, &str) = ("/data", "Data");
@@ -27,9 +29,9 @@ const SINKS: (&str, &str) = ("/sinks", "Jobs › Sinks");
 const SITE: (&str, &str) = ("/site", "Jobs › Second site");
 const APP: (&str, &str) = ("/application", "Jobs › App");
 
-/// The page, the kind of thing that has a page below it, and the advice.
+/// The console page for an alarm code, the kind of resource that has subpages there, and the advice.
 #[expect(clippy::too_many_lines, reason = "a table, and a match so that no code lacks its row")]
-fn row(code: Code) -> ((&'static str, &'static str), Option<ResourceKind>, &'static str) {
+fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<ResourceKind>, &'static str) {
     match code {
         Code::MemberDown | Code::MemberVanished | Code::VoterLost => (
             MACHINE,
@@ -119,11 +121,11 @@ fn row(code: Code) -> ((&'static str, &'static str), Option<ResourceKind>, &'sta
 impl Remedy {
     #[must_use]
     pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
-        let (page, kind, advice) = row(code);
+        let (page, kind, advice) = page_and_advice(code);
         let subject = kind.and_then(|kind| facts.first_of(kind));
         let is_about = |kind| facts.first_of(kind).is_some();
 
-        let ((path, place), below) = match &facts.limiting_fleet {
+        let ((path, place), subpage) = match &facts.limiting_fleet {
             // A removed fleet has no page.
             Some(fleet) => (("/fleets", "Access › Fleets"), (!fleet.name.is_empty()).then(|| fleet.name.clone())),
             None if page == MACHINE => (page, node.map(|node| node.to_string())),
@@ -133,7 +135,7 @@ impl Remedy {
             }
             None => (page, subject.map(str::to_owned)),
         };
-        Self { path: below.map_or_else(|| path.to_owned(), |name| format!("{path}/{name}")), place, advice }
+        Self { path: subpage.map_or_else(|| path.to_owned(), |name| format!("{path}/{name}")), place, advice }
     }
 
     /// Replaces the sentences that name a command by the advice.
@@ -148,18 +150,18 @@ impl Remedy {
 /// A cause without the clauses that name a command.
 #[must_use]
 pub fn cause_without_commands(text: &str) -> String {
-    let cut = |sentence: &str| {
+    let strip_commands = |sentence: &str| {
         if !names_a_command(sentence) {
             return Some(sentence.to_owned());
         }
         let clauses: Vec<&str> = sentence.split("; ").filter(|it| !names_a_command(it)).collect();
         (!clauses.is_empty()).then(|| format!("{}.", clauses.join("; ").trim_end_matches('.')))
     };
-    sentences(text).filter_map(cut).collect::<Vec<_>>().join(" ")
+    sentences(text).filter_map(strip_commands).collect::<Vec<_>>().join(" ")
 }
 
 fn names_a_command(text: &str) -> bool {
-    COMMANDS.iter().any(|command| text.contains(command))
+    COMMAND_PREFIXES.iter().any(|command| text.contains(command))
 }
 
 fn sentences(text: &str) -> impl Iterator<Item = &str> {

@@ -1,8 +1,8 @@
 //! When something becomes an alarm, when it is none any more, and what it follows from.
 
 use super::judge::{
-    Faults, HeldBack, Lateness, ManyRefused, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Stall, Syncs, TokenRefusal,
-    skewed, sync_bucket,
+    CpuThrottling, Lateness, ManyRefused, PageFaults, RefusedThreads, RefusedTokens, SYNC_BUCKETS, Stall, Syncs,
+    TokenRefusal, skewed, sync_bucket,
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
@@ -37,11 +37,11 @@ fn every_code_has_a_name_of_its_own_and_no_circle_of_causes() {
 #[test]
 fn an_alarm_is_raised_after_its_patience_and_says_since_when_it_stands() {
     let mut board = Board::default();
-    let look = |board: &mut Board, ms| board.look(vec![found(Code::NoControl, Subject::Cluster)], at(ms));
-    look(&mut board, 10);
-    look(&mut board, 1_000);
+    let update = |board: &mut Board, ms| board.update(vec![found(Code::NoControl, Subject::Cluster)], at(ms));
+    update(&mut board, 10);
+    update(&mut board, 1_000);
     assert!(codes(&board).is_empty());
-    look(&mut board, 1_010);
+    update(&mut board, 1_010);
     assert_eq!(codes(&board), [Code::NoControl]);
     let alarm = &board.alarms()[0];
     assert_eq!((alarm.since_ms, &*alarm.text), (1_000_010, "Something is wrong. Do something."));
@@ -53,7 +53,7 @@ fn what_comes_and_goes_before_its_patience_is_over_is_no_alarm() {
     let mut board = Board::default();
     for ms in (0..5_000).step_by(500) {
         let wrong = ms % 1_000 == 0;
-        board.look(wrong.then(|| found(Code::NoQuorum, Subject::Cluster)).into_iter().collect(), at(ms));
+        board.update(wrong.then(|| found(Code::NoQuorum, Subject::Cluster)).into_iter().collect(), at(ms));
         assert!(codes(&board).is_empty(), "{ms}");
     }
 }
@@ -62,35 +62,35 @@ fn what_comes_and_goes_before_its_patience_is_over_is_no_alarm() {
 fn a_machine_that_was_never_heard_is_not_called_down_before_the_doubt_is_over() {
     let mut board = Board::default();
     let unheard = || vec![Finding { doubt_ms: 5_000, ..found(Code::MemberDown, NODE) }];
-    board.look(unheard(), at(0));
-    board.look(unheard(), at(4_999));
+    board.update(unheard(), at(0));
+    board.update(unheard(), at(4_999));
     assert!(codes(&board).is_empty());
-    board.look(unheard(), at(5_000));
+    board.update(unheard(), at(5_000));
     assert_eq!(codes(&board), [Code::MemberDown]);
     let mut heard = Board::default();
-    heard.look(vec![found(Code::MemberDown, NODE)], at(0));
+    heard.update(vec![found(Code::MemberDown, NODE)], at(0));
     assert_eq!(codes(&heard), [Code::MemberDown], "who was heard and fell silent is down at once");
 }
 
 #[test]
 fn an_alarm_is_over_when_it_was_not_found_for_long_enough_and_one_that_flickers_stays_one_alarm() {
     let mut board = Board::default();
-    board.look(vec![found(Code::MemberDown, NODE)], at(0));
-    board.look(Vec::new(), at(1_999));
+    board.update(vec![found(Code::MemberDown, NODE)], at(0));
+    board.update(Vec::new(), at(1_999));
     assert_eq!(codes(&board), [Code::MemberDown]);
-    board.look(vec![found(Code::MemberDown, NODE)], at(2_500));
-    board.look(Vec::new(), at(4_499));
+    board.update(vec![found(Code::MemberDown, NODE)], at(2_500));
+    board.update(Vec::new(), at(4_499));
     assert_eq!(board.alarms()[0].since_ms, 1_000_000);
-    board.look(Vec::new(), at(4_500));
+    board.update(Vec::new(), at(4_500));
     assert!(codes(&board).is_empty());
 }
 
 #[test]
 fn room_on_the_disk_ends_its_alarm_at_once() {
     let mut board = Board::default();
-    board.look(vec![found(Code::DiskFull, NODE)], at(5));
+    board.update(vec![found(Code::DiskFull, NODE)], at(5));
     assert_eq!(codes(&board), [Code::DiskFull]);
-    board.look(Vec::new(), at(6));
+    board.update(Vec::new(), at(6));
     assert!(codes(&board).is_empty());
 }
 
@@ -107,8 +107,8 @@ fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_th
             found(Code::DiskFull, Subject::Node(NodeId(1))),
         ]
     };
-    board.look(all(), at(0));
-    board.look(all(), at(10_000));
+    board.update(all(), at(0));
+    board.update(all(), at(10_000));
     let told: Vec<_> = board.alarms().iter().map(|alarm| (alarm.code, alarm.follows_from, alarm.follow)).collect();
     assert_eq!(
         told,
@@ -127,8 +127,8 @@ fn what_follows_from_a_lost_machine_is_folded_under_it_and_the_root_counts_as_th
 fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
     let mut board = Board::default();
     let all = || vec![found(Code::NoQuorum, Subject::Cluster), found(Code::LinkBroken, NODE)];
-    board.look(all(), at(0));
-    board.look(all(), at(10_000));
+    board.update(all(), at(0));
+    board.update(all(), at(10_000));
     let told: Vec<_> = board.alarms().iter().map(|alarm| (alarm.code, alarm.follows_from, alarm.follow)).collect();
     assert_eq!(told, [(Code::LinkBroken, None, 1), (Code::NoQuorum, Some(Code::LinkBroken), 0)]);
 }
@@ -137,8 +137,8 @@ fn what_a_machine_lacks_that_does_not_reach_others_follows_from_the_link() {
 fn a_lost_voter_does_not_follow_from_another_machines_end() {
     let mut board = Board::default();
     let all = || vec![found(Code::VoterLost, NODE), found(Code::MemberDown, Subject::Node(NodeId(2)))];
-    board.look(all(), at(0));
-    board.look(all(), at(10_000));
+    board.update(all(), at(0));
+    board.update(all(), at(10_000));
     assert!(board.alarms().iter().all(|alarm| alarm.follows_from.is_none()));
 }
 
@@ -162,8 +162,8 @@ fn a_disk_is_slow_when_one_sync_of_a_hundred_is_and_there_were_enough_to_tell() 
     };
     let judged = |quick: u64, slow: u64| {
         let mut syncs = Syncs::default();
-        syncs.look(counts(5, 5));
-        syncs.look(counts(5 + quick, 5 + slow));
+        syncs.record(counts(5, 5));
+        syncs.record(counts(5 + quick, 5 + slow));
         syncs.too_slow_ms()
     };
     assert_eq!((judged(500, 0), judged(999, 9), judged(0, 3)), (None, None, None));
@@ -196,7 +196,7 @@ fn a_processor_is_held_back_when_much_of_the_time_is_waited_for_and_not_by_one_l
 
 #[test]
 fn how_long_a_limit_holds_back_is_told_of_the_last_seconds() {
-    let mut held = HeldBack::default();
+    let mut held = CpuThrottling::default();
     // It is held back for 90 ms of each 100 from the third second to the eighth, and asked four times a second.
     let mut told = Vec::new();
     for quarter in 0..100_u64 {
@@ -212,7 +212,7 @@ fn how_long_a_limit_holds_back_is_told_of_the_last_seconds() {
 #[test]
 fn waiting_for_memory_is_told_where_it_goes_on_and_not_of_one_burst() {
     let told = |per_second: &[u64]| {
-        let mut faults = Faults::default();
+        let mut faults = PageFaults::default();
         let mut count = 0;
         let mut last = 0;
         for (second, more) in per_second.iter().enumerate() {
@@ -261,9 +261,19 @@ fn tokens_that_are_refused_are_told_when_they_are_many_for_some_time_and_until_t
     assert_eq!(many(1_000, 9, 1), None, "it was stopped at once");
     let all = many(50, 20, 2).unwrap();
     let ten = Some(([10, 0, 0, 2].into(), 500));
-    assert_eq!(all, ManyRefused { missing: 0, unknown: 900, not_enough: 100, addresses: 2, not_all: false, most: ten });
+    assert_eq!(
+        all,
+        ManyRefused {
+            missing: 0,
+            unknown: 900,
+            forbidden: 100,
+            addresses: 2,
+            has_more_addresses: false,
+            top_address: ten
+        }
+    );
     let minute = many(50, 600, 1).unwrap();
-    assert!((2_750..=3_000).contains(&(minute.unknown + minute.not_enough)), "of the last minute: {minute:?}");
+    assert!((2_750..=3_000).contains(&(minute.unknown + minute.forbidden)), "of the last minute: {minute:?}");
 
     let (mut over, now_ms) = refused(50, 20, 1);
     assert!(over.many(now_ms + 9_000).is_some() && over.many(now_ms + 15_000).is_none());
@@ -275,8 +285,8 @@ fn of_very_many_addresses_only_some_are_kept_and_it_is_said_so() {
     let (mut refused, now_ms) = refused(100, 30, 200);
     let many = refused.many(now_ms).unwrap();
     // A step begins where the one before it ended, in the middle of all addresses.
-    assert!(many.not_all && (64..=2 * 64).contains(&many.addresses), "{many:?}");
-    assert_eq!(many.unknown + many.not_enough, 3_000);
+    assert!(many.has_more_addresses && (64..=2 * 64).contains(&many.addresses), "{many:?}");
+    assert_eq!(many.unknown + many.forbidden, 3_000);
 }
 
 #[test]

@@ -12,12 +12,12 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// It failed, with the cause as a sentence.
+    /// The machine failed. The text is the cause, as a sentence.
     Down(String),
     UpAgain,
-    /// It announced a stop or a restart. The phrase follows its name.
+    /// The machine announced a stop or a restart. The text is a verb phrase that says which.
     Stops(&'static str),
-    /// It hands its data to the others.
+    /// The machine hands its data to the other members.
     Leaves,
     Left,
 }
@@ -25,13 +25,13 @@ pub enum Change {
 /// The last logged state of each machine.
 #[derive(Debug, Clone, Default)]
 pub struct Presence {
-    said: BTreeMap<NodeId, LastPresence>,
+    logged: BTreeMap<NodeId, LastPresence>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LastPresence {
-    is: PresenceState,
-    part: MemberState,
+    presence: PresenceState,
+    state: MemberState,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,36 +43,41 @@ enum PresenceState {
 
 impl Presence {
     /// The changes since the last call, each with the machine's name.
-    pub fn look(&mut self, scene: &ClusterSnapshot) -> Vec<(String, Change)> {
-        self.said.retain(|node, _| scene.members.contains_key(node));
+    pub fn update(&mut self, snapshot: &ClusterSnapshot) -> Vec<(String, Change)> {
+        self.logged.retain(|node, _| snapshot.members.contains_key(node));
         let mut changes = Vec::new();
-        for (node, seen) in &scene.members {
-            // A new machine is assumed to be up, which needs no line.
-            let said = self.said.entry(*node).or_insert(LastPresence { is: PresenceState::Up, part: seen.part });
-            let alarm = scene.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
-            let now = LastPresence { is: is(seen, alarm.is_some()).unwrap_or(said.is), part: seen.part };
-            let mut tell = |change| changes.push((seen.name.clone(), change));
-            match (said.part, now.part) {
-                (was, MemberState::Leaving) if was != MemberState::Leaving => tell(Change::Leaves),
-                (was, MemberState::Removed) if was != MemberState::Removed => tell(Change::Left),
+        for (node, member) in &snapshot.members {
+            // A new machine is assumed to be up, so nothing is logged for it.
+            let logged =
+                self.logged.entry(*node).or_insert(LastPresence { presence: PresenceState::Up, state: member.state });
+            let alarm = snapshot.alarms.get(&Key { code: Code::MemberDown, subject: Subject::Node(*node) });
+            let now = LastPresence {
+                presence: presence_of(member, alarm.is_some()).unwrap_or(logged.presence),
+                state: member.state,
+            };
+
+            let mut emit = |change| changes.push((member.name.clone(), change));
+            match (logged.state, now.state) {
+                (was, MemberState::Leaving) if was != MemberState::Leaving => emit(Change::Leaves),
+                (was, MemberState::Removed) if was != MemberState::Removed => emit(Change::Left),
                 (_, _) => {}
             }
-            if now.part != MemberState::Removed && said.is != now.is {
-                tell(match now.is {
+            if now.state != MemberState::Removed && logged.presence != now.presence {
+                emit(match now.presence {
                     PresenceState::Up => Change::UpAgain,
                     PresenceState::Down => Change::Down(alarm.map(|alarm| alarm.cause.clone()).unwrap_or_default()),
-                    PresenceState::Stopping => Change::Stops(seen.reason),
+                    PresenceState::Stopping => Change::Stops(member.reason),
                 });
             }
-            *said = now;
+            *logged = now;
         }
         changes
     }
 }
 
-/// `None` while it is not certain.
-fn is(seen: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
-    match (seen.status, has_alarm) {
+/// Returns `None` while the machine does not respond but has no alarm yet.
+fn presence_of(member: &MemberSnapshot, has_alarm: bool) -> Option<PresenceState> {
+    match (member.status, has_alarm) {
         (Status::Gone, _) | (Status::Leaving, false) => Some(PresenceState::Stopping),
         (Status::Up | Status::Suspect | Status::Down | Status::Leaving, true) => Some(PresenceState::Down),
         (Status::Up, false) => Some(PresenceState::Up),
@@ -93,9 +98,10 @@ mod tests {
     const UP: (Status, &str, bool) = (Status::Up, "answers", false);
     const DOWN: (Status, &str, bool) = (Status::Down, "gave no answer", true);
 
-    fn scene((status, reason, has_alarm): (Status, &'static str, bool), part: MemberState) -> ClusterSnapshot {
+    fn scene((status, reason, has_alarm): (Status, &'static str, bool), state: MemberState) -> ClusterSnapshot {
         let node = NodeId(2);
-        let seen = MemberSnapshot { name: "n2".to_owned(), part, addresses: Vec::new(), status, reason, drained: None };
+        let seen =
+            MemberSnapshot { name: "n2".to_owned(), state, addresses: Vec::new(), status, reason, drained: None };
         let alarm =
             AlarmSnapshot { resources: Vec::new(), since_ms: 1, cause: "It failed.".to_owned(), to_do: String::new() };
         let key = Key { code: Code::MemberDown, subject: Subject::Node(node) };
@@ -105,7 +111,7 @@ mod tests {
 
     fn told(looks: &[(Status, &'static str, bool)]) -> Vec<Change> {
         let mut presence = Presence::default();
-        let changes = looks.iter().flat_map(|look| presence.look(&scene(*look, MemberState::Member)));
+        let changes = looks.iter().flat_map(|look| presence.update(&scene(*look, MemberState::Member)));
         changes.map(|(name, change)| (name == "n2").then_some(change).unwrap()).collect()
     }
 
@@ -144,8 +150,8 @@ mod tests {
     #[test]
     fn a_machine_that_leaves_is_told_as_that_and_not_as_down() {
         let mut presence = Presence::default();
-        let mut look = |seen, part| {
-            let changes = presence.look(&scene(seen, part));
+        let mut look = |seen, state| {
+            let changes = presence.update(&scene(seen, state));
             changes.into_iter().map(|(_, change)| change).collect::<Vec<_>>()
         };
         assert_eq!(look(UP, MemberState::Member), []);

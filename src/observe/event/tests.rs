@@ -15,7 +15,7 @@ fn member(status: Status) -> MemberSnapshot {
     let name = "n2".to_owned();
     let reason = "gave no answer";
     let addresses = vec!["10.0.0.9:7400".to_owned()];
-    MemberSnapshot { name, part: MemberState::Member, addresses, status, reason, drained: None }
+    MemberSnapshot { name, state: MemberState::Member, addresses, status, reason, drained: None }
 }
 
 fn scene(member: Option<MemberSnapshot>) -> ClusterSnapshot {
@@ -47,9 +47,9 @@ fn a_member_is_told_of_when_it_comes_fails_returns_and_goes() {
     }
     let down = between(&up, &scene(Some(member(Status::Down))));
     assert_eq!((down[0].node, &*down[0].text), (Some(NodeId(2)), "node 2 (n2) gave no answer"));
-    let leaving = scene(Some(MemberSnapshot { part: MemberState::Leaving, ..member(Status::Up) }));
+    let leaving = scene(Some(MemberSnapshot { state: MemberState::Leaving, ..member(Status::Up) }));
     assert_eq!(kinds(&up, &leaving), [Kind::MemberLeaving]);
-    let removed = scene(Some(MemberSnapshot { part: MemberState::Removed, ..member(Status::Down) }));
+    let removed = scene(Some(MemberSnapshot { state: MemberState::Removed, ..member(Status::Down) }));
     assert_eq!(kinds(&leaving, &removed), [Kind::MemberRemoved]);
     assert!(between(&scene(None), &removed).is_empty() && between(&removed, &removed).is_empty());
 }
@@ -60,7 +60,7 @@ fn who_is_reached_elsewhere_than_before_is_told_with_both_addresses() {
     let moved = between(&scene(Some(at("10.0.0.2:7400"))), &scene(Some(at("10.0.0.7:7400"))));
     assert_eq!((moved.len(), moved[0].kind, moved[0].node), (1, Kind::MemberMoved, Some(NodeId(2))));
     assert_eq!(moved[0].text, "node 2 (n2) has another address: 10.0.0.7:7400, before 10.0.0.2:7400");
-    let removed = scene(Some(MemberSnapshot { part: MemberState::Removed, ..at("10.0.0.2:7400") }));
+    let removed = scene(Some(MemberSnapshot { state: MemberState::Removed, ..at("10.0.0.2:7400") }));
     assert_eq!(kinds(&removed, &scene(Some(at("10.0.0.7:7400")))), [Kind::MemberJoined]);
 }
 
@@ -139,7 +139,7 @@ fn an_alarm_is_raised_once_and_cleared_once_whatever_its_text_says_meanwhile() {
 
 #[test]
 fn whoever_comes_back_gets_the_rest_or_hears_that_it_missed_some() {
-    let event = || Event::of_all(Kind::LayoutAtRest, String::new());
+    let event = || Event::of_cluster(Kind::LayoutAtRest, String::new());
     let mut kept = RecentEvents::default();
     assert_eq!((kept.after(0).missed, kept.after(1).missed), (false, true));
     for at in 0..EVENTS_KEPT as u64 + 10 {
@@ -164,10 +164,10 @@ fn transient_events_do_not_push_entries_of_the_timeline_out() {
     let mut recent = RecentEvents::default();
     for kind in [Kind::MemberDown, Kind::LayoutPhase] {
         for _ in 0..EVENTS_KEPT + 10 {
-            recent.push(numbered(recent.last() + 1, Event::of_all(kind, String::new())));
+            recent.push(numbered(recent.last() + 1, Event::of_cluster(kind, String::new())));
         }
     }
-    assert!(recent.lasting().map(|entry| entry.seq).eq(11..=EVENTS_KEPT as u64 + 10));
+    assert!(recent.persistent().map(|entry| entry.seq).eq(11..=EVENTS_KEPT as u64 + 10));
     assert_eq!((recent.after(0).events.len(), recent.events.len()), (EVENTS_KEPT, 2 * EVENTS_KEPT));
 }
 

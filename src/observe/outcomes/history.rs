@@ -1,5 +1,5 @@
-//! The past of each series on one machine, in three resolutions, and the sum of all machines. Slots are matched by their
-//! age, so the machines' clocks need not agree.
+//! The history of each series on one machine, in three resolutions (tiers), and the merged history of all machines.
+//! Time slots are matched by their age, so the machines' clocks need not agree.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,15 +9,16 @@ use super::{Measure, Series};
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, DecodeError};
 
+/// The sampling interval in seconds, called a step.
 pub const STEP_S: u64 = 10;
 
-/// Series of one machine. With a full history each has 3.4 KiB.
+/// The most series that one machine keeps. A series with a full history takes 3.4 KiB.
 pub const SERIES_MAX: usize = 512;
 
-/// A history travels in this many parts, so that each fits into a frame.
+/// A history is sent to other nodes in this many parts, so that each part fits into a frame.
 pub const PARTS: u8 = 4;
 
-/// Steps in a slot, and slots: 30 minutes, 26 hours and 15 days.
+/// For each tier, the steps per slot and the number of slots. The tiers cover 30 minutes, 26 hours and 15 days.
 pub(super) const TIERS: [(u64, usize); 3] = [(1, 180), (30, 312), (360, 360)];
 
 const VERSION: u8 = 1;
@@ -31,9 +32,10 @@ struct Slots([VecDeque<u32>; 3]);
 pub struct History {
     /// The number of the latest step.
     step: u64,
-    /// How many steps the machine ran for. A slot without any is unknown, not zero.
+    /// For each slot, the number of steps in which the machine was running. If that is 0, the slot's values are
+    /// unknown, not zero.
     ran: Slots,
-    /// Sorted. Each with its total.
+    /// Each series with its running total and its slots, sorted by series.
     series: Vec<(Series, u64, Slots)>,
 }
 
@@ -45,6 +47,7 @@ pub(super) struct Means(pub(super) [Vec<f64>; 3]);
 #[derive(Debug, Clone, Default)]
 pub struct Merged {
     step: u64,
+    /// 1 for each slot in which any machine was running, otherwise 0.
     ran: Means,
     pub(super) series: BTreeMap<Series, Means>,
 }
@@ -78,8 +81,8 @@ impl Slots {
         }
     }
 
-    /// Slots of five minutes in which it was in use, of the last day.
-    fn use_count(&self) -> usize {
+    /// The number of five-minute slots of the last day that are not zero.
+    fn active_slot_count(&self) -> usize {
         self.0[1].iter().filter(|sum| **sum > 0).count()
     }
 
@@ -93,18 +96,21 @@ impl Slots {
 }
 
 impl History {
-    /// Records one step. After a clock was set back, or ahead by more than the history holds, the history goes on without a gap.
+    /// Records one step. If the clock was set back, or ahead by more than the history holds, the history continues
+    /// without a gap.
     pub fn add(&mut self, step: u64, samples: impl IntoIterator<Item = (Series, u64)>) {
         let [.., (steps, slots)] = TIERS;
         let last = std::mem::replace(&mut self.step, step);
         let from =
             if (1..steps * slots as u64).contains(&step.saturating_sub(last)) { last } else { step.saturating_sub(1) };
+
         self.ran.advance(from, step);
         self.ran.add(1);
         self.series.retain_mut(|(_, _, slots)| {
             slots.advance(from, step);
             !slots.0[2].is_empty()
         });
+
         for (series, count) in samples.into_iter().filter(|(_, count)| *count > 0) {
             let series = match self.find(&series).is_ok() || self.make_room() {
                 true => series,
@@ -126,12 +132,14 @@ impl History {
         self.series.binary_search_by(|(known, ..)| known.cmp(series))
     }
 
-    /// Drops a series that was hardly used. A steady one stays even if it has stopped, because that may be the finding.
+    /// Returns whether another series fits, after evicting a rarely used one if necessary. A series that was in steady
+    /// use stays even if it has stopped, because the stop may be the problem to report.
     fn make_room(&mut self) -> bool {
         if self.series.len() < SERIES_MAX {
             return true;
         }
-        let unused = self.series.iter().position(|(_, _, slots)| slots.0[0].is_empty() && slots.use_count() <= 2);
+        let unused =
+            self.series.iter().position(|(_, _, slots)| slots.0[0].is_empty() && slots.active_slot_count() <= 2);
         unused.map(|at| self.series.remove(at)).is_some()
     }
 
@@ -143,7 +151,7 @@ impl History {
         })
     }
 
-    /// One of the [`PARTS`].
+    /// The series that belong to part `number` of the [`PARTS`].
     #[must_use]
     pub fn part(&self, number: u8) -> Self {
         let series = self.series.iter().filter(|(series, ..)| series.part() == number).cloned().collect();
@@ -155,7 +163,7 @@ impl History {
         codec::seal(VERSION, CONTEXT, self)
     }
 
-    /// The totals start at zero, as Prometheus expects of a new process.
+    /// Decodes a stored history. The totals restart at zero, as Prometheus expects of a new process.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut history: Self = codec::unseal(VERSION, CONTEXT, bytes)?;
         history.series.iter_mut().for_each(|(_, total, _)| *total = 0);
@@ -164,7 +172,7 @@ impl History {
 }
 
 impl Series {
-    /// Which of the [`PARTS`] it is in.
+    /// Which of the [`PARTS`] of a history holds this series.
     #[must_use]
     pub fn part(&self) -> u8 {
         let texts = [&self.activity, &self.object, &self.token, &self.result, &self.detail];
@@ -173,10 +181,10 @@ impl Series {
 }
 
 impl Means {
-    pub(super) fn join(&mut self, other: &Self, how: fn(f64, f64) -> f64) {
+    pub(super) fn join(&mut self, other: &Self, combine: fn(f64, f64) -> f64) {
         for (own, other) in self.0.iter_mut().zip(&other.0) {
             own.resize(own.len().max(other.len()), 0.0);
-            own.iter_mut().zip(other).for_each(|(own, other)| *own = how(*own, *other));
+            own.iter_mut().zip(other).for_each(|(own, other)| *own = combine(*own, *other));
         }
     }
 
@@ -188,47 +196,51 @@ impl Means {
 }
 
 impl Merged {
-    /// Takes whole histories or their parts, this machine's first.
+    /// Merges whole histories or their parts. This machine's history must come first.
     #[must_use]
     pub fn of(histories: &[History]) -> Self {
         let mut merged = Self { step: histories.first().map_or(0, |own| own.step), ..Self::default() };
         for History { ran, series, .. } in histories {
             merged.ran.join(&ran.means(ran), f64::max);
             for (series, _, slots) in series {
-                let how = if series.measure == Measure::ClusterLevel { f64::max } else { |one, other| one + other };
-                merged.series.entry(series.clone()).or_default().join(&slots.means(ran), how);
+                let combine = if series.measure == Measure::ClusterLevel { f64::max } else { |one, other| one + other };
+                merged.series.entry(series.clone()).or_default().join(&slots.means(ran), combine);
             }
         }
         merged
     }
 
-    /// The whole slots of a tier in which a machine ran, newest first, `together` in each point.
-    pub(super) fn points(&self, means: &Means, tier: usize, together: usize) -> Vec<Point> {
+    /// The points of one tier, newest first. Only completed slots in which a machine was running are used.
+    pub(super) fn points(&self, means: &Means, tier: usize, slots_per_point: usize) -> Vec<Point> {
         let (Some((steps, _)), Some(ran), Some(means)) = (TIERS.get(tier), self.ran.0.get(tier), means.0.get(tier))
         else {
             return Vec::new();
         };
-        let in_newest = self.step % steps + 1;
+
+        let steps_in_newest_slot = self.step % steps + 1;
         let values = means.iter().copied().chain(std::iter::repeat(0.0));
         let slots = (0..).zip(ran).zip(values).filter(|((_, ran), _)| **ran > 0.0);
-        let slots: Vec<(u64, f64)> =
-            slots.filter_map(|((at, _), value)| Some(((at * steps + in_newest).checked_sub(*steps)?, value))).collect();
+        let slots: Vec<(u64, f64)> = slots
+            .filter_map(|((at, _), value)| Some(((at * steps + steps_in_newest_slot).checked_sub(*steps)?, value)))
+            .collect();
+
         let point = |slots: &[(u64, f64)]| Point {
             age_s: slots.first().map_or(0, |(age, _)| age * STEP_S),
-            span_s: together as u64 * steps * STEP_S,
-            value: slots.iter().map(|(_, value)| value).sum::<f64>() / together as f64,
+            span_s: slots_per_point as u64 * steps * STEP_S,
+            value: slots.iter().map(|(_, value)| value).sum::<f64>() / slots_per_point as f64,
         };
-        slots.chunks_exact(together).map(point).collect()
+        slots.chunks_exact(slots_per_point).map(point).collect()
     }
 
-    /// All that is known of a series, newest first, each time in the finest resolution that has it.
+    /// The whole history of a series, newest first. Each period has the finest resolution that is available.
     pub(super) fn curve(&self, means: &Means) -> Vec<Point> {
         let mut curve = self.points(means, 0, 1);
         for tier in 1..TIERS.len() {
             let reached_s = curve.last().map_or(0, Point::began_s);
             let mut older = self.points(means, tier, 1);
             older.retain(|point| point.began_s() > reached_s);
-            // A slot that the finer tier covers in part takes its place, or an event in the other part would be lost.
+            // If the finer tier covers only part of a coarse slot, use the coarse slot. Otherwise an event in the
+            // uncovered part would be lost.
             if let [first, _, ..] = older.as_slice() {
                 curve.retain(|point| point.age_s < first.age_s);
                 curve.extend(older);
@@ -237,21 +249,22 @@ impl Merged {
         curve
     }
 
-    /// The curve of a series for people. Counts are per minute.
+    /// The curve of a series in display units: counts are per minute.
     #[must_use]
     pub fn curve_of(&self, series: &Series) -> Vec<Point> {
         let curve = self.curve(self.series.get(series).unwrap_or(&Means::default()));
-        curve.into_iter().map(|point| Point { value: series.measure.shown(point.value), ..point }).collect()
+        curve.into_iter().map(|point| Point { value: series.measure.in_display_unit(point.value), ..point }).collect()
     }
 
     pub fn curves(&self) -> impl Iterator<Item = (&Series, Vec<Point>)> {
         self.series.keys().map(|series| (series, self.curve_of(series)))
     }
 
-    /// The mean milliseconds of one outcome in the last `span_s` seconds. `times` has the sums of those milliseconds.
+    /// The mean duration of one outcome in the last `span_s` seconds. `times` is the history of the summed durations,
+    /// in milliseconds.
     #[must_use]
     pub fn mean_ms(&self, times: &Self, series: &Series, span_s: u64) -> Option<f64> {
-        // After an update, the counts reach further back than the times.
+        // After an update from a release that recorded no durations, the counts reach further back than the durations.
         let span_s = span_s.min(times.known_s());
         let recent = |merged: &Self| mean(merged.curve_of(series).iter().filter(|point| point.age_s < span_s));
 
@@ -268,14 +281,14 @@ impl Merged {
 }
 
 impl Measure {
-    /// Converts a mean per step for people.
-    pub(super) fn shown(self, per_step: f64) -> f64 {
+    /// Converts a mean per step to display units: counts become a rate per minute.
+    pub(super) fn in_display_unit(self, per_step: f64) -> f64 {
         if self == Self::Count { per_step * 60.0 / STEP_S as f64 } else { per_step }
     }
 }
 
 impl Point {
-    /// How long ago it began.
+    /// How many seconds ago the point's period began.
     #[must_use]
     pub fn began_s(&self) -> u64 {
         self.age_s + self.span_s

@@ -1,22 +1,24 @@
-//! Chooses the lasting changes that support should read, and puts each into a sentence. Good news, such as fewer failures,
-//! is left out.
+//! Chooses the lasting changes that matter to support staff, and describes each in a sentence. Improvements, such as
+//! fewer failures, are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{Means, Merged, Point, STEP_S, mean};
-use super::shift::{self, DAY_S, Past, Shift, Way};
+use super::shift::{self, DAY_S, Direction, Shift, ShiftDetector};
 use super::{Meaning, Measure, Series};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerName, Resource};
 
-/// Among more tokens on one object, each probably belongs to one device, which may be switched off.
+/// If more tokens than this use one object, a fall for a single token is not reported. Each token then probably belongs
+/// to one device, which may just be switched off.
 const TOKENS_WATCHED_MAX: usize = 3;
 
-/// Changes that name the same thing and begin within this time are told together.
-const TOGETHER_S: u64 = 60;
+/// Changes that share a resource and begin within this time are reported as one group.
+const GROUP_WITHIN_S: u64 = 60;
 
-/// A flood has at least this many outcomes. Misses need more, because they are often ordinary.
+/// The fewest failures that count as a flood, in which a large share of the requests gets the same bad result.
 const FAILURES_MIN: f64 = 20.0;
+/// The fewest misses that count as a flood. The threshold is higher, because misses are often normal.
 const MISSES_MIN: f64 = 60.0;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,28 +28,32 @@ pub struct Trend {
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
-    /// It began this long ago, give or take `blur_s`.
+    /// The change began this long ago, give or take `uncertainty_s`.
     pub age_s: u64,
-    pub blur_s: u64,
+    pub uncertainty_s: u64,
 }
 
-/// The lasting changes, in groups that belong together. The most telling comes first, in each group and among them.
+/// The lasting changes, in groups of related ones. The groups and their members are sorted with the most informative
+/// first.
 #[must_use]
 pub fn find(merged: &Merged) -> Vec<Vec<Trend>> {
-    let mut trends: Vec<Trend> = merged.series.iter().filter_map(|(it, means)| of_series(merged, it, means)).collect();
-    trends.extend(of_all_callers(merged, &trends));
-    // A new kind of success matters only in place of another, as with a new target of redirects.
-    let lost: Vec<Series> = trends.iter().filter(|it| it.is_loss()).map(|it| it.series.clone()).collect();
+    let mut trends: Vec<Trend> =
+        merged.series.iter().filter_map(|(it, means)| series_trend(merged, it, means)).collect();
+    trends.extend(trends_across_callers(merged, &trends));
+
+    // A new kind of success is reported only if another kind has fallen, as when redirects get a new target.
+    let fallen: Vec<Series> = trends.iter().filter(|it| it.is_fall()).map(|it| it.series.clone()).collect();
     trends.retain(|it| {
         it.change != "began"
             || it.series.meaning() != Meaning::Served
-            || lost.iter().any(|series| series.has_object_of(&it.series))
+            || fallen.iter().any(|series| series.has_same_object(&it.series))
     });
-    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_loss(), std::cmp::Reverse(it.age_s)));
+
+    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), std::cmp::Reverse(it.age_s)));
     let mut groups: Vec<Vec<Trend>> = Vec::new();
     while !trends.is_empty() {
         let mut group = vec![trends.remove(0)];
-        while let Some(at) = trends.iter().position(|it| group.iter().any(|known| known.goes_with(it))) {
+        while let Some(at) = trends.iter().position(|it| group.iter().any(|known| known.is_related_to(it))) {
             group.push(trends.remove(at));
         }
         groups.push(group);
@@ -55,18 +61,21 @@ pub fn find(merged: &Merged) -> Vec<Vec<Trend>> {
     groups
 }
 
-fn of_series(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
-    let of_object = || merged.series.iter().filter(|(other, _)| other.has_object_of(series));
-    let all = Means::sum(of_object().filter(|(other, _)| other.is_sibling_of(series)).map(|(_, means)| means));
-    let tokens: BTreeSet<&str> = of_object().map(|(other, _)| other.token.as_str()).collect();
+fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
+    let same_object = || merged.series.iter().filter(|(other, _)| other.has_same_object(series));
+    let all = Means::sum(same_object().filter(|(other, _)| other.is_sibling_of(series)).map(|(_, means)| means));
+    let tokens: BTreeSet<&str> = same_object().map(|(other, _)| other.token.as_str()).collect();
     let is_one_of_many = tokens.len() > TOKENS_WATCHED_MAX && !series.token.contains(':');
     let meaning = series.meaning();
-    let past = |life_s| Past { merged, means, measure: series.measure, life_s };
-    // A backlog was zero before its first entry, while requests that nobody sent had no results.
-    let in_use_s = if meaning == Meaning::Backlog { merged.known_s() } else { shift::life_s(merged, &all) };
-    let own_s = shift::life_s(merged, means);
-    let rise = || past(in_use_s).shift(Way::Up);
-    let fall = || past(own_s).shift(Way::Down);
+
+    let detector = |active_s| ShiftDetector { merged, means, measure: series.measure, active_s };
+    // The zeros before a backlog's first entry are a valid baseline. For a result, the baseline begins only with the
+    // first request.
+    let in_use_s = if meaning == Meaning::Backlog { merged.known_s() } else { shift::active_s(merged, &all) };
+    let own_s = shift::active_s(merged, means);
+    let rise = || detector(in_use_s).shift(Direction::Up);
+    let fall = || detector(own_s).shift(Direction::Down);
+
     let shift = match meaning {
         Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
         Meaning::Served if is_one_of_many => rise().filter(|shift| shift.before > 0.0),
@@ -75,81 +84,93 @@ fn of_series(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
         Meaning::Present => fall(),
         Meaning::Idle => None,
     };
+
     match shift {
         Some(shift) => Some(Trend::of(series, &shift, own_s)),
-        None => flood(merged, series, means, &all),
+        None => find_flood(merged, series, means, &all),
     }
 }
 
 /// Whether the same clients are still served, with a new token or from their own cache.
 fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
     let may_replace = |it: &Series| {
-        it.has_object_of(series)
+        it.has_same_object(series)
             && it.detail == series.detail
             && (it.result == series.result || it.result == "not_modified")
     };
     merged.series.iter().filter(|(it, _)| may_replace(it)).any(|(_, means)| {
         let curve = merged.curve(means);
         let now = mean(curve.iter().filter(|it| it.age_s < fall.age_s));
-        let before =
-            mean(curve.iter().filter(|it| (fall.age_s..fall.age_s + fall.blur_s + fall.before_s).contains(&it.age_s)));
+        let before = mean(
+            curve.iter().filter(|it| (fall.age_s..fall.age_s + fall.uncertainty_s + fall.before_s).contains(&it.age_s)),
+        );
         now > 2.0 * before && now - before > 0.6 * (fall.before - fall.now)
     })
 }
 
-/// Finds what no single caller shows: many of them fall silent, or a new one sends more than all others.
-fn of_all_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
-    let of_anyone = |series: &Series| Series { token: String::new(), ..series.clone() };
+/// Finds trends that show only in the sum over all callers: many callers stop, or a new caller sends more than all
+/// others.
+fn trends_across_callers(merged: &Merged, known: &[Trend]) -> Vec<Trend> {
+    let without_caller = |series: &Series| Series { token: String::new(), ..series.clone() };
     let mut sums: BTreeMap<Series, Vec<&Means>> = BTreeMap::new();
     for (series, means) in merged.series.iter().filter(|(series, _)| series.meaning() == Meaning::Served) {
-        sums.entry(of_anyone(series)).or_default().push(means);
+        sums.entry(without_caller(series)).or_default().push(means);
     }
-    sums.retain(|series, all| all.len() > 1 && !known.iter().any(|it| of_anyone(&it.series) == *series));
+    sums.retain(|series, all| all.len() > 1 && !known.iter().any(|it| without_caller(&it.series) == *series));
+
     let trend = |(series, all): (Series, Vec<&Means>)| {
         let means = &Means::sum(all);
-        let past = Past { merged, means, measure: series.measure, life_s: shift::life_s(merged, means) };
-        let shift = past
-            .shift(Way::Down)
+        let detector =
+            ShiftDetector { merged, means, measure: series.measure, active_s: shift::active_s(merged, means) };
+        let shift = detector
+            .shift(Direction::Down)
             .filter(|shift| !is_replaced(merged, &series, shift))
-            .or_else(|| past.shift(Way::Up))?;
-        let mut trend = Trend::of(&series, &shift, past.life_s);
-        let callers = merged.series.iter().filter(|(it, _)| of_anyone(it) == series && !it.token.is_empty());
-        let is_most = |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
-        if let Some((most, _)) = callers.into_iter().find(|(_, means)| shift.way == Way::Up && is_most(means)) {
-            trend.text += &format!(" Most come from {}.", CallerName(&most.token));
-            trend.resources.push(CallerName(&most.token).resource());
+            .or_else(|| detector.shift(Direction::Up))?;
+
+        let mut trend = Trend::of(&series, &shift, detector.active_s);
+        let callers = merged.series.iter().filter(|(it, _)| without_caller(it) == series && !it.token.is_empty());
+        let sends_majority = |means: &Means| mean(merged.points(means, 0, 1).iter().take(9)) > shift.now / 2.0;
+        if let Some((top_caller, _)) =
+            callers.into_iter().find(|(_, means)| shift.direction == Direction::Up && sends_majority(means))
+        {
+            trend.text += &format!(" Most come from {}.", CallerName(&top_caller.token));
+            trend.resources.push(CallerName(&top_caller.token).resource());
         }
         Some(trend)
     };
     sums.into_iter().filter_map(trend).collect()
 }
 
-/// Finds clients that have mostly gone without what they came for, perhaps from their first request on.
-fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option<Trend> {
+/// Finds a failure or a miss that a large share of the requests gets. This needs no shift, so it also finds clients
+/// that have failed from their first request on.
+fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option<Trend> {
     let (share_min, count_min) = match series.meaning() {
         // A client that tries to create a key before it updates it fails every second write.
         Meaning::Failed if series.result == "condition_failed" => (0.6, FAILURES_MIN),
         Meaning::Failed => (0.45, FAILURES_MIN),
-        // Polling for something that is seldom there is a habit after a day.
-        Meaning::Missed if shift::life_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
+        // Misses that began more than a day ago count as normal polling for an item that is seldom there.
+        Meaning::Missed if shift::active_s(merged, means) < DAY_S => (0.95, MISSES_MIN),
         Meaning::Missed | Meaning::Backlog | Meaning::Present | Meaning::Served | Meaning::Load | Meaning::Idle => {
             return None;
         }
     };
-    let run = |(tier, together)| -> Vec<(Point, Point)> {
-        let pairs = merged.points(means, tier, together).into_iter().zip(merged.points(all, tier, together));
+
+    let run = |(tier, slots_per_point)| -> Vec<(Point, Point)> {
+        let pairs =
+            merged.points(means, tier, slots_per_point).into_iter().zip(merged.points(all, tier, slots_per_point));
         pairs.take_while(|(it, all)| it.value > 0.0 && it.value >= share_min * all.value).collect()
     };
     let count = |run: &[(Point, Point)]| run.iter().map(|(it, _)| it.value * (it.span_s / STEP_S) as f64).sum::<f64>();
     let runs = [(0, 3), (0, 12), (1, 1), (2, 1)].map(run);
-    let goes_on = !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
-    let lasting = runs.iter().filter(|run| goes_on && run.len() >= 3 && count(run) >= count_min);
+    let is_ongoing = !runs[0].is_empty() || (!runs[1].is_empty() && count(runs[1].get(..1)?) < FAILURES_MIN);
+    let lasting = runs.iter().filter(|run| is_ongoing && run.len() >= 3 && count(run) >= count_min);
     let run = lasting.max_by_key(|run| run.last().map(|(first, _)| first.age_s))?;
     let (first, _) = run.last()?;
+
     let now = mean(run.iter().map(|(it, _)| it));
     let percent = 100.0 * now / mean(run.iter().map(|(_, all)| all));
     let (rate, unit) = in_unit(series.measure, now, now);
-    // These activities have no other results.
+    // These activities have no other results, so their share would always be 100 %.
     let share = if matches!(series.result.as_str(), "no_room" | "no_such_path" | "no_such_method") {
         String::new()
     } else {
@@ -162,43 +183,45 @@ fn flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> Option
         change: "floods",
         text,
         age_s: first.began_s(),
-        blur_s: first.span_s,
+        uncertainty_s: first.span_s,
     })
 }
 
 impl Trend {
-    fn of(series: &Series, shift: &Shift, life_s: u64) -> Self {
+    fn of(series: &Series, shift: &Shift, active_s: u64) -> Self {
         let larger = shift.before.max(shift.now);
         let (before, unit) = in_unit(series.measure, shift.before, larger);
         let (now, _) = in_unit(series.measure, shift.now, larger);
         let is_count = series.measure == Measure::Count;
         let what = series.in_words();
-        let (change, text) = match shift.way {
-            Way::Down if shift.now == 0.0 && is_count => {
+
+        let (change, text) = match shift.direction {
+            Direction::Down if shift.now == 0.0 && is_count => {
                 ("stopped", format!("{what} have stopped. There were {before}{unit}."))
             }
-            Way::Down => ("fell", format!("{what} fell from {before} to {now}{unit}.")),
-            Way::Up if life_s <= shift.age_s + shift.blur_s && is_count => {
+            Direction::Down => ("fell", format!("{what} fell from {before} to {now}{unit}.")),
+            Direction::Up if active_s <= shift.age_s + shift.uncertainty_s && is_count => {
                 ("began", format!("{} now {}: {now}{unit}.", series.subject(), series.predicate()))
             }
-            Way::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
+            Direction::Up => ("rose", format!("{what} rose from {before} to {now}{unit}.")),
         };
+
         Self {
             series: series.clone(),
             resources: series.resources(),
             change,
             text,
             age_s: shift.age_s,
-            blur_s: shift.blur_s,
+            uncertainty_s: shift.uncertainty_s,
         }
     }
 
-    fn is_loss(&self) -> bool {
+    fn is_fall(&self) -> bool {
         matches!(self.change, "fell" | "stopped")
     }
 
-    fn goes_with(&self, other: &Self) -> bool {
-        self.age_s.abs_diff(other.age_s) <= TOGETHER_S.max(self.blur_s).max(other.blur_s)
+    fn is_related_to(&self, other: &Self) -> bool {
+        self.age_s.abs_diff(other.age_s) <= GROUP_WITHIN_S.max(self.uncertainty_s).max(other.uncertainty_s)
             && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 }
@@ -206,10 +229,10 @@ impl Trend {
 /// A mean per step as a number and its unit. `larger` chooses the unit.
 fn in_unit(measure: Measure, per_step: f64, larger: f64) -> (String, &'static str) {
     let (factor, unit) = match measure {
-        Measure::Count if measure.shown(larger) >= 5.0 => (1.0, " a minute"),
-        Measure::Count if measure.shown(larger) * 60.0 >= 5.0 => (60.0, " an hour"),
+        Measure::Count if measure.in_display_unit(larger) >= 5.0 => (1.0, " a minute"),
+        Measure::Count if measure.in_display_unit(larger) * 60.0 >= 5.0 => (60.0, " an hour"),
         Measure::Count => (1440.0, " a day"),
         Measure::Level | Measure::ClusterLevel => (1.0, ""),
     };
-    (format!("{:.0}", measure.shown(per_step) * factor), unit)
+    (format!("{:.0}", measure.in_display_unit(per_step) * factor), unit)
 }

@@ -23,7 +23,8 @@ pub enum Impact {
 #[derive(Debug, Clone, Copy)]
 pub struct Effects {
     pub impact: Impact,
-    /// The action can remove data or access. The report has a finding of its own for a removed machine.
+    /// The action can remove data or access. Removing a machine does not count, because the bundle's report lists that
+    /// separately.
     pub is_destructive: bool,
     /// The events that the action causes directly.
     events: &'static [Kind],
@@ -85,7 +86,8 @@ impl Effects {
     }
 }
 
-/// The kind of a resource that `change` has altered and that a problem is about. `code` is the problem's alarm.
+/// Finds a resource that `change` has altered and that the problem is about, and returns its kind. `code` is the
+/// problem's alarm, if it has one.
 #[must_use]
 pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<ResourceKind> {
     let action = change.action?;
@@ -94,7 +96,7 @@ pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<C
         return None;
     }
 
-    // No change of a bucket makes a token invalid.
+    // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
         code != Some(Code::AccessRefused) || matches!(kind, ResourceKind::Token | ResourceKind::Fleet)
     };

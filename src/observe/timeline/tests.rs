@@ -22,11 +22,11 @@ fn is_told(what: &str) -> bool {
 }
 
 /// Told by a node, at a millisecond, of a node.
-fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
+fn entry(reporter: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
     Entry {
-        id: format!("{teller}.1.{at_ms}-{}-{node}", kind.name()),
+        id: format!("{reporter}.1.{at_ms}-{}-{node}", kind.name()),
         stamp: Stamp::of_ms(at_ms),
-        teller: NodeId(teller),
+        reporter: NodeId(reporter),
         kind: kind.name().to_owned(),
         node: (node > 0).then_some(NodeId(node)),
         code: None,
@@ -37,8 +37,8 @@ fn entry(teller: u64, at_ms: u64, kind: Kind, node: u64) -> Entry {
     }
 }
 
-fn alarm(teller: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry {
-    let entry = entry(teller, at_ms, kind, node);
+fn alarm(reporter: u64, at_ms: u64, kind: Kind, code: Code, node: u64) -> Entry {
+    let entry = entry(reporter, at_ms, kind, node);
     Entry { code: Some(code.name().to_owned()), id: format!("{}-{code}", entry.id), ..entry }
 }
 
@@ -65,13 +65,13 @@ fn chain(linked: &[Linked]) -> Vec<String> {
 
 #[test]
 fn what_several_nodes_tell_of_one_thing_is_one_entry_and_once_more_is_another() {
-    let down = |teller, at| entry(teller, at, Kind::MemberDown, 3);
+    let down = |reporter, at| entry(reporter, at, Kind::MemberDown, 3);
     let linked = link(vec![down(2, 1_200), down(1, 1_000), down(1, 9_000), down(2, 9_100)]);
     let told: Vec<_> = linked.iter().map(|link| (link.entry.at_ms(), link.told_by.clone())).collect();
     assert_eq!(told, [(1_000, vec![NodeId(1), NodeId(2)]), (9_000, vec![NodeId(1), NodeId(2)])]);
     let apart = link(vec![down(1, 1_000), down(2, 1_001 + TIMELINE_TOGETHER_MS)]);
     assert_eq!(apart.len(), 2, "long afterwards it is another time");
-    let numbered = |teller, at_ms, epoch| Entry { epoch, ..entry(teller, at_ms, Kind::LayoutCommitted, 0) };
+    let numbered = |reporter, at_ms, epoch| Entry { epoch, ..entry(reporter, at_ms, Kind::LayoutCommitted, 0) };
     let linked = link(vec![numbered(1, 0, 7), numbered(2, 999_999, 7), numbered(1, 5, 8)]);
     assert_eq!(linked.len(), 2, "a version is the same whenever it is told of");
     assert_eq!(link(vec![down(1, 5), down(1, 5)]).len(), 1, "an entry that came twice is one");
@@ -107,7 +107,7 @@ fn an_alarm_follows_from_a_lost_machine_that_is_recorded_a_moment_after_it() {
 
 #[test]
 fn an_end_that_its_node_only_supposes_is_told_as_those_heard_it_who_were_there() {
-    let crash = |teller, at_ms, text: &str| Entry { text: text.to_owned(), ..entry(teller, at_ms, Kind::Crash, 2) };
+    let crash = |reporter, at_ms, text: &str| Entry { text: text.to_owned(), ..entry(reporter, at_ms, Kind::Crash, 2) };
     let supposed = |at_ms| crash(2, at_ms, "failed: it ended without a note on its disk: who knows");
     let told = |entries| -> Vec<(String, usize)> {
         link(entries).into_iter().map(|link| (link.entry.text, link.told_by.len())).collect()

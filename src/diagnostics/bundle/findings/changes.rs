@@ -1,9 +1,9 @@
-//! The parts of the report's first section that need no alarm: lasting changes of outcomes, what is staged or paused, and
-//! the latest changes to what devices get.
+//! The findings of a bundle's report that do not come from alarms: lasting changes of outcomes, what is staged or
+//! paused, and the latest changes to data and settings.
 
 use serde_json::Value;
 
-use super::{Finding, PAST_MAX, alarm_facts, typed};
+use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
 use crate::bundle::documents::{Documents, items, list, text};
 use crate::timeline::suspects::{Change, Suspects};
 use ringfort_base::{time, units};
@@ -20,17 +20,18 @@ const ALARM_LAG_MS: u64 = 30_000;
 /// The changes in the timeline, the latest first.
 fn timeline_changes(documents: &Documents) -> Vec<Change> {
     let change = |entry: &Value| {
-        let facts =
-            typed(entry, "/facts").unwrap_or_else(|| legacy::event_facts(&text(entry, "/kind"), &text(entry, "/text")));
+        let facts = parse_at(entry, "/facts")
+            .unwrap_or_else(|| legacy::event_facts(&text(entry, "/kind"), &text(entry, "/text")));
         Change::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
     list(documents, "timeline", "/entries").iter().rev().filter_map(change).collect()
 }
 
-/// Adds the changes that may explain an alarm about the cluster's use, and advice that support can pass on.
+/// For an alarm about how the cluster is used, adds the changes that may explain it, and advice that support staff can
+/// pass on to the site.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
-    let is_of_use = |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
-    let Some(code) = Code::named(&text(alarm, "/code")).filter(is_of_use) else { return };
+    let is_usage_alarm = |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
+    let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else { return };
     let facts = alarm_facts(alarm);
     let remedy = Remedy::of(code, None, &facts);
     finding.to_do = format!("{} In the site's console: {}.", remedy.to_do(&finding.to_do), remedy.place);
@@ -45,17 +46,18 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     finding.shortly_before = shortly_before;
 }
 
-/// A change whose object and caller an alarm names too is shown with that alarm.
+/// Makes findings of the lasting changes. A change in refusals or in a sink is attached to an alarm instead, if that
+/// alarm names the same caller or object.
 pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Finding> {
     let caveat = documents.get("outcomes").map(|it| text(it, "/caveat")).unwrap_or_default();
     let mut found = Vec::new();
     for change in list(documents, "outcomes", "/changes") {
         let texts = |at| items(change, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
         let cause = text(change, "/text");
-        let resources: Vec<Resource> = typed(change, "/resources").unwrap_or_default();
+        let resources: Vec<Resource> = parse_at(change, "/resources").unwrap_or_default();
 
         // The last resource is the caller, if there is one.
-        if typed::<Series>(change, "").is_some_and(|series| series.is_refusal() || series.kind == "sink")
+        if parse_at::<Series>(change, "").is_some_and(|series| series.is_refusal() || series.kind == "sink")
             && let Some(last) = resources.last()
             && let Some(alarm) = alarms.iter_mut().find(|alarm| alarm.resources.contains(last))
         {
@@ -79,21 +81,28 @@ pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Findi
         });
     }
 
-    let is_told = |it: &Finding| found.iter().flat_map(|known| &known.evidence).any(|told| told.contains(&it.since));
-    let of_columns: Vec<_> = of_columns(documents).into_iter().filter(|it| !is_told(it)).collect();
-    found.extend(of_columns);
+    let is_already_shown =
+        |it: &Finding| found.iter().flat_map(|known| &known.evidence).any(|line| line.contains(&it.since));
+    let column_changes: Vec<_> = column_changes(documents).into_iter().filter(|it| !is_already_shown(it)).collect();
+    found.extend(column_changes);
     found
 }
 
-/// The key that has most of the sampled requests to the bucket of a rise.
+/// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.
 fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
     let keys = list(documents, "requests", "/busiest").iter().filter(|it| it.get("bucket") == change.get("object"));
     let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
-    // Keys are counted whatever their result, so the busiest may not be the one that is missing.
+
+    // Requests are counted per key regardless of their result. The busiest key therefore explains conflicts or a rise
+    // in load, but not misses.
     let result = text(change, "/result");
-    let is_of_load = ["condition_failed", "siblings"].contains(&result.as_str())
+    let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
         || (result == "ok" && text(change, "/change") == "rose");
-    let first = keys.clone().next().filter(|_| is_of_load)?;
+    if !is_load_related {
+        return None;
+    }
+
+    let first = keys.clone().next()?;
     let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
     is_hot.then(|| {
         format!(
@@ -104,8 +113,8 @@ fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
     })
 }
 
-/// An import that changes the columns breaks readers without any error. Only the latest of each bucket counts.
-fn of_columns(documents: &Documents) -> Vec<Finding> {
+/// Reports the latest import of each bucket that changed its columns. Such an import breaks readers without any error.
+fn column_changes(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
     changes.retain(|change| {
@@ -118,11 +127,12 @@ fn of_columns(documents: &Documents) -> Vec<Finding> {
         to_do: "Ask whether the file's maker intended that, and whether devices and indexes expect it.".to_owned(),
         ..Finding::default()
     });
-    changes.take(PAST_MAX).collect()
+    changes.take(PAST_EVENTS_MAX).collect()
 }
 
+/// Describes staged document versions, and paused tasks, sources and sinks.
 pub(super) fn pending(documents: &Documents) -> Vec<String> {
-    let staged = list(documents, "documents", "/staged").iter().take(2 * PAST_MAX).map(|it| {
+    let staged = list(documents, "documents", "/staged").iter().take(2 * PAST_EVENTS_MAX).map(|it| {
         let [name, version, from, at, by] = ["/name", "/version", "/from", "/at", "/by"].map(|at| text(it, at));
         let ahead_ms =
             time::parse_rfc3339(&from).zip(time::parse_rfc3339(&at)).map_or(0, |(from, at)| from.saturating_sub(at));
@@ -131,6 +141,7 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
             units::duration(ahead_ms / 1000)
         )
     });
+
     let paused =
         [("Task", "tasks"), ("Source", "sources"), ("Sink", "sinks")].into_iter().flat_map(|(kind, document)| {
             let paused =
@@ -143,13 +154,13 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
 /// The latest changes that removed data or access.
 pub(super) fn removals(documents: &Documents) -> Vec<String> {
     let removals = timeline_changes(documents).into_iter().filter(|change| change.effects.is_destructive);
-    removals.take(2 * PAST_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
+    removals.take(2 * PAST_EVENTS_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
 }
 
-/// The latest other changes.
+/// The latest changes, except for [`removals`] and admitted nodes.
 pub(super) fn latest(documents: &Documents) -> Vec<String> {
     let is_other =
         |change: &Change| !change.effects.is_destructive && change.facts.action != Some(AuditAction::AdmitNode);
     let others = timeline_changes(documents).into_iter().filter(is_other);
-    others.take(PAST_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
+    others.take(PAST_EVENTS_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
 }

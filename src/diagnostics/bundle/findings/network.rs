@@ -1,19 +1,21 @@
-//! Combines the machines' views of each other to find why one is silent, and which one the bad links have in common.
+//! Combines the machines' views of each other to find why a machine does not respond, and which machine the bad links
+//! have in common.
 
 use std::collections::BTreeSet;
 
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::{Finding, memory};
+use super::{Finding, describe_memory};
 use crate::bundle::documents::{Documents, items, list, number, text};
 use crate::inside::peers::{Connect, PeerView};
 use ringfort_base::limits::LATE_PERCENT;
 
-/// From this processor load on, a machine answers pings late.
+/// At this CPU load or more, a machine responds to pings late.
 const BUSY_PERCENT: u64 = 90;
 
-/// Late pings that make a link bad: one pause of a process delays four at most before its connection ends.
+/// A link with this many late pings is bad. A single pause of a process delays at most four before the connection is
+/// closed.
 const PINGS_LATE_MIN: usize = 5;
 
 /// What one machine sees of another.
@@ -34,7 +36,7 @@ impl Link {
 }
 
 fn links(documents: &Documents) -> Vec<Link> {
-    let of_each = list(documents, "machines", "/machines").iter().flat_map(|machine| {
+    let all_links = list(documents, "machines", "/machines").iter().flat_map(|machine| {
         items(machine, "/peers").iter().filter_map(move |peer| {
             Some(Link {
                 from: number(machine, "/node")?,
@@ -43,34 +45,43 @@ fn links(documents: &Documents) -> Vec<Link> {
             })
         })
     });
-    of_each.collect()
+    all_links.collect()
 }
 
 fn machine(documents: &Documents, node: u64) -> Option<&Value> {
     list(documents, "machines", "/machines").iter().find(|machine| number(machine, "/node") == Some(node))
 }
 
-/// Why a machine stopped answering without notice. `None` for other alarms, and if the other machines disagree.
-pub(super) fn of_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
-    alarm.get("code").filter(|code| *code == "member_vanished")?;
-    let node = number(alarm, "/node")?;
-    let links = links(documents);
-    let to_it: Vec<&Link> = links.iter().filter(|link| link.to.node == node && link.to.connect.is_some()).collect();
-    let is_dark = |link: &Link| matches!(link.to.connect, Some(Connect::Timeout | Connect::Unreachable));
-    // Any response is more informative than none.
-    let telling = to_it.iter().find(|link| !is_dark(link)).or(to_it.first())?;
-    if to_it.iter().any(|link| !is_dark(link) && link.to.connect != telling.to.connect) {
+/// Explains a `member_vanished` alarm. Returns `None` for other alarms, and if the other machines' observations
+/// disagree.
+pub(super) fn explain_silence(documents: &Documents, alarm: &Value) -> Option<Finding> {
+    if text(alarm, "/code") != "member_vanished" {
         return None;
     }
-    let mut finding = meaning(telling.to.connect?, &telling.to.name)?;
-    if links.iter().all(is_dark) {
-        finding.unknown +=
-            &format!(" {} reaches no machine at all, so it may be the one that is cut off.", telling.from_name);
+
+    let node = number(alarm, "/node")?;
+    let links = links(documents);
+    let inbound: Vec<&Link> = links.iter().filter(|link| link.to.node == node && link.to.connect.is_some()).collect();
+    let has_no_response = |link: &Link| matches!(link.to.connect, Some(Connect::Timeout | Connect::Unreachable));
+    // Any response is more informative than none.
+    let most_informative = inbound.iter().find(|link| !has_no_response(link)).or(inbound.first())?;
+    if inbound.iter().any(|link| !has_no_response(link) && link.to.connect != most_informative.to.connect) {
+        return None;
     }
-    let tried = |link: &&Link| Some(format!("{} tries to connect: {}", link.from_name, link.to.detail.as_ref()?));
-    finding.evidence.extend(to_it.iter().filter_map(tried));
+
+    let mut finding = explain_connect_failure(most_informative.to.connect?, &most_informative.to.name)?;
+    if links.iter().all(has_no_response) {
+        finding.unknown += &format!(
+            " {} reaches no machine at all, so it may be the one that is cut off.",
+            most_informative.from_name
+        );
+    }
+
+    let describe_attempt =
+        |link: &&Link| Some(format!("{} tries to connect: {}", link.from_name, link.to.detail.as_ref()?));
+    finding.evidence.extend(inbound.iter().filter_map(describe_attempt));
     let last = machine(documents, node).and_then(|machine| items(machine, "/figures").last());
-    finding.evidence.extend(last.and_then(|last| memory(last, "/memory_bytes", "/machine_free_bytes")));
+    finding.evidence.extend(last.and_then(|last| describe_memory(last, "/memory_bytes", "/machine_free_bytes")));
     finding.follow.push(text(alarm, "/cause"));
     finding.since = text(alarm, "/since");
     if finding.to_do.is_empty() {
@@ -79,28 +90,29 @@ pub(super) fn of_silence(documents: &Documents, alarm: &Value) -> Option<Finding
     Some(finding)
 }
 
-fn meaning(connect: Connect, name: &str) -> Option<Finding> {
+fn explain_connect_failure(connect: Connect, name: &str) -> Option<Finding> {
     let (cause, evidence, unknown, to_do) = match connect {
         Connect::Refused => (
             format!(
                 "Ringfort on {name} is gone while its machine is up: most likely all its processes were killed at once."
             ),
-            "Its machine refuses connections to the port. It announced no stop, and its supervisor, which reports a crash and \
-             starts it again, did neither.",
-            "Who killed them. A reset after which the service did not start, and a firewall that rejects, look the same. Its next \
-             start reports whether the machine restarted.",
+            "Its machine refuses connections to the port. It announced no stop, and its supervisor, which reports a \
+             crash and starts it again, did neither.",
+            "Who killed them. A reset after which the service did not start, and a firewall that rejects, look the \
+             same. Its next start reports whether the machine restarted.",
             "",
         ),
         Connect::Mute => (
             format!("Ringfort on {name} is frozen: its processes exist and do not run."),
-            "Its machine accepted connections to the port after it fell silent. Its supervisor, which ends a deadlock within \
-             seconds, did not act.",
+            "Its machine accepted connections to the port after it fell silent. Its supervisor, which ends a deadlock \
+             within seconds, did not act.",
             "What holds them: SIGSTOP, a paused container, a debugger, or heavy swapping.",
             "",
         ),
         Connect::OneWay => (
             format!(
-                "The network to {name} works in one direction only: it runs and sends, and what is sent to it does not arrive."
+                "The network to {name} works in one direction only: it runs and sends, and what is sent to it does \
+                 not arrive."
             ),
             "Its own tries to connect arrive, and stay half open because it never gets the answer.",
             "Where the packets are dropped: in its firewall, or on the way.",
@@ -108,12 +120,15 @@ fn meaning(connect: Connect, name: &str) -> Option<Finding> {
         ),
         Connect::Unreachable | Connect::Timeout => (
             format!("The machine {name} is cut off from the network, or is off."),
-            "Nothing answers at its address. If only Ringfort had ended or hung, its machine would refuse or accept connections.",
-            "Which of the two: from outside, a pulled cable, a firewall that drops everything and a power cut look the same.",
+            "Nothing answers at its address. If only Ringfort had ended or hung, its machine would refuse or accept \
+             connections.",
+            "Which of the two: from outside, a pulled cable, a firewall that drops everything and a power cut look \
+             the same.",
             "Look at its cable, its switch port, its firewall and its power.",
         ),
         Connect::Other => return None,
     };
+
     let evidence = vec![evidence.to_owned()];
     let unknown = unknown.to_owned();
     let to_do = to_do.to_owned();
@@ -121,38 +136,40 @@ fn meaning(connect: Connect, name: &str) -> Option<Finding> {
 }
 
 /// Links that lose or delay packets.
-pub(super) struct Lossy {
+pub(super) struct LossyLinks {
     pub(super) finding: Finding,
-    ends: BTreeSet<u64>,
+    endpoints: BTreeSet<u64>,
 }
 
-impl Lossy {
+impl LossyLinks {
     /// Whether the alarm is one machine's view of these links.
     pub(super) fn explains(&self, alarm: &Value) -> bool {
         ["member_flaps", "link_flaps", "link_slow"].contains(&text(alarm, "/code").as_str())
-            && number(alarm, "/node").is_some_and(|node| self.ends.contains(&node))
+            && number(alarm, "/node").is_some_and(|node| self.endpoints.contains(&node))
     }
 }
 
 /// Names the machine that all bad links share. A single bad link cannot show which end is at fault.
-pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
+pub(super) fn packet_loss(documents: &Documents) -> Option<LossyLinks> {
     let mut links = links(documents);
-    // Pings to a machine that is gone are stale.
+    // Ignore links to a machine that is gone, because their ping statistics are stale.
     links.retain(|link| link.to.pings > 0 && (link.to.connect.is_none() || link.to.breaks > 1));
     let bad: Vec<&Link> = links.iter().filter(|link| link.to.pings_late >= PINGS_LATE_MIN).collect();
     let first = bad.first()?;
     let pairs = bad.iter().map(|link| link.pair()).collect::<BTreeSet<_>>();
-    let ends = [(first.from, &first.from_name), (first.to.node, &first.to.name)];
-    let common = ends.into_iter().find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
+    let endpoints = [(first.from, &first.from_name), (first.to.node, &first.to.name)];
+    let common = endpoints.into_iter().find(|(node, _)| pairs.len() > 1 && bad.iter().all(|link| link.touches(*node)));
+
     let members = list(documents, "members", "/members").iter();
     let loads = members
         .filter_map(|it| Some((text(it, "/name"), number(it, "/figures/load").filter(|load| *load >= BUSY_PERCENT)?)));
     let busy: Vec<String> = loads.map(|(name, load)| format!("{name} ({load} %)")).collect();
-    // Among busy machines, a few late pings may all end at one by chance.
+    // If several machines are busy, a few late pings may all involve the same machine by chance.
     let is_by_chance = busy.len() > 1 && bad.iter().all(|link| link.to.pings_late * 10 < link.to.pings);
-    let common = common.filter(|_| !is_by_chance);
+    let common = if is_by_chance { None } else { common };
+
     let mut finding = match common {
-        Some((node, name)) => of_common(documents, node, name, links.iter().any(|link| !link.touches(node))),
+        Some((node, name)) => blame_common_machine(documents, node, name, links.iter().any(|link| !link.touches(node))),
         None => Finding {
             cause: match pairs.len() {
                 1 => format!("Packets between {} and {} are lost or late.", first.from_name, first.to.name),
@@ -164,6 +181,7 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
             ..Finding::default()
         },
     };
+
     finding.evidence.extend(bad.iter().map(|Link { from_name, to, .. }| {
         format!("{from_name} to {}: {} of the last {} pings were late.", to.name, to.pings_late, to.pings)
     }));
@@ -172,17 +190,19 @@ pub(super) fn of_loss(documents: &Documents) -> Option<Lossy> {
         "Whether the network drops packets as well.".clone_into(&mut finding.unknown);
         "Look first at what uses those processors.".clone_into(&mut finding.to_do);
     }
-    Some(Lossy { finding, ends: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
+    Some(LossyLinks { finding, endpoints: pairs.into_iter().flat_map(<[u64; 2]>::from).collect() })
 }
 
-/// A process that waits for its processor also answers late. Its own timers distinguish that from a bad network.
-fn of_common(documents: &Documents, node: u64, name: &str, others_are_seen: bool) -> Finding {
+/// Explains why all bad links involve `node`. A process that is starved of CPU also responds late, so the delay of its
+/// own timers decides between overload and a bad network.
+fn blame_common_machine(documents: &Documents, node: u64, name: &str, has_other_links: bool) -> Finding {
     let mut finding = Finding {
         cause: format!("The network connection of {name} loses or delays packets."),
         evidence: vec![format!("Every bad link has {name} at one end.")],
         to_do: format!("Look at the cable, the network card and the switch port of {name}."),
         ..Finding::default()
     };
+
     match machine(documents, node).and_then(|machine| number(machine, "/process/late_percent")) {
         Some(late) if late >= LATE_PERCENT => {
             finding.cause =
@@ -192,7 +212,8 @@ fn of_common(documents: &Documents, node: u64, name: &str, others_are_seen: bool
         Some(_) => finding.evidence.push("Its own timers run on time, so it is not overloaded now.".to_owned()),
         None => finding.unknown = format!("Whether {name} is overloaded instead: it did not say."),
     }
-    if others_are_seen {
+
+    if has_other_links {
         finding.evidence.push("The links between the other machines are good.".to_owned());
     } else {
         finding.unknown += " How the links between the other machines are: none of them said.";
