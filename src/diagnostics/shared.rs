@@ -119,7 +119,7 @@ impl SharedState {
             meaning: kind.meaning().to_owned(),
             cost: kind.cost().to_owned(),
             pieces: pieces.iter().filter(|piece| piece.kind == kind).count(),
-            now: self.how_it_is_with(kind),
+            now: self.status_of(kind),
         };
         SharedView {
             node: self.cluster.who.node.0,
@@ -152,6 +152,7 @@ impl SharedState {
             | Id::Settings
             | Id::Invites
             | Id::Audit
+            | Id::App
             | Id::Tasks
             | Id::Documents
             | Id::Sources
@@ -165,7 +166,7 @@ impl SharedState {
     }
 
     /// The current state of one kind, as text.
-    fn how_it_is_with(&self, kind: Kind) -> String {
+    fn status_of(&self, kind: Kind) -> String {
         match kind {
             Kind::Consensus => self.consensus_now(),
             Kind::Quorum => {

@@ -2,12 +2,13 @@
 //! without it. The API and the command line show it. Sizes are counted from the state field by field, so none can be
 //! forgotten.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_proto::control::State;
 use ringfort_proto::control::stored::Sections;
-use ringfort_proto::site::Site;
 
 mod pieces;
 
@@ -15,6 +16,9 @@ mod pieces;
 mod tests;
 
 pub use pieces::PIECES;
+
+/// `layout_commit` and `pause`.
+const ALWAYS_STORED_SETTINGS: u64 = 2;
 
 /// How a piece of state is kept consistent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -47,19 +51,10 @@ impl Kind {
     #[must_use]
     pub fn meaning(self) -> &'static str {
         match self {
-            Self::Consensus => {
-                "A small group of nodes votes on every change, one after the other; all nodes keep a copy and read that \
-                 without asking. For the little that must be the same everywhere."
-            }
-            Self::Quorum => {
-                "There is no leader: the owners of a key are asked at the same time, and enough answers are an answer. For \
-                 all that customers store."
-            }
-            Self::Gossip => {
-                "Nodes tell each other what they see; a word may be late or lost. Only hints travel so, never who owns \
-                 what."
-            }
-            Self::Local => "Only this node has it, and nobody waits for it. Nearly everything should be like this.",
+            Self::Consensus => "The control group orders every change. Each node reads its own copy.",
+            Self::Quorum => "A request goes to all owners of a key, and succeeds once a quorum has responded.",
+            Self::Gossip => "Nodes exchange observations, which may be late or lost. Ownership never depends on them.",
+            Self::Local => "Only this node has it, and no other node waits for it.",
         }
     }
 
@@ -94,6 +89,7 @@ pub enum Id {
     Settings,
     Invites,
     Audit,
+    App,
     Tasks,
     Documents,
     Sources,
@@ -162,47 +158,91 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         layout,
         staged,
         next_plan,
-        layout_commit,
         gone,
         invites,
         next_invite,
         partings,
-        pause,
-        update,
         tasks,
         sections,
+        // Counted as settings below.
+        layout_commit: _,
+        pause: _,
+        update: _,
     } = state;
-    let of_tasks = if tasks.is_used() { bytes(tasks) } else { 0 };
-    let Sections { documents, sources, sinks, fleets, site, .. } = sections;
-    let of_documents = if documents.is_used() { bytes(documents) } else { 0 };
-    let of_sources = if sources.is_empty() { 0 } else { bytes(sources) };
-    let of_sinks = if sinks.last_id == 0 { 0 } else { bytes(sinks) };
-    let of_fleets = if fleets.is_empty() { 0 } else { bytes(fleets) };
-    let of_site = if **site == Site::default() { 0 } else { bytes(site) };
-    // Which of these parts are stored depends on the others.
-    let end = State { update: update.clone(), tasks: tasks.clone(), sections: sections.clone(), ..State::default() };
-    let of_features = of_tasks + of_documents + of_sources + of_sinks + of_fleets + of_site;
-    let of_updates = bytes(&end) - bytes(&State::default()) - of_features;
-    let held = |entries: usize, bytes: u64| Held { entries: entries as u64, bytes };
-    vec![
-        (Id::Identity, held(usize::from(birth.is_some()), bytes(&(birth, generation)))),
-        (Id::Buckets, held(buckets.len(), bytes(&(buckets, next_bucket)))),
-        (Id::Tokens, held(tokens.len(), bytes(&(tokens, tokens_by_hash, next_token)))),
-        (Id::Users, held(users.len(), bytes(users))),
-        (Id::Sessions, held(sessions.len(), bytes(sessions))),
-        (Id::Members, held(members.len(), bytes(&(members, next_node, partings)))),
-        (Id::Layout, held(layout.assignments().count(), bytes(&(layout, gone)))),
-        (Id::Plan, held(usize::from(staged.is_some()), bytes(&(staged, next_plan)))),
-        (Id::Settings, held(2, bytes(&(layout_commit, pause)) + of_updates)),
-        (Id::Invites, held(invites.len(), bytes(&(invites, next_invite)))),
-        (Id::Audit, held(audit.entries().count() + access_audit.entries().count(), bytes(&(audit, access_audit)))),
-        (Id::Tasks, held(tasks.all.len(), of_tasks)),
-        (Id::Documents, held(documents.all.len(), of_documents)),
-        (Id::Sources, held(sources.len(), of_sources)),
-        (Id::Sinks, held(sinks.by_name.len(), of_sinks)),
-        (Id::Fleets, held(fleets.len(), of_fleets)),
-        (Id::Site, held(usize::from(state.site_link().is_some()), of_site)),
-    ]
+    let audit_bytes = bytes(&(audit, access_audit)) + bytes_if_used(&[audit.records(), access_audit.records()]);
+
+    let counted = [
+        (Id::Identity, usize::from(birth.is_some()), bytes(&(birth, generation))),
+        (Id::Buckets, buckets.len(), bytes(&(buckets, next_bucket))),
+        (Id::Tokens, tokens.len(), bytes(&(tokens, tokens_by_hash, next_token))),
+        (Id::Users, users.len(), bytes(users)),
+        (Id::Sessions, sessions.len(), bytes(sessions)),
+        (Id::Members, members.len(), bytes(&(members, next_node, partings))),
+        (Id::Layout, layout.assignments().count(), bytes(&(layout, gone))),
+        (Id::Plan, usize::from(staged.is_some()), bytes(&(staged, next_plan))),
+        (Id::Invites, invites.len(), bytes(&(invites, next_invite))),
+        (Id::Audit, audit.entries().count() + access_audit.entries().count(), audit_bytes),
+        (Id::Tasks, tasks.all.len(), bytes_if_used(tasks) + bytes_if_used(&tasks.lives)),
+        // These are stored only in sections.
+        (Id::App, sections.app.versions.len(), 0),
+        (Id::Documents, sections.documents.all.len(), 0),
+        (Id::Sources, sections.sources.len(), 0),
+        (Id::Sinks, sections.sinks.by_name.len(), 0),
+        (Id::Fleets, sections.fleets.len(), 0),
+        (Id::Site, usize::from(state.site_link().is_some()), 0),
+    ];
+    let in_sections = section_bytes(sections);
+    let mut pieces = Vec::from(counted.map(|(id, entries, bytes)| {
+        (id, Held { entries: entries as u64, bytes: bytes + in_sections.get(&id).unwrap_or(&0) })
+    }));
+
+    // The settings take the remainder, which includes the tags and lengths of the sections.
+    let remainder = bytes(state).saturating_sub(pieces.iter().map(|(_, held)| held.bytes).sum());
+    let entries = ALWAYS_STORED_SETTINGS + sections.settings.len() as u64;
+    pieces.push((Id::Settings, Held { entries, bytes: remainder }));
+    pieces
+}
+
+/// The bytes of the optional sections, by the piece that they belong to.
+fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
+    let Sections {
+        documents,
+        sources,
+        sinks,
+        site,
+        fences,
+        schemas,
+        removed_tokens,
+        fleets,
+        fleet_volumes,
+        app,
+        sink_authorizations,
+        trust,
+        app_site,
+        stamp_floors,
+        // Counted as settings.
+        format: _,
+        settings: _,
+        restored_ms: _,
+        first_bucket_of_level_two: _,
+    } = sections;
+
+    BTreeMap::from([
+        (Id::Buckets, bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors)),
+        (Id::Tokens, bytes_if_used(removed_tokens)),
+        (Id::Members, bytes_if_used(trust)),
+        (Id::App, bytes_if_used(app) + bytes_if_used(app_site)),
+        (Id::Documents, bytes_if_used(documents)),
+        (Id::Sources, bytes_if_used(sources)),
+        (Id::Sinks, bytes_if_used(sinks) + bytes_if_used(sink_authorizations)),
+        (Id::Fleets, bytes_if_used(fleets) + bytes_if_used(fleet_volumes)),
+        (Id::Site, bytes_if_used(site) + bytes_if_used(&site.without_ttl)),
+    ])
+}
+
+/// A part that has its default value is not stored.
+fn bytes_if_used<T: Serialize + Default + PartialEq>(part: &T) -> u64 {
+    if *part == T::default() { 0 } else { bytes(part) }
 }
 
 /// The serialized size, computed without serializing.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Id, Kind, PIECES, held};
+use ringfort_base::id::NodeId;
 use ringfort_proto::control::{State, User};
 
 #[test]
@@ -37,4 +38,17 @@ fn all_pieces_together_weigh_what_the_whole_state_does() {
     assert_eq!(parts.iter().map(|(_, held)| held.bytes).sum::<u64>(), whole);
     let users = parts.iter().find(|(id, _)| *id == Id::Users).unwrap().1;
     assert_eq!((users.entries, users.bytes), (1, 9));
+}
+
+#[test]
+fn pins_and_the_app_do_not_count_as_settings() {
+    let mut state = State::default();
+    state.sections.trust.pins.insert(NodeId(1), vec![0; 1000]);
+    state.sections.app.revision = 1;
+    state.sections.app.paused.insert("j".repeat(2000));
+
+    let bytes_of = |wanted| held(&state).into_iter().find(|(id, _)| *id == wanted).unwrap().1.bytes;
+    assert!((1000..1100).contains(&bytes_of(Id::Members)));
+    assert!((2000..2100).contains(&bytes_of(Id::App)));
+    assert!(bytes_of(Id::Settings) < 100);
 }

@@ -211,7 +211,8 @@ impl Log {
     }
 
     /// The entries' records by sequence number. The control state stores them in a section of its own.
-    pub(crate) fn records(&self) -> BTreeMap<u64, &AuditRecord> {
+    #[must_use]
+    pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
         self.entries().filter(|entry| !entry.is_legacy).map(|entry| (entry.seq, &entry.record)).collect()
     }
 
