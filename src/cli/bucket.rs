@@ -115,8 +115,8 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
 }
 
 fn show(buckets: Vec<BucketView>) {
-    print_fields(buckets.iter().collect(), &["NAME", "KIND", "N", "R", "W", "TTL", "CLASS"], |it| {
-        (&it.name, &it.kind, it.n, it.r, it.w, it.ttl.as_deref().map(shortened), it.class)
+    print_fields(buckets.iter().collect(), &["NAME", "KIND", "N", "R", "W", "TTL"], |it| {
+        (&it.name, &it.kind, it.n, it.r, it.w, it.ttl.as_deref().map(shortened))
     });
     for bucket in buckets.iter().filter(|it| !it.partition_by.is_key()) {
         output::line(format_args!("{} is partitioned by prefix", bucket.name));

@@ -7,7 +7,7 @@ use ringfort_base::units;
 use ringfort_diagnostics::skew::Largest;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
-use ringfort_proto::kv::bucket::{Class, PartitionBy};
+use ringfort_proto::kv::bucket::PartitionBy;
 use ringfort_runtime::control::buckets::BucketOptions;
 use serde::Deserialize;
 use serde_json::json;
@@ -23,7 +23,7 @@ use ringfort_http::host;
 use ringfort_node::Node;
 use ringfort_proto::kv::bucket::Kind;
 
-const FIELDS: Names = Names { texts: &["ttl", "class"], numbers: &["n", "r", "w"] };
+const FIELDS: Names = Names { texts: &["ttl"], numbers: &["n", "r", "w"] };
 /// Bytes of a form: a name, or a few numbers.
 const FORM_BYTES_MAX: usize = 4 * 1024;
 
@@ -88,8 +88,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
     let view = node.control.bucket_here(bucket)?;
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
-    let stored =
-        json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl, "class": definition.class });
+    let stored = json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });
     let fields = said.wrong_change.as_ref().map_or_else(|| FIELDS.stored(&stored), |(_, form)| FIELDS.typed(form));
     let template = About {
         page: Page::new(node, visit, Section::Data, bucket),
@@ -120,7 +119,6 @@ struct Change {
     r: Option<u8>,
     w: Option<u8>,
     ttl: Option<String>,
-    class: Option<Class>,
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
@@ -130,9 +128,9 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
     // A change must not create a bucket that somebody has just removed.
     node.control.bucket_view(&bucket).await?;
     let changed = async {
-        let Change { n, r, w, ttl, class } = FIELDS.document(&form)?;
+        let Change { n, r, w, ttl } = FIELDS.document(&form)?;
         let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);
-        let options = BucketOptions { n, r, w, ttl_ms, class, ..BucketOptions::default() };
+        let options = BucketOptions { n, r, w, ttl_ms, ..BucketOptions::default() };
         Ok::<_, Problem>(node.control.put_bucket(&visit.caller, &bucket, options).await?)
     };
     match changed.await {

@@ -1,7 +1,7 @@
 //! A bucket's definition in plain words: what an ack means, what a read may miss, what becomes of two writers at once.
 
 use ringfort_base::units;
-use ringfort_proto::kv::bucket::{Class, Definition, Kind};
+use ringfort_proto::kv::bucket::{Definition, Kind};
 
 /// What a definition promises, a sentence for each question.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,16 +90,6 @@ pub fn kind_words(kind: Kind) -> &'static str {
         Kind::File => "the later file stays",
         Kind::Queue => "jobs wait for a worker",
         Kind::Map => "their fields merge",
-    }
-}
-
-/// As in commands and documents.
-#[must_use]
-pub fn class(class: Class) -> &'static str {
-    match class {
-        Class::Losable => "losable",
-        Class::Normal => "normal",
-        Class::Critical => "critical",
     }
 }
 

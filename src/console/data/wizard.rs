@@ -94,10 +94,10 @@ impl Answers {
 
     /// The compromise. N and W by what may be lost, R by whether a read may miss an ack, the kind by who else writes.
     fn definition(&self, ttl_ms: Option<u64>) -> Definition {
-        let (n, w, class) = match self.loss.as_str() {
-            "yes" => (3, 1, Class::Losable),
-            "never" => (5, 3, Class::Critical),
-            _ => (3, 2, Class::Normal),
+        let (n, w) = match self.loss.as_str() {
+            "yes" => (3, 1),
+            "never" => (5, 3),
+            _ => (3, 2),
         };
         let kind = self.kind();
         let majority = n / 2 + 1;
@@ -106,7 +106,7 @@ impl Answers {
             "yes" => (1, w),
             _ => (n - w + 1, w),
         };
-        Definition { kind, n, r, w, ttl_ms, class }
+        Definition { kind, n, r, w, ttl_ms, class: Class::Normal }
     }
 }
 
@@ -125,14 +125,14 @@ pub async fn make(State(node): State<Node>, visit: Visit, request: Request) -> A
     let Some(outcome) = &wizard.outcome else {
         return page::render_as(StatusCode::UNPROCESSABLE_ENTITY, &wizard);
     };
-    let Definition { kind, n, r, w, ttl_ms, class } = outcome.definition;
+    let Definition { kind, n, r, w, ttl_ms, .. } = outcome.definition;
     let options = BucketOptions {
         kind: Some(kind),
         n: Some(n),
         r: Some(r),
         w: Some(w),
         ttl_ms: Some(ttl_ms),
-        class: Some(class),
+        class: None,
         strong_fields: Some(wizard.answers.strong_fields()),
         partition_by: Some(wizard.answers.partition_by),
     };
@@ -182,15 +182,13 @@ fn judge(node: &Node, visit: &Visit, answers: Answers) -> Wizard {
 fn outcome(answers: &Answers, ttl_ms: Option<u64>) -> Outcome {
     let definition = answers.definition(ttl_ms);
     let kind = definition.kind.name();
-    let class = promise::class(definition.class);
     let Definition { n, r, w, .. } = definition;
     let ttl = if answers.ttl.is_empty() { String::new() } else { format!(" --ttl {}", answers.ttl) };
     let name = &answers.name;
     let quorums = if definition.kind.is_strong() { String::new() } else { format!(" --r {r} --w {w}") };
     let fields: String = answers.strong_fields().iter().flat_map(|field| [" --field ", field, "=strong"]).collect();
     let by = if answers.partition_by.is_key() { "" } else { " --partition-by prefix" };
-    let command =
-        format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums} --class {class}{ttl}{fields}{by}");
+    let command = format!("ringfort bucket create {name} --kind {kind} --n {n}{quorums}{ttl}{fields}{by}");
     Outcome { promise: promise::of(&definition), definition, command }
 }
 

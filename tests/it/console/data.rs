@@ -91,7 +91,7 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
     ] {
         assert!(shown.contains(said), "{said}: {shown}");
     }
-    assert!(shown.contains("ringfort bucket create meters --kind lww --n 3 --r 1 --w 1 --class losable --ttl 30d"));
+    assert!(shown.contains("ringfort bucket create meters --kind lww --n 3 --r 1 --w 1 --ttl 30d"));
     assert_eq!(get(&client, "/v1/buckets/meters").await.status, 404, "nothing is made by looking");
 
     let made = landed(&client, Form::find(&shown, "/data/new", 1).send(&client).await).await;
@@ -100,7 +100,7 @@ async fn the_wizard_says_the_compromise_before_it_makes_anything() {
     for (field, value) in [("kind", json!("lww")), ("n", json!(3)), ("r", json!(1)), ("w", json!(1))] {
         assert_eq!(definition[field], value);
     }
-    assert_eq!((&definition["class"], &definition["ttl"]), (&json!("losable"), &json!("2592000000ms")));
+    assert_eq!((&definition["class"], &definition["ttl"]), (&json!("normal"), &json!("2592000000ms")));
 
     let strong = page(&client, "/data/new?name=money&loss=never&stale=no&writers=others&ttl=").await;
     assert!(strong.contains("always sees the newest confirmed write") && strong.contains("both values are kept"));
@@ -139,7 +139,7 @@ async fn the_wizard_makes_strong_buckets_and_registers_and_the_editor_writes_str
             "{refused}"
         );
         let shown = page(&client, &asked).await;
-        assert!(shown.contains(&format!("create {kind} --kind {kind} --n 3 --class losable<")), "{shown}");
+        assert!(shown.contains(&format!("create {kind} --kind {kind} --n 3<")), "{shown}");
         landed(&client, Form::find(&shown, "/data/new", 1).send(&client).await).await;
         let made = get(&client, &format!("/v1/buckets/{kind}")).await.json();
         assert_eq!((&made["kind"], &made["r"], &made["w"]), (&json!(kind), &json!(2), &json!(2)));
