@@ -227,7 +227,8 @@ impl<R: BufRead> Table<R> {
             }
 
             self.from.consume(used);
-            if self.fields.text.len() > IMPORT_ROW_BYTES_MAX {
+            // Separators count too, because each takes memory.
+            if self.fields.text.len() + self.fields.len() > IMPORT_ROW_BYTES_MAX {
                 is_too_long = true;
                 self.fields.clear();
             }
@@ -291,5 +292,19 @@ pub fn shown(separator: u8) -> String {
     match separator {
         b'\t' => "tab".to_owned(),
         other => format!("`{}`", char::from(other)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn separators_count_towards_the_size_limit_of_a_row() {
+        let text = format!("a{}\nb,c\n", ",".repeat(IMPORT_ROW_BYTES_MAX));
+        let mut table = Table::new(text.as_bytes(), b',', 1);
+
+        assert_eq!(table.next_row().unwrap(), Some(Row { line: 1, is_too_long: true }));
+        assert_eq!(table.next_row().unwrap(), Some(Row { line: 2, is_too_long: false }));
     }
 }
