@@ -58,6 +58,7 @@ impl Reloader {
         if let Some(server_cert) =
             reloader.certificate_for(config).or_else(|reason| reloader.fallback_certificate(reason))?
         {
+            reloader.chain.clone_from(&server_cert.certified.cert);
             reloader.tls =
                 Some(Tls::new(server_cert.certified, config.tls_record_bytes()).map_err(|error| error.to_string())?);
             reloader.certificate = Some(server_cert.view);
@@ -236,8 +237,9 @@ impl Reloader {
             return Ok(false);
         }
 
-        self.chain.clone_from(&server_cert.certified.cert);
+        let chain = server_cert.certified.cert.clone();
         tls.show(server_cert.certified).map_err(|error| error.to_string())?;
+        self.chain = chain;
         self.certificate = Some(server_cert.view);
         Ok(true)
     }

@@ -38,6 +38,8 @@ async fn mbed_tls_connects_by_address_and_gets_records_of_the_configured_size() 
         assert_eq!(records.iter().max(), Some(&2048));
     };
     read();
+    assert!(!node.log().contains("certificate was renewed"));
+
     // The limit outlives a new certificate.
     std::fs::write(data.join("ringfort.toml"), "names = 'store.example'").unwrap();
     assert_eq!(call(&node.owner(), "POST", "/v1/config/reload", &[], "").await.json()["certificate_changed"], true);
