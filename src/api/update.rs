@@ -65,7 +65,7 @@ pub async fn apply(
     request: Request,
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
-    let waits = parameter::parse(&parts.uri, APPLY_PARAMETERS)?.text("wait")?.is_some_and(|wait| wait != "false");
+    let waits = is_set(parameter::parse(&parts.uri, APPLY_PARAMETERS)?.text("wait")?);
     let offered = node.updates.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
@@ -78,8 +78,7 @@ pub async fn order(
 ) -> Result<Json<UpdateView>, Problem> {
     let name = ACTION_PARAM.of(&uri)?;
     if name == "fetch" {
-        let pre_releases =
-            parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?.is_some_and(|value| value != "false");
+        let pre_releases = is_set(parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?);
         let channel = if pre_releases { Channel::PreReleases } else { Channel::Stable };
         let offered = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
@@ -89,6 +88,11 @@ pub async fn order(
         "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
     let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
     Ok(Json(node.updates.order(&caller, order).await?))
+}
+
+/// Unlike other flags, these accept any value, such as `1` or none, because released versions did.
+fn is_set(flag: Option<&str>) -> bool {
+    flag.is_some_and(|value| !["false", "0", "no", "off"].iter().any(|unset| value.eq_ignore_ascii_case(unset)))
 }
 
 const APPLY_PARAMETERS: &[Parameter] =
@@ -101,4 +105,15 @@ fn describe_release() -> Described {
         (422, "The body is not a release that this machine accepts", Content::Problem),
     ];
     describe::plain(&responses).taking(APPLY_PARAMETERS).body("application/gzip", describe::BYTES, json!(""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_set;
+
+    #[test]
+    fn the_usual_spellings_of_false_do_not_set_a_flag() {
+        assert_eq!([None, Some("false"), Some("False"), Some("0")].map(is_set), [false; 4]);
+        assert_eq!([Some("true"), Some("1"), Some("")].map(is_set), [true; 3]);
+    }
 }
