@@ -247,8 +247,8 @@ pub async fn batch(
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why))?;
 
     let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
-    let left = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
-    let budget = Mutex::new(ResponseBudget { left, share_usage });
+    let limit = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+    let budget = Mutex::new(ResponseBudget { limit, left: limit, share_usage });
     let reads = Semaphore::new(if caller.share.is_some() { DEVICE_READS_MAX } else { ops.len() });
 
     let results = join_all(ops.iter().map(|op| run_operation(&node, &caller, op, &reads, &budget))).await;
@@ -352,6 +352,7 @@ const DEVICE_READS_MAX: usize = 8;
 
 /// Limits the bytes of values in one response, and charges them to the caller's share if it has one.
 struct ResponseBudget {
+    limit: usize,
     left: usize,
     share_usage: Option<Part>,
 }
@@ -360,7 +361,7 @@ impl ResponseBudget {
     fn take(&mut self, bytes: usize) -> Result<(), Problem> {
         let left = self.left.checked_sub(bytes).ok_or_else(|| {
             let detail =
-                format!("the values of one answer have {RESPONSE_BYTES_MAX} bytes at most; ask for this one apart");
+                format!("the values of one response have {} bytes at most; read this one separately", self.limit);
             Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "answer_too_large", detail)
         })?;
         if let Some(usage) = &mut self.share_usage {
@@ -461,5 +462,12 @@ mod tests {
         says(&document(BATCH_OPS_MAX, r#"{"op":"get"}"#), 422, "bad_document", "missing field `bucket`");
         says(&document(BATCH_OPS_MAX + 1, r#"{"op":"#), 400, "bad_json", "line 1 column ");
         says(&document(BATCH_OPS_MAX + 1, "{}"), 422, "too_many_operations", "1001 operations; 1000 are possible");
+    }
+
+    #[test]
+    fn an_oversized_response_names_the_limit_of_its_caller() {
+        let mut budget = super::ResponseBudget { limit: 4711, left: 4711, share_usage: None };
+
+        assert!(format!("{:?}", budget.take(4712).unwrap_err()).contains("4711"));
     }
 }
