@@ -150,6 +150,9 @@ impl EventWatcher {
     }
 
     fn snapshot(&self) -> ClusterSnapshot {
+        // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
+        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
+
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
@@ -167,8 +170,6 @@ impl EventWatcher {
         };
 
         let message::Status { leader, term, .. } = self.control.group.status();
-        // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
-        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
         ClusterSnapshot {
             members: state.members.iter().map(member).collect(),
             layout: layout_snapshot(&state),
