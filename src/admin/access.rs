@@ -150,7 +150,7 @@ impl Access {
         let found = by_number.or_else(by_name);
         let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
         let what = format!("removes token {id}, `{}`", token.name);
-        self.control.order_in_words(caller, what, Command::RemoveToken { id: *id }).await?;
+        self.control.order_with_text(caller, what, Command::RemoveToken { id: *id }).await?;
         Invites::new(&self.control.group).remove_revoked(caller).await;
         Ok(())
     }

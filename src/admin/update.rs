@@ -150,7 +150,7 @@ impl Updates {
             }
             // In release 0.2.0 only `rollback` cancels.
             (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
-                control.note(caller, preview.record(AuditAction::CancelRelease), preview.cancelled_in_words()).await?;
+                control.note(caller, preview.record(AuditAction::CancelRelease), preview.cancellation_text()).await?;
                 return Ok(self.view());
             }
             (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),

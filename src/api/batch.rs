@@ -244,7 +244,7 @@ pub async fn batch(
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
     let ops = batch.ops.within_limit()?;
-    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::shut_out(&node, why))?;
+    fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::device_refusal(&node, why))?;
 
     let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
     let limit = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };

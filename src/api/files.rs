@@ -97,7 +97,7 @@ pub struct FileList {
 
 impl FileView {
     fn of(file: &FileRef, version: Version) -> Self {
-        let (key, key_b64) = lists::spelled(file.key().as_bytes().to_vec());
+        let (key, key_b64) = lists::text_or_base64(file.key().as_bytes().to_vec());
         Self {
             key,
             key_b64,
@@ -141,7 +141,7 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
 
 /// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230 and 1864. A digest
 /// header without a supported algorithm is rejected.
-pub(crate) fn named_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
+pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     let bad_digest = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
     let mut sha256 = Vec::new();
     if let Some(hex) = parameter::parse(uri, &[SHA256])?.text("sha256")? {
@@ -204,7 +204,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
         content_type: content_type.unwrap_or_else(|| "application/octet-stream".to_owned()),
         size: body::announced(headers),
         precondition: precondition(headers)?,
-        ..named_digests(uri, headers)?
+        ..expected_digests(uri, headers)?
     })
 }
 
@@ -249,7 +249,7 @@ async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChang
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
     {
-        node.control.note_by_hand(caller, change, &bucket, &key).await;
+        node.control.audit_manual_change(caller, change, &bucket, &key).await;
     }
 }
 
@@ -270,7 +270,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let bucket = bucket_of(&node, &BUCKET_PARAM.of(&uri)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
 
-    let (next, next_b64) = page.next.map(lists::spelled).unwrap_or_default();
+    let (next, next_b64) = page.next.map(lists::text_or_base64).unwrap_or_default();
     let remark = Remark::empty_if(page.files.is_empty());
     let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
     Ok((remark, Json(FileList { files, next, next_b64 })))

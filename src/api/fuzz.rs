@@ -17,7 +17,7 @@ pub fn read_request(uri: &Uri, headers: &HeaderMap) {
     let _known = etag::is_known(headers, b"\"\"");
     let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
     let _condition = crate::files::precondition(headers);
-    let _digest = crate::files::named_digests(uri, headers);
+    let _digest = crate::files::expected_digests(uri, headers);
     if let Ok(content_type) = content_type(headers) {
         let _served = (is_executable(&content_type), header_value(&content_type));
     }

@@ -78,7 +78,7 @@ pub struct ListRow {
 }
 
 /// Returns `(text, None)` if the bytes are UTF-8, and otherwise `(None, base64)`.
-pub(crate) fn spelled(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
+pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>) {
     String::from_utf8(bytes)
         .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
 }
@@ -90,7 +90,7 @@ fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64
         (only, _) => (only, Vec::new()),
     };
 
-    let (key, key_b64) = spelled(key);
+    let (key, key_b64) = text_or_base64(key);
     let etag = object.map(|it| it.etag(now_ms));
     let expires_ms = object.and_then(|it| it.live(now_ms).filter_map(|sibling| sibling.expires_ms).min());
     let expires_in_ms = expires_ms.map(|at_ms| at_ms.saturating_sub(now_ms));
@@ -108,7 +108,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
         (found, (next, None))
     } else {
         let mut found = by_key(&node, &bucket, &query).await?;
-        let next = found.next.take().map(spelled).unwrap_or_default();
+        let next = found.next.take().map(text_or_base64).unwrap_or_default();
         (found, next)
     };
 

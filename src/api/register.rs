@@ -265,7 +265,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, P
     let (range, limit) = kv::range(&query)?;
     let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
     let (ids, next) = node.registers.list(&BUCKET_PARAM.of(&uri)?, filter).await?;
-    let (next, next_b64) = next.map(lists::spelled).unwrap_or_default();
+    let (next, next_b64) = next.map(lists::text_or_base64).unwrap_or_default();
     Ok(Json(RegisterIds { ids, next, next_b64 }))
 }
 

@@ -22,7 +22,7 @@ use ringfort_base::message::without_outcome;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppQuestion, Rollback, export_of};
+use ringfort_proto::app::{AppCommand, AppRequest, Rollback, export_of};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
@@ -305,7 +305,7 @@ impl Deployments {
     /// package when it is back.
     async fn stage(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         self.host.packages.put(caller, package).await?;
-        let request = Question::App(AppQuestion::Stage(package.id));
+        let request = Question::App(AppRequest::Stage(package.id));
         let (responses, _) = self.cluster.ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) }).await;
         responses.into_iter().collect::<Result<_, _>>().map_err(unsuitable)
     }

@@ -29,7 +29,7 @@ use ringfort_engine::wire::CALL_TIMEOUT;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppCommand, AppQuestion, PackageId, Rollback, Switch};
+use ringfort_proto::app::{App, AppCommand, AppRequest, PackageId, Rollback, Switch};
 use ringfort_proto::control::Command;
 use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
@@ -344,7 +344,7 @@ impl Host {
             if state.current_app()?.at_ms.abs_diff(at_ms) < HEAD_START_MS {
                 return Ok(());
             }
-            let request = Question::App(AppQuestion::Tally { revision });
+            let request = Question::App(AppRequest::Tally { revision });
             let (all, _) = self.cluster.ask_all(request, TICK, async { Tallies::default() }).await;
             for others in &all {
                 tallies.iter_mut().zip(others).for_each(|(own, other)| own.add_senders_of(other));

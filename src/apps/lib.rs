@@ -32,7 +32,7 @@ fn unsuitable(why: impl std::fmt::Display) -> NodeError {
 
 /// Fuzzing entry point: parses `text` as a stack trace, an error message and headers, all of which the app's code
 /// controls.
-pub fn read_text_of_engine(text: &str) {
+pub fn fuzz_engine_output(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let map = first.starts_with('{').then(|| first.into());
     if let Ok(source) = source::Source::new("app.js", text.into(), map) {

@@ -25,7 +25,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PackageId;
-use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::call::{Called, ObjectCall, ObjectError, ObjectResponse};
 use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
@@ -174,7 +174,7 @@ impl Objects {
         // A job may be allowed to add to the object's undelivered puts. A forwarded call does not carry the job, so
         // retry on this node.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
-            && Box::pin(self.job_queues.may_hold_up_puts(&job)).await.map_err(unavailable)?
+            && Box::pin(self.job_queues.may_block_puts(&job)).await.map_err(unavailable)?
         {
             answer = self.run_here(key, call, Some(job)).await;
         }
@@ -235,7 +235,7 @@ impl Objects {
         Ok(ResolvedObject { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
     }
 
-    async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectAnswer {
+    async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
         let me = self.cluster.who.node;
         let mut nodes = self.keys.strong().live_owners(key);
         if !nodes.contains(&me) {
@@ -268,7 +268,7 @@ impl Objects {
             || self.control.state().sections.app.current().map(|it| it.package) != package
     }
 
-    async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectAnswer {
+    async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectResponse {
         let request = Request::Call(self.host.current.borrow().revision, Box::new(call.clone()));
         let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
         let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
@@ -308,7 +308,12 @@ impl Objects {
     }
 
     /// Runs a call on this node. The turn gets its own task, because it continues after it has sent the response.
-    async fn run_here(self: &Arc<Self>, key: IndexKey, call: Arc<ObjectCall>, job: Option<RunningJob>) -> ObjectAnswer {
+    async fn run_here(
+        self: &Arc<Self>,
+        key: IndexKey,
+        call: Arc<ObjectCall>,
+        job: Option<RunningJob>,
+    ) -> ObjectResponse {
         let queue = match self.queues.lock().entry(key.clone()).or_default() {
             queue if Arc::strong_count(queue) > WAITING_MAX => return Err(busy()),
             queue => Arc::clone(queue),

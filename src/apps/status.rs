@@ -16,7 +16,7 @@ use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppQuestion, Deployed, Server, TRIAL_MS};
+use ringfort_proto::app::{App, AppRequest, Deployed, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
@@ -114,24 +114,23 @@ impl Host {
 
         let cluster = &self.cluster;
         let own = async { self.shared.log.page(cluster.who.node.0, &cluster.who.name, &after) };
-        let (pages, unanswered) =
-            cluster.ask_all(Question::App(AppQuestion::Log(after.clone())), ASK_WITHIN, own).await;
+        let (pages, unanswered) = cluster.ask_all(Question::App(AppRequest::Log(after.clone())), ASK_WITHIN, own).await;
         LogView::merge(after, pages, unanswered)
     }
 
-    pub async fn answer(&self, request: AppQuestion) -> DiagnosisResponse {
+    pub async fn answer(&self, request: AppRequest) -> DiagnosisResponse {
         let who = &self.cluster.who;
         match request {
-            AppQuestion::Status { revision } => answer(&self.machine_at(revision).await),
-            AppQuestion::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
-            AppQuestion::Tally { revision } => {
+            AppRequest::Status { revision } => answer(&self.machine_at(revision).await),
+            AppRequest::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
+            AppRequest::Tally { revision } => {
                 let current = self.current.borrow().clone();
                 let version =
                     if current.revision == revision && current.problem.is_none() { current.version } else { None };
                 answer(&version.map(|version| version.record.lock().total).unwrap_or_default())
             }
-            AppQuestion::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
-            AppQuestion::Stage(id) => {
+            AppRequest::Failure { class, id } => answer(&self.objects.last_failure(&class, &id)),
+            AppRequest::Stage(id) => {
                 let staged = async {
                     crate::host::try_loading(&self.packages.open_stored(id).await.map_err(without_outcome)?).await
                 };
@@ -143,7 +142,7 @@ impl Host {
     /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in `state`.
     pub(crate) async fn machines(&self, state: &State) -> (Vec<AppMachine>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
-        let request = Question::App(AppQuestion::Status { revision });
+        let request = Question::App(AppRequest::Status { revision });
         self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.machine_at(revision)).await
     }
 

@@ -150,7 +150,7 @@ impl Claim {
         let Self { backups, caller, .. } = self;
         for name in &self.leftovers {
             self.check(Some(name)).await?;
-            if backups.control.bucket_here(name).is_ok() {
+            if backups.control.local_bucket(name).is_ok() {
                 backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
             }
         }

@@ -424,7 +424,7 @@ impl Restore {
             if head.left_out {
                 report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
             } else if !claim.includes(&name) {
-                if self.backups.control.bucket_here(&name).is_ok() {
+                if self.backups.control.local_bucket(&name).is_ok() {
                     report.kept.push(format!("bucket {name}"));
                 }
             } else if options.without.contains(&name) {

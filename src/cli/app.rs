@@ -291,7 +291,7 @@ fn print_work(status: &AppStatus) {
 }
 
 /// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an entry.
-pub(crate) fn line_in_words(Line { at, machine, version, level, text }: &Line) -> String {
+pub(crate) fn format_log_line(Line { at, machine, version, level, text }: &Line) -> String {
     format!("{at} {machine} {version} {level}: {}", text.replace('\n', "\n  "))
 }
 
@@ -304,7 +304,7 @@ async fn logs(client: &Client, follow: bool, as_json: bool) -> Done {
         }
         page.lines
             .iter()
-            .for_each(|line| output::line(if as_json { json!(line).to_string() } else { line_in_words(line) }));
+            .for_each(|line| output::line(if as_json { json!(line).to_string() } else { format_log_line(line) }));
 
         if !follow {
             return Ok(());

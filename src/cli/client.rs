@@ -271,7 +271,7 @@ impl Answer {
 
     /// The next piece of the body; `None` at its end.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
-        self.0.strict_piece().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
+        self.0.strict_chunk().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
     /// The whole body of a success.

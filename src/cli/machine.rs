@@ -64,7 +64,7 @@ pub async fn restart(client: &Client, machine: &str) -> Done {
     let ordered = time::mono();
     client.ask(Method::POST, &format!("{path}/restart")).await?;
     output::note(format_args!("{machine} restarts ..."));
-    tokio::time::sleep(restart::APART).await;
+    tokio::time::sleep(restart::RESTART_GAP_MIN).await;
     while ordered.elapsed() < BACK_WITHIN {
         if is_back(client, &path, ordered.elapsed()).await == Some(true) {
             output::note(format_args!("{machine} serves again"));

@@ -50,7 +50,7 @@ impl<'g> Invites<'g> {
 
         let view = |(id, invite): (&u64, &Invite)| {
             let maker = Maker::of_invite(&state, invite)?;
-            maker.still_backs(&state, invite.made_ms, now_ms).then(|| InviteView {
+            maker.still_authorizes(&state, invite.made_ms, now_ms).then(|| InviteView {
                 id: *id,
                 by: maker.name,
                 via: maker.via,

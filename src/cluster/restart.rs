@@ -24,7 +24,7 @@ use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
 
 /// The minimum time between restarts of different machines, long enough for the peers to notice that one is stopping.
-pub const APART: Duration = Duration::from_secs(5);
+pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
 /// The timeout of a restart request. The target validates its configuration before it responds.
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping leader waits for each peer in [`Restarts::share_view`].
@@ -85,7 +85,7 @@ impl Restarts {
 
     /// Restarts this machine on its own initiative. The caller must have checked that a restart is safe. `prepare` runs
     /// when nothing else can refuse the restart.
-    pub(crate) async fn order_own(
+    pub(crate) async fn restart_self(
         &self,
         purpose: &str,
         prepare: impl Future<Output = Result<(), NodeError>>,
@@ -176,12 +176,12 @@ impl Restarts {
     }
 }
 
-/// Refuses if the audit log has a restart of another machine within the last [`APART`]. Only entries with a sequence
+/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`]. Only entries with a sequence
 /// number below `before_seq` count.
 fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
     let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
     let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
-    match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(APART)) {
+    match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)) {
         Some(_) => Err(refused("another machine is restarting; try again when it is back")),
         None => Ok(()),
     }

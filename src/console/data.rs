@@ -197,7 +197,7 @@ fn is_format(letter: char) -> bool {
 
 /// Whether a value of this bucket can have a time to live.
 fn takes_ttl(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    let bucket = node.control.bucket_here(bucket)?;
+    let bucket = node.control.local_bucket(bucket)?;
     Ok(!bucket.definition.kind.is_strong() && node.control.state().strong_fields(bucket.id).is_none())
 }
 

@@ -305,7 +305,7 @@ pub fn command(node: &Node, what: &str, place: &str) -> String {
     let url = node.addresses.first_to_open().unwrap_or_default();
     // No device knows the authority of a new cluster.
     let ca = if url.starts_with("https:") { " --cacert ringfort-ca.pem" } else { "" };
-    let bucket = node.control.bucket_here(place.split(['/', '?']).next().unwrap_or_default());
+    let bucket = node.control.local_bucket(place.split(['/', '?']).next().unwrap_or_default());
     let api = if bucket.is_ok_and(|bucket| bucket.definition.kind == Kind::File) { "files" } else { "kv" };
     format!("curl{ca} {what}-H \"Authorization: Bearer $RINGFORT_TOKEN\" '{url}/v1/{api}/{place}'")
 }

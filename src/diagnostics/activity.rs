@@ -141,7 +141,7 @@ impl Activities {
     }
 
     async fn changes_since(&self, span: Duration) -> Vec<Change> {
-        let entries = self.timeline.changes_here(time::wall_ms().saturating_sub(time::millis(span))).await;
+        let entries = self.timeline.local_entries(time::wall_ms().saturating_sub(time::millis(span))).await;
         let marked =
             entries.into_iter().filter(|entry| Kind::named(&entry.kind).is_some_and(|kind| MARKED.contains(&kind)));
         marked.map(|entry| Change { at_ms: entry.at_ms(), text: entry.text }).collect()

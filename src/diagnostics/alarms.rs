@@ -175,18 +175,18 @@ impl Alarms {
     /// the worst come first.
     #[must_use]
     pub fn list(&self) -> Vec<Alarm> {
-        self.merged(self.of_each_node())
+        self.merged(self.unmerged_alarms())
     }
 
     /// Like [`Self::list`], but requests the details from the peers, so that alarms with different causes are not
     /// merged.
     pub async fn list_with_causes(&self) -> Vec<Alarm> {
-        self.merged(self.with_causes(self.of_each_node()).await)
+        self.merged(self.with_causes(self.unmerged_alarms()).await)
     }
 
     /// The local and the gossiped alarms, before alarms with a shared cause are merged.
-    pub(crate) fn of_each_node(&self) -> Vec<Alarm> {
-        let mut alarms = self.alarms_seen();
+    pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
+        let mut alarms = self.local_alarms();
         let known: BTreeSet<Key> = alarms.iter().map(Alarm::key).collect();
         alarms.extend(self.gossiped_alarms().into_iter().filter(|alarm| !known.contains(&alarm.key())));
         self.note_cluster_wide(&mut alarms);
@@ -194,7 +194,7 @@ impl Alarms {
     }
 
     /// The alarms that this node detects itself.
-    pub(crate) fn alarms_seen(&self) -> Vec<Alarm> {
+    pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
         let found = self.findings();
         let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
         let mut board = self.board.lock();
@@ -208,7 +208,7 @@ impl Alarms {
     /// The alarms of all nodes, without duplicates.
     pub async fn of_all(&self) -> AllAlarms {
         let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
-        for response in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await {
+        for response in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_response() }).await {
             let alarms = match response.found {
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
@@ -233,8 +233,8 @@ impl Alarms {
     }
 
     /// This node's response to an alarms request.
-    pub fn alarms_to_tell(&self) -> DiagnosisResponse {
-        let alarms = self.alarms_seen();
+    pub fn alarms_response(&self) -> DiagnosisResponse {
+        let alarms = self.local_alarms();
         let encoded = alarms
             .iter()
             .take(RESPONSE_ALARMS_MAX)
@@ -248,7 +248,7 @@ impl Alarms {
         found.extend(self.findings_of_the_store());
         found.extend(self.findings_of_the_process());
         let (token_refusals, others): (Vec<_>, Vec<_>) =
-            self.refusals.failing().into_iter().partition(RefusalView::is_of_token);
+            self.refusals.failing().into_iter().partition(RefusalView::is_caused_by_token);
         found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());
@@ -322,7 +322,7 @@ impl Alarms {
                 "If the disk fills as fast as in the last hours ({} MiB a day), it is full in {hours} h {minutes} \
                  min.{}",
                 mib(bytes_per_day),
-                self.clients.who_asks_most()
+                self.clients.describe_dominant_client()
             );
             let to_do =
                 format!("Delete files on the same disk as {data_dir}, but none inside {data_dir}; or add machines.");
@@ -369,7 +369,7 @@ impl Alarms {
         }
 
         if self.store.overlay_bytes() > OVERLAY_BYTES_MAX / 2 {
-            let top_clients = self.clients.who_asks_most();
+            let top_clients = self.clients.describe_dominant_client();
             let cause =
                 format!("Writes come faster than they can be indexed. Some may be refused with 503.{top_clients}");
             found.push(Finding::new(Code::IndexBehind, me, cause, "Write more slowly, or add machines."));
@@ -423,7 +423,7 @@ impl Alarms {
             found.push(Finding::new(Code::Recovering, me, cause, to_do));
         }
 
-        if let Some(why) = self.control.cast_out.get() {
+        if let Some(why) = self.control.departure_reason.get() {
             let cause = format!("The cluster does not accept this machine any more ({why}).");
             let to_do = "Stop it and rename its data directory. Then let it join as a new machine: `ringfort invite` \
                 prints the command.";

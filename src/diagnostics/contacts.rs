@@ -85,7 +85,7 @@ fn of_settings(settings: &Settings) -> Vec<Contact> {
         (settings.calls.proxy.as_ref().map(ToString::to_string), "the proxy for outgoing calls"),
     ];
     let mut all: Vec<_> = direct.into_iter().filter_map(|(at, purpose)| Some(Contact::direct(at?, purpose))).collect();
-    if let Some(mut s3) = settings.s3_backups.as_ref().and_then(|it| Endpoint::of_admin(&it.dir.url).ok()) {
+    if let Some(mut s3) = settings.s3_backups.as_ref().and_then(|it| Endpoint::from_admin_url(&it.dir.url).ok()) {
         settings.calls.route(&mut s3);
         let proxy = s3.proxy.as_ref().map(ToString::to_string);
         all.push(Contact { proxy, ..Contact::direct(s3.address(), "backups to S3") });

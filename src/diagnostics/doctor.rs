@@ -197,7 +197,7 @@ impl Doctor {
                 }
             }
             let (objects, damaged) = tally.check();
-            let alarms = this.alarms.alarms_seen();
+            let alarms = this.alarms.local_alarms();
             let space = match alarms.iter().find(|alarm| alarm.code == Code::DiskFull) {
                 Some(alarm) => Check::fail("disk", alarm.text.clone()),
                 None => {

@@ -240,7 +240,7 @@ impl Mailer {
         told: &mut BTreeSet<Key>,
         ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
-        let alarms = self.alarms.of_each_node();
+        let alarms = self.alarms.unmerged_alarms();
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
         if !self.writes_mail() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.

@@ -99,7 +99,7 @@ impl Syslog {
         let mut told = BTreeMap::<Key, Alarm>::new();
         loop {
             tick::next(TICK).await;
-            let now: BTreeMap<_, _> = alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm)).collect();
+            let now: BTreeMap<_, _> = alarms.local_alarms().into_iter().map(|alarm| (alarm.key(), alarm)).collect();
             let mut waiting = self.waiting.lock();
             if waiting.len() < WAITING_MAX {
                 waiting

@@ -296,7 +296,7 @@ impl Timeline {
 
     /// Handles a timeline request. Returns this node's newest entries or, if `of` is set, the newest entries in the
     /// local copy of that node's timeline.
-    pub async fn answer_timeline(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
+    pub async fn timeline_response(&self, of: Option<NodeId>, since_ms: u64, until_ms: u64) -> DiagnosisResponse {
         let dir = of.map_or_else(|| self.dir(), |node| self.black_box.box_of(node, TIMELINE_DIR));
         let is_open_ended = until_ms >= Filter::default().until_ms;
         let until = move |copy_end| {
@@ -326,8 +326,8 @@ impl Timeline {
     }
 
     /// This node's entries since `since_ms`, oldest first.
-    pub(crate) async fn changes_here(&self, since_ms: u64) -> Vec<Entry> {
-        let lines = self.answer_timeline(None, since_ms, Filter::default().until_ms).await;
+    pub(crate) async fn local_entries(&self, since_ms: u64) -> Vec<Entry> {
+        let lines = self.timeline_response(None, since_ms, Filter::default().until_ms).await;
         let DiagnosisResponse::Timeline(lines) = lines else { return Vec::new() };
         let mut entries = parse_entries(self.cluster.who.node, &lines);
         sort::by_key(&mut entries, |entry| entry.stamp);
@@ -354,7 +354,8 @@ impl Timeline {
 
         let mut entries = Vec::new();
         let mut unanswered = BTreeMap::new();
-        for response in self.cluster.diagnose_all(&request(None), self.answer_timeline(None, since_ms, until_ms)).await
+        for response in
+            self.cluster.diagnose_all(&request(None), self.timeline_response(None, since_ms, until_ms)).await
         {
             match response.found {
                 Ok(DiagnosisResponse::Timeline(lines)) => entries.extend(parse_entries(response.node, &lines)),
@@ -371,7 +372,7 @@ impl Timeline {
         for node in unanswered.keys() {
             for response in self
                 .cluster
-                .diagnose_all(&request(Some(*node)), self.answer_timeline(Some(*node), since_ms, until_ms))
+                .diagnose_all(&request(Some(*node)), self.timeline_response(Some(*node), since_ms, until_ms))
                 .await
             {
                 if let Ok(DiagnosisResponse::Timeline(lines)) = response.found {

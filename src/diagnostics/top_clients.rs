@@ -68,7 +68,7 @@ impl ClientCounter {
     }
 
     /// A sentence on the dominant client, if there is one, to append to an overload alarm.
-    pub(crate) fn who_asks_most(&self) -> String {
+    pub(crate) fn describe_dominant_client(&self) -> String {
         self.askers()
             .first()
             .filter(|busiest| busiest.percent >= DOMINANT_PERCENT)

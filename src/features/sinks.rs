@@ -346,5 +346,5 @@ impl SinkService {
 }
 
 fn not_told(node: NodeId) -> NodeError {
-    NodeError::NotTold { node, why: "it cannot read or save its part of the change log now" }
+    NodeError::PeerUnavailable { node, why: "it cannot read or save its part of the change log now" }
 }

@@ -93,7 +93,7 @@ impl Sources {
             TaskAction::Resume => ("resumes", Command::Task(Change::Resume { at_ms }.of(name))),
             TaskAction::Remove => ("removes", Command::Source(SourceCommand::Remove { name: owned })),
         };
-        self.control.order_in_words(caller, format!("{verb} source `{name}`"), command).await.map(drop)
+        self.control.order_with_text(caller, format!("{verb} source `{name}`"), command).await.map(drop)
     }
 
     /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the mirror is holding

@@ -37,7 +37,7 @@ pub fn apps(bytes: &[u8]) {
     let mut packed = Vec::new();
     let _from_memory = GzEncoder::new(bytes, Compression::none()).read_to_end(&mut packed);
     let _any = Package::open(packed.into(), &trust);
-    ringfort_apps::read_text_of_engine(&String::from_utf8_lossy(bytes));
+    ringfort_apps::fuzz_engine_output(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
         let files =
             [(manifest::FILE, &b"name = 'a'\nversion = '1'"[..]), (package::CODE, b"1"), (package::SOURCE_MAP, bytes)];

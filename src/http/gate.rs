@@ -296,7 +296,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     if headers.contains_key(header::AUTHORIZATION) {
         let bearer = &peer::token(headers).ok_or_else(no_token)?;
         if fleets::is_device_token(bearer) {
-            return node.fleets.admit(bearer, from).map_err(|why| shut_out(node, why));
+            return node.fleets.admit(bearer, from).map_err(|why| device_refusal(node, why));
         }
         return node
             .access
@@ -326,7 +326,7 @@ fn reject_credential(node: &Node, reason: BadToken, detail: &str) -> Problem {
 
 /// The refusal for a device that is not admitted.
 #[must_use]
-pub fn shut_out(node: &Node, why: ShutOut) -> Problem {
+pub fn device_refusal(node: &Node, why: ShutOut) -> Problem {
     match why {
         ShutOut::Invalid(why) => reject_credential(node, BadToken::Unknown, &why),
         ShutOut::Blocked => {
@@ -399,7 +399,7 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
 }
 
 /// The fallback for unknown paths.
-pub async fn not_here(State(gate): State<Gate>, request: Request) -> Response {
+pub async fn unknown_path_fallback(State(gate): State<Gate>, request: Request) -> Response {
     let response = match host::check(&gate.node, &request) {
         Ok(()) => no_such_path(&gate, &request),
         Err(problem) => misdirected(problem),

@@ -247,7 +247,7 @@ impl Problem {
             NodeError::TooFewOwners { .. } => not_done("no_quorum").retry_after(1),
             NodeError::NotSettled => new(StatusCode::SERVICE_UNAVAILABLE, "no_quorum").retry_after(1),
             NodeError::NoControl { .. } => not_done("no_control").retry_after(1),
-            NodeError::NotTold { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1),
+            NodeError::PeerUnavailable { .. } => new(StatusCode::SERVICE_UNAVAILABLE, "not_told").retry_after(1),
             NodeError::StillUp(_) => new(StatusCode::CONFLICT, "still_up"),
             NodeError::MayReturn { .. } => new(StatusCode::CONFLICT, "may_return"),
             NodeError::NoContact { .. } => not_done("no_contact").retry_after(1),

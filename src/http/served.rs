@@ -44,6 +44,6 @@ pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
     let router =
         sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
-    let router = router.merge(Router::new().fallback(gate::not_here).with_state(gate.clone()));
+    let router = router.merge(Router::new().fallback(gate::unknown_path_fallback).with_state(gate.clone()));
     Served { router, gate: Some(gate) }
 }

@@ -137,7 +137,7 @@ impl Endpoint {
 
     /// Parses a URL that an admin has configured. Like the mail relay, it needs no entry in `may_call`, but it must not
     /// be link-local.
-    pub fn of_admin(url: &str) -> Result<Self, String> {
+    pub fn from_admin_url(url: &str) -> Result<Self, String> {
         let uri: Uri = url.parse().map_err(|_invalid| "the address is not a URL")?;
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
         let endpoint = Self::new(url, &[format!("{}:{port}", uri.host().unwrap_or_default())])?;
@@ -409,7 +409,8 @@ mod tests {
             assert!(Endpoint::new(url, &may_call).is_err(), "{url}");
         }
         assert!(
-            Endpoint::of_admin("https://s3.example/b").is_ok() && Endpoint::of_admin("http://[fe80::1]/b").is_err()
+            Endpoint::from_admin_url("https://s3.example/b").is_ok()
+                && Endpoint::from_admin_url("http://[fe80::1]/b").is_err()
         );
         let named = Endpoint::new("https://erp.example", &may_call).unwrap();
         let leads_to =

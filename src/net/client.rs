@@ -106,7 +106,7 @@ impl Response {
     /// Whether the body is delimited by `Content-Length` or chunked encoding. Otherwise a broken connection looks like
     /// the end of the body.
     #[must_use]
-    pub fn has_end(&self) -> bool {
+    pub fn is_delimited(&self) -> bool {
         match self.head.headers.get_all(header::TRANSFER_ENCODING).iter().next_back() {
             Some(codings) => codings.as_bytes().to_ascii_lowercase().ends_with(b"chunked"),
             None => self.head.headers.contains_key(header::CONTENT_LENGTH),
@@ -114,14 +114,14 @@ impl Response {
     }
 
     /// The next chunk of the body, or `None` at its end. A broken connection is always an error.
-    pub async fn strict_piece(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn strict_chunk(&mut self) -> Result<Option<Bytes>, String> {
         let frame = self.body.frame().await.transpose().map_err(|error| error.to_string())?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// Like [`Self::strict_piece`], but a broken connection just ends an undelimited body, because many servers close
+    /// Like [`Self::strict_chunk`], but a broken connection just ends an undelimited body, because many servers close
     /// without a TLS `close_notify`.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        self.strict_piece().await.or_else(|error| if self.has_end() { Err(error) } else { Ok(None) })
+        self.strict_chunk().await.or_else(|error| if self.is_delimited() { Err(error) } else { Ok(None) })
     }
 }

@@ -209,14 +209,14 @@ impl Node {
             DiagnosisRequest::SetLevel { target, level, for_ms } => {
                 self.log_search.set_level_here(&target, level, for_ms)
             }
-            DiagnosisRequest::Alarms => self.alarms.alarms_to_tell(),
+            DiagnosisRequest::Alarms => self.alarms.alarms_response(),
             DiagnosisRequest::LogTail { of, log, lines_max } => self.black_box.log_tail(of, &log, lines_max).await,
             DiagnosisRequest::FindCrashes(search) => self.crash_reports.search_crashes(&search).await,
             DiagnosisRequest::Activity { span_s, partitions } => self.activities.activity_to_tell(span_s, partitions),
             DiagnosisRequest::Boxes => self.black_box.answer_boxes().await,
             DiagnosisRequest::ReleasePiece { release, offset } => self.updates.release_piece(release, offset).await,
             DiagnosisRequest::Timeline { of, since_ms, until_ms } => {
-                self.timeline.answer_timeline(of, since_ms, until_ms).await
+                self.timeline.timeline_response(of, since_ms, until_ms).await
             }
             DiagnosisRequest::Ask(question) => Box::pin(self.answer_question(from, question)).await,
         }
@@ -224,7 +224,7 @@ impl Node {
 
     async fn answer_question(&self, from: NodeId, question: Question) -> DiagnosisResponse {
         match question {
-            Question::Refusals => answer(&self.refusals.rows_here()),
+            Question::Refusals => answer(&self.refusals.local_refusal_rows()),
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.of_this_machine().await),
             Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),

@@ -151,7 +151,7 @@ pub enum AppCommand {
 
 /// Requests about the app between nodes. Variants are appended, never reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AppQuestion {
+pub enum AppRequest {
     /// Fetch this package, check it, and try to load it.
     Stage(PackageId),
     /// The node's status. The node first waits briefly to reach this revision.

@@ -8,7 +8,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::app::call::{ObjectAnswer, ObjectCall};
+use crate::app::call::{ObjectCall, ObjectResponse};
 use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
@@ -412,7 +412,7 @@ pub enum Response {
     Index(Box<IndexResponse>),
     /// In the order of [`Request::Contexts`].
     Contexts(Vec<Result<Option<Context>, Why>>),
-    Called(Box<ObjectAnswer>),
+    Called(Box<ObjectResponse>),
     Queue(Box<QueueResponse>),
     Trees(Vec<BucketTree>),
 }

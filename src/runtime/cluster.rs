@@ -139,7 +139,7 @@ impl Cluster {
     /// view must have reached the layout that it last adopted.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        if self.control.cast_out.get().is_some() || !self.is_whole() {
+        if self.control.departure_reason.get().is_some() || !self.is_whole() {
             return false;
         }
         if self.caught_up.load(Ordering::Acquire) {

@@ -33,7 +33,7 @@ pub mod edits;
 pub struct Control {
     pub group: Group,
     /// Why this node is no longer a member, once it has left or was removed.
-    pub cast_out: OnceLock<String>,
+    pub departure_reason: OnceLock<String>,
     view: RwLock<Arc<View>>,
     /// Publishes the log index of `view` whenever it changes.
     moved: watch::Sender<u64>,
@@ -45,12 +45,16 @@ pub struct Control {
 }
 
 impl Control {
-    pub fn new(group: Group, cast_out: OnceLock<String>, peer_status: watch::Receiver<Arc<PeerStatuses>>) -> Self {
+    pub fn new(
+        group: Group,
+        departure_reason: OnceLock<String>,
+        peer_status: watch::Receiver<Arc<PeerStatuses>>,
+    ) -> Self {
         let (index, state) = group.view();
         let view = RwLock::new(Arc::new(View::new(index, state)));
         Self {
             group,
-            cast_out,
+            departure_reason,
             view,
             moved: watch::Sender::new(index),
             catch_ups: CatchUps::default(),
@@ -134,26 +138,26 @@ impl Control {
     }
 
     /// Looks up a bucket in this node's copy of the control state.
-    pub fn bucket_here(&self, name: &str) -> Result<Bucket, NodeError> {
+    pub fn local_bucket(&self, name: &str) -> Result<Bucket, NodeError> {
         self.view().defined(name).cloned()
     }
 
-    /// Like [`Self::bucket_here`], but catches up with the leader if the bucket is unknown.
+    /// Like [`Self::local_bucket`], but catches up with the leader if the bucket is unknown.
     pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
         match self.view_with(name).await {
             Ok(view) => view.defined(name).cloned(),
-            Err(error) => self.bucket_here(name).or(Err(error)),
+            Err(error) => self.local_bucket(name).or(Err(error)),
         }
     }
 
     /// Commits a command on behalf of a caller, with an audit entry if it changes something.
     pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let audit_text = command.in_words_at(&self.state());
-        self.order_in_words(caller, audit_text, command).await
+        self.order_with_text(caller, audit_text, command).await
     }
 
     /// [`Self::order`] with `audit_text` as the text of the audit entry.
-    pub async fn order_in_words(
+    pub async fn order_with_text(
         &self,
         caller: &Caller,
         audit_text: String,
@@ -248,7 +252,7 @@ impl Control {
 
     /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
     pub fn check_membership(&self) -> Result<(), NodeError> {
-        if self.cast_out.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
+        if self.departure_reason.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
     }
 
     /// Returns when a change of the control state leaves the caller without access.

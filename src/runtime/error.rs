@@ -179,7 +179,7 @@ pub enum NodeError {
     NotFound { what: &'static str, name: String },
     /// A request to another node got no usable response.
     #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
-    NotTold { node: NodeId, why: &'static str },
+    PeerUnavailable { node: NodeId, why: &'static str },
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
     OtherSite(String),

@@ -134,7 +134,7 @@ pub fn threads(pid: u32) -> Vec<String> {
 
 /// The kernel's log lines about the OOM kill of a process. Empty if the log cannot be read.
 #[must_use]
-pub fn kernel_on_memory(pid: u32) -> Vec<String> {
+pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
     let Ok(mut log) = fs::OpenOptions::new().read(true).custom_flags(flags).open("/dev/kmsg") else {
         return Vec::new();

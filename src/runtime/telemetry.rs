@@ -114,7 +114,7 @@ impl Telemetry {
 
     /// The number of data requests served so far, which excludes [`Operation::Other`].
     #[must_use]
-    pub fn of_values(&self) -> u64 {
+    pub fn data_requests_total(&self) -> u64 {
         let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
         values.flat_map(|(_, counters)| &counters.classes).map(|counter| counter.load(Ordering::Relaxed)).sum()
     }

@@ -198,7 +198,7 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
         format!("Basic {}", codec::base64(format!("{user}:{password}").as_bytes()))
     });
-    Ok((Endpoint::of_admin(&format!("{scheme}://{host}{path}"))?, basic))
+    Ok((Endpoint::from_admin_url(&format!("{scheme}://{host}{path}"))?, basic))
 }
 
 fn copy_body(mut response: Response, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {

@@ -33,12 +33,12 @@ pub async fn watch(identity_files: Arc<IdentityFiles>) {
     let mut claimed_at = None;
     let mut is_refuted = false;
     loop {
-        if identity_files.control.cast_out.get().is_some() {
+        if identity_files.control.departure_reason.get().is_some() {
             is_refuted |=
                 refutes(identity_files.control.group.contact(), claimed_at.get_or_insert_with(time::mono).elapsed());
         }
         if let Some(reason) = confirmed_reason(&identity_files, is_refuted) {
-            match mark(&identity_files, identity_files.control.cast_out.get_or_init(|| reason).clone()).await {
+            match mark(&identity_files, identity_files.control.departure_reason.get_or_init(|| reason).clone()).await {
                 Ok(()) => break,
                 Err(_) if warned => {}
                 Err(error) => {
@@ -70,7 +70,7 @@ fn confirmed_reason(identity_files: &IdentityFiles, is_refuted: bool) -> Option<
     if let Some(me) = me.filter(|me| me.state == MemberState::Removed) {
         return Some(me.reason.clone());
     }
-    let claim = identity_files.control.cast_out.get().filter(|_| !is_refuted)?;
+    let claim = identity_files.control.departure_reason.get().filter(|_| !is_refuted)?;
     let expected = me.is_some_and(|me| me.state == MemberState::Leaving);
     (expected || identity_files.control.age().is_some_and(|age| age >= WITHOUT_CONTROL_MIN)).then(|| claim.clone())
 }

@@ -78,7 +78,7 @@ impl Refusals {
     }
 
     /// The refused tokens of the last minute, if there are many.
-    pub fn many_tokens(&self) -> Option<ManyRefused> {
+    pub fn many_refused_tokens(&self) -> Option<ManyRefused> {
         self.tokens.lock().many(time::steady_ms().0)
     }
 
@@ -92,7 +92,7 @@ impl Refusals {
                 Last { from: rejection.from, route: None, reason: Some(rejection.text.to_owned().into()) },
             );
         }
-        self.rejections.lock().note(rejection, self.telemetry.of_values(), time::steady_ms().0);
+        self.rejections.lock().note(rejection, self.telemetry.data_requests_total(), time::steady_ms().0);
     }
 }
 

@@ -209,7 +209,7 @@ impl Access {
             Some(password_hash) => Command::SignIn { key, session, password_hash },
             None => Command::AddSession { key, session },
         };
-        match self.control.order_in_words(&signing_in(user, from), what.to_owned(), command).await {
+        match self.control.order_with_text(&signing_in(user, from), what.to_owned(), command).await {
             // The user was removed or its password changed during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
             ordered => ordered?,

@@ -111,7 +111,7 @@ async fn order(
     if let Some(run) = parts.extensions.get::<Arc<JobRun>>()
         && order == Order::Cancel
     {
-        run.note_cancel();
+        run.record_cancel();
     }
     Ok(Json(node.queues.order(&caller, &queue_name(&parts.uri)?, order, selection).await?))
 }

@@ -18,7 +18,7 @@ use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIMEOUT, cut};
 use ringfort_features::queues::FREE_BYTES;
 use ringfort_kv::requests::WriteOptions;
-use ringfort_proto::app::call::{Called, ObjectAnswer, ObjectCall, ObjectError};
+use ringfort_proto::app::call::{Called, ObjectCall, ObjectError, ObjectResponse};
 use ringfort_proto::app::row::{Put, Row, Value};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, name_jobs};
 use ringfort_proto::cluster::time::ClusterTime;
@@ -99,10 +99,10 @@ impl Objects {
         call: &ObjectCall,
         job: Option<RunningJob>,
         began: Instant,
-        reply: oneshot::Sender<ObjectAnswer>,
+        reply: oneshot::Sender<ObjectResponse>,
     ) {
         let mut reply = Some(reply);
-        let mut answer = |answer: ObjectAnswer| {
+        let mut answer = |answer: ObjectResponse| {
             if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
                 self.host.objects.note_failure(call, error, self.cluster.time_ms());
             }
@@ -119,7 +119,7 @@ impl Objects {
         call: &ObjectCall,
         job: Option<RunningJob>,
         began: Instant,
-        answer: &mut impl FnMut(ObjectAnswer),
+        answer: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
         let object = self.locate(&call.class, &call.id)?;
         self.cluster.wait_for_time().await.map_err(unavailable)?;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::Objects;
 use crate::view::ObjectFailure;
 use ringfort_base::{schema, time};
-use ringfort_proto::app::AppQuestion;
+use ringfort_proto::app::AppRequest;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::{Json, Row};
 use ringfort_proto::app::turn::Refusal;
@@ -48,7 +48,7 @@ impl Objects {
             .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0));
         let row = row.ok_or(ObjectError::Refused(Refusal::Unreadable))?;
 
-        let request = Question::App(AppQuestion::Failure { class: class.to_owned(), id: id.to_owned() });
+        let request = Question::App(AppRequest::Failure { class: class.to_owned(), id: id.to_owned() });
         let local = async { self.host.objects.last_failure(class, id) };
         let (failures, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, local).await;
         let timer_failure = row.failure.map(|it| ObjectFailure { at: time::rfc3339(it.at), error: it.error });

@@ -302,7 +302,7 @@ impl Client {
     }
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
-        let mut endpoint = Endpoint::of_admin(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
+        let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
         let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(S3Error::connection)?;
 
         let method = request.method.to_str().parse().map_err(|_unknown| S3Error::unexpected())?;
@@ -373,7 +373,7 @@ impl Download {
             Some(response) => response,
             None => Box::pin(self.open()).await?,
         };
-        let chunk = response.strict_piece().await.map_err(S3Error::connection)?;
+        let chunk = response.strict_chunk().await.map_err(S3Error::connection)?;
         let chunk = chunk.ok_or_else(|| S3Error::connection("the file ends too early"))?;
 
         self.offset += chunk.len() as u64;

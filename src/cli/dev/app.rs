@@ -89,7 +89,7 @@ impl DevApp {
             told.clone_from(&self.tokens);
             match node.get::<LogView>(&format!("/v1/app/logs?after={after}")).await {
                 Ok(page) => {
-                    page.lines.iter().map(app::line_in_words).for_each(output::note);
+                    page.lines.iter().map(app::format_log_line).for_each(output::note);
                     after = page.next;
                     self.apply_if_changed().await;
                 }

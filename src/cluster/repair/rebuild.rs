@@ -92,7 +92,7 @@ impl Rebuilder {
                 .map_err(|source| NodeError::Io { doing: "requesting a rebuild", source })
         };
         let prepare = async { worker::block("requesting a rebuild", request).await };
-        if let Err(error) = self.restarts.order_own("rebuild its damaged index", prepare).await {
+        if let Err(error) = self.restarts.restart_self("rebuild its damaged index", prepare).await {
             tracing::warn!(%error, "the restart for a rebuild failed");
             tokio::time::sleep(RETRY_AFTER).await;
             return Err(error.to_string());

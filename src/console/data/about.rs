@@ -85,7 +85,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 
 /// Draws the page of a bucket.
 pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin: &str, said: PageNotes) -> Answer {
-    let view = node.control.bucket_here(bucket)?;
+    let view = node.control.local_bucket(bucket)?;
     let definition = &view.definition;
     let ttl = definition.ttl_ms.map(units::short_duration);
     let stored = json!({ "n": definition.n, "r": definition.r, "w": definition.w, "ttl": ttl });

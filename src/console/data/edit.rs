@@ -400,9 +400,9 @@ async fn store(
     let deletes = matches!(action, Action::Delete);
     node.keys.put_unchanged(bucket, key, action, base.state.clone(), options).await?;
     if deletes {
-        node.control.note_by_hand(&visit.caller, ManualChange::DeleteValue, bucket, &subject.key).await;
+        node.control.audit_manual_change(&visit.caller, ManualChange::DeleteValue, bucket, &subject.key).await;
     } else {
-        node.control.note_by_hand(&visit.caller, ManualChange::EditValue, bucket, &subject.key).await;
+        node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, bucket, &subject.key).await;
     }
     Ok(())
 }

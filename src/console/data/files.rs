@@ -178,7 +178,7 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
     node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
-    node.control.note_by_hand(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
+    node.control.audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
     Ok(())
 }
 
@@ -195,6 +195,6 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
             precondition_problem(error, "the file has changed since this page was loaded; nothing was deleted");
         return render_error(&node, &visit, bucket, &problem, Fields::default()).await;
     }
-    node.control.note_by_hand(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
+    node.control.audit_manual_change(&visit.caller, ManualChange::DeleteFile, &bucket, &key).await;
     Ok(page::see_other(&format!("{}?done=deleted", data::bucket_url(&bucket))))
 }

@@ -110,7 +110,7 @@ pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
 impl Filter<'_> {
     /// The name and type of the column's index.
     pub fn index(&self, node: &Node) -> Option<(String, Type)> {
-        let id = node.control.bucket_here(self.bucket).ok()?.id;
+        let id = node.control.local_bucket(self.bucket).ok()?.id;
         let field = pointer::join(self.path?);
         let state = node.control.state();
         state

@@ -182,7 +182,7 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
             )
             .await?;
         if let Some(key) = JobId::parse(&put.id).and_then(|id| Key::new(id.key.into()).ok()) {
-            node.control.note_by_hand(&visit.caller, ManualChange::PutJob, &bucket, &key).await;
+            node.control.audit_manual_change(&visit.caller, ManualChange::PutJob, &bucket, &key).await;
         }
         Ok("put")
     };

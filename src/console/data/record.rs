@@ -121,7 +121,7 @@ impl Record {
         let value = node.keys.get(&bucket, key, ReadOptions::default()).await?;
         let mut rows = Vec::new();
         let json = value.as_ref().and_then(|it| Some(&it.object.live(it.now_ms).next()?.live(it.now_ms)?.1.0));
-        let id = node.control.bucket_here(&bucket)?.id;
+        let id = node.control.local_bucket(&bucket)?.id;
         collect(
             &[],
             &String::from_utf8_lossy(json.map_or(&[], |json| json)),
@@ -208,7 +208,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
         node.keys.put(&bucket, key.clone(), Action::Patch(patch), options).await
     };
     let Err(problem) = Box::pin(written).await.map_err(Problem::from) else {
-        node.control.note_by_hand(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
+        node.control.audit_manual_change(&visit.caller, ManualChange::EditValue, &bucket, &key).await;
         return Ok(page::see_other(&format!("{}&done=saved", data::key_url(&bucket, "fields", key.as_bytes()))));
     };
     let notice = Some(Notice { kind: "bad", text: show::sentence(&problem.detail) });

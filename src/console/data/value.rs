@@ -192,7 +192,7 @@ pub fn draw(node: &Node, status: StatusCode, asked: KeyQuery<'_>, value: Option<
     let body = data::body_bytes(bucket, key);
     let room = room(body, &data::key_url(bucket, "key", key.as_bytes()));
     let bytes_max = PREVIEW_BYTES_MAX.min(body / 4) / live.len().clamp(1, room);
-    let is_map = node.control.bucket_here(bucket)?.definition.kind == Kind::Map;
+    let is_map = node.control.local_bucket(bucket)?.definition.kind == Kind::Map;
     let look = Look { bucket, key, is_map, view, bytes_max, now_ms: value.map_or(0, |value| value.now_ms) };
     let base = Base::of(value);
     let names = node.control.node_names();

@@ -121,7 +121,7 @@ async fn content(node: &Node, visit: &Visit, part: &PatternView, part_count: usi
     if let Some(error) = &part.error {
         return Ok(Content::Failed(error.clone()));
     }
-    match node.control.bucket_here(&part.bucket)?.definition.kind {
+    match node.control.local_bucket(&part.bucket)?.definition.kind {
         Kind::Queue if visit.caller.may(Need::ReadData) => jobs(node, part).await,
         _ if part.keys.is_empty() && part.is_one_key && node.presence.bucket_names().contains(&part.bucket) => {
             Ok(Content::OnlyPresence)

@@ -12,7 +12,7 @@ impl Alarms {
         let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &self.control.state()));
         let cause = group_text
             .into_iter()
-            .chain(self.refusals.many_tokens().map(|many| describe(&many)))
+            .chain(self.refusals.many_refused_tokens().map(|many| describe(&many)))
             .reduce(|one, next| format!("{one} {next}"))?;
 
         let to_do = "Give those devices a valid token, or give their fleet the key or pattern that it lacks. \

@@ -22,7 +22,7 @@ impl Alarms {
     pub async fn with_causes(&self, mut alarms: Vec<Alarm>) -> Vec<Alarm> {
         let reporters: BTreeSet<NodeId> = alarms.iter().filter_map(|alarm| alarm.said_by).collect();
         let requests = reporters.into_iter().map(|node| async move {
-            (node, self.cluster.diagnose_one(node, &DiagnosisRequest::Alarms, async { self.alarms_to_tell() }).await)
+            (node, self.cluster.diagnose_one(node, &DiagnosisRequest::Alarms, async { self.alarms_response() }).await)
         });
 
         for (node, response) in join_all(requests).await {

@@ -40,7 +40,7 @@ pub(super) fn add_facts(mut finding: Finding, groups: &[RefusalView], state: &St
     for group in groups {
         let caller = group.token.as_deref().map(|name| CallerName(name).resource());
         let is_fleet_rule =
-            group.is_of_token() || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
+            group.is_caused_by_token() || ["too_many_requests", "volume_used_up"].contains(&group.code.as_str());
         if is_fleet_rule && let Some(fleet) = caller.as_ref().filter(|caller| caller.kind == ResourceKind::Fleet) {
             let name = if state.sections.fleets.contains_key(&fleet.name) { &fleet.name } else { "" };
             finding.facts.limiting_fleet.get_or_insert_with(|| ResourceKind::Fleet.named(name));

@@ -102,7 +102,7 @@ impl Alarms {
             let cause = format!(
                 "It gets too little processor time: its service or container may use only {limit} % of one processor, \
                  and needed more for {held_back} % of the last seconds. Requests are slow. Stored data is safe.{}",
-                self.clients.who_asks_most()
+                self.clients.describe_dominant_client()
             );
             let to_do = "Raise that limit (`CPUQuota=` of the service, `--cpus` of the container).";
             return Some(Finding::new(Code::Starved, self.me(), cause, to_do));
@@ -116,7 +116,7 @@ impl Alarms {
         let cause = format!(
             "It gets too little processor time: for {percent} % of the last seconds it had to wait, up to \
              {longest_ms} ms. Requests are slow. Stored data is safe.{}",
-            self.clients.who_asks_most()
+            self.clients.describe_dominant_client()
         );
         let to_do = "Look what else uses the processor, or whether the host of a virtual machine holds it back.";
         Some(Finding::new(Code::Starved, self.me(), cause, to_do))

@@ -13,14 +13,14 @@ use ringfort_proto::resource::ResourceKind;
 impl Alarms {
     pub(super) fn many_rejected(&self, failing: &[RefusalView]) -> Option<Finding> {
         let state = self.control.state();
-        let many = self.refusals.many_rejected(self.telemetry.of_values());
+        let many = self.refusals.many_rejected(self.telemetry.data_requests_total());
         let (code, fault) = match (&many, failing.first()) {
             (Some(many), _) => (many.code, many.fault),
             (None, largest) => (largest?.code.as_str(), Fault::Theirs),
         };
 
         let top_clients =
-            if matches!(code, "busy" | "too_slow") { self.clients.who_asks_most() } else { String::new() };
+            if matches!(code, "busy" | "too_slow") { self.clients.describe_dominant_client() } else { String::new() };
         let group_text = (!failing.is_empty()).then(|| groups::describe(failing, &state));
         let cause: Vec<String> =
             group_text.into_iter().chain(many.as_ref().map(|many| describe(many, &state))).collect();

@@ -166,7 +166,7 @@ impl LastMinutes {
     }
 
     /// The internal state of a member, by number or name, or its last minutes if it does not answer. Fails with
-    /// [`NodeError::NotTold`] if it does not answer and no other node has data of it.
+    /// [`NodeError::PeerUnavailable`] if it does not answer and no other node has data of it.
     pub async fn inside(&self, which: &str) -> Result<InsideView, NodeError> {
         let node = self.control.node_named(which)?;
         let why = match self.introspection.inside_of(node).await {
@@ -177,7 +177,7 @@ impl LastMinutes {
             Err(why) => why,
         };
         let last = self.last_of(node, why).await;
-        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::NotTold { node, why })
+        last.map(|last| InsideView::Gone(Box::new(last))).ok_or(NodeError::PeerUnavailable { node, why })
     }
 
     /// `None` if no node that answers has data of `node`.

@@ -151,7 +151,7 @@ impl EventWatcher {
 
     fn snapshot(&self) -> ClusterSnapshot {
         // Read the alarms before the state that they are about. Otherwise a cause could be recorded after its alarm.
-        let alarms = self.alarms.alarms_seen().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
+        let alarms = self.alarms.local_alarms().into_iter().map(|alarm| (alarm.key(), alarm_snapshot(alarm))).collect();
 
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();

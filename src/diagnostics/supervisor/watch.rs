@@ -254,7 +254,7 @@ impl WatchedWorker {
     /// The report about the worker's end. `None` if there is no entropy for its id.
     pub(super) fn report(&self, status: ExitStatus, asked_to_stop: bool) -> Option<Report> {
         let crash_context = self.deck.as_ref().map(CrashBuffer::crash_context).unwrap_or_default();
-        let kernel = procfs::kernel_on_memory(self.pid);
+        let kernel = procfs::oom_kill_log_lines(self.pid);
         let group = Group::own();
         // There is no earlier count for a group that the process has only just entered.
         let before =

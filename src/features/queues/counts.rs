@@ -124,7 +124,10 @@ impl Queues {
                 sum.add(counts);
                 counted.extend(led_by(*node));
             } else if !led_by(*node).is_empty() {
-                return Err(NodeError::NotTold { node: *node, why: "it cannot count its part of the queue now" });
+                return Err(NodeError::PeerUnavailable {
+                    node: *node,
+                    why: "it cannot count its part of the queue now",
+                });
             }
         }
 

@@ -72,7 +72,7 @@ impl JobRun {
 
     /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later puts of this run must
     /// go to the group instead of returning a saved result.
-    pub fn note_cancel(&self) {
+    pub fn record_cancel(&self) {
         self.has_cancelled.store(true, Ordering::Relaxed);
     }
 
@@ -120,7 +120,7 @@ impl Queues {
 
     /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
     /// the queue is unknown, so this is true of every job that has a group.
-    pub async fn may_hold_up_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
+    pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
         Ok(self.group_of(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
     }
 
@@ -159,7 +159,7 @@ impl Queues {
                 }
                 // Return a permanent error. A transient one would refund the try, and the job would retry for ever.
                 Err(NodeError::GroupFull)
-                    if began.elapsed() > GROUP_FULL_TIMEOUT || run.job.holds_up(&queue.name, Some(group)) =>
+                    if began.elapsed() > GROUP_FULL_TIMEOUT || run.job.blocks_group(&queue.name, Some(group)) =>
                 {
                     return Err(Reason::Full
                         .because("this job puts more jobs into a group than its reserve holds")

@@ -245,7 +245,7 @@ impl SiteService {
         }
         let command = Command::Sink(sink::SinkCommand::Copy { name: SITE.to_owned() });
         self.control
-            .order_in_words(caller, "copies the linked buckets to the second site".to_owned(), command)
+            .order_with_text(caller, "copies the linked buckets to the second site".to_owned(), command)
             .await
             .map(drop)
     }

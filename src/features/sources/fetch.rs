@@ -193,7 +193,7 @@ async fn download(
             return Err(Failure { retry_after, ..refusal(status) });
         }
     }
-    if source.definition.mode == Mode::Mirror && !response.has_end() {
+    if source.definition.mode == Mode::Mirror && !response.is_delimited() {
         return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));
     }
     let text = |name| response.head.headers.get(name).and_then(|value| value.to_str().ok());

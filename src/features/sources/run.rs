@@ -210,7 +210,7 @@ impl Attempt<'_> {
         let name = &self.source.definition.bucket;
         let caller = Caller { name: format!("source {}", self.name).into(), ..Caller::local() };
         let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
-        let bucket = self.sources.control.bucket_here(name)?;
+        let bucket = self.sources.control.local_bucket(name)?;
         let report = import.finish().await.map_err(Failure::interrupted)?;
         self.columns = report.columns;
         let changed = report.changed;

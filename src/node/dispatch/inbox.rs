@@ -127,8 +127,10 @@ impl Inbox for Post {
     }
 
     fn is_removed(&self, by: NodeId, why: &str) {
-        let first =
-            self.node.get().is_some_and(|node| node.control.cast_out.set(format!("node {by} says: {why}")).is_ok());
+        let first = self
+            .node
+            .get()
+            .is_some_and(|node| node.control.departure_reason.set(format!("node {by} says: {why}")).is_ok());
         if first {
             tracing::error!(
                 %by,

@@ -54,7 +54,7 @@ impl Maker {
 
     /// Whether an invite or link that this admin created at `made_ms` is still valid.
     #[must_use]
-    pub fn still_backs(&self, state: &State, made_ms: u64, now_ms: u64) -> bool {
+    pub fn still_authorizes(&self, state: &State, made_ms: u64, now_ms: u64) -> bool {
         admin_stamp(state, self.via, &self.name, now_ms)
             .is_some_and(|(stamp, since_ms)| self.stamp.as_ref().map_or(since_ms <= made_ms, |known| *known == stamp))
     }
@@ -65,7 +65,7 @@ impl Maker {
 #[must_use]
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
-        && !Maker::of_invite(state, invite).is_some_and(|maker| maker.still_backs(state, invite.made_ms, now_ms))
+        && !Maker::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, invite.made_ms, now_ms))
 }
 
 /// The credential stamp and the creation time of this token or user. `None` unless it is a valid admin.

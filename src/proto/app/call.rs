@@ -43,4 +43,4 @@ pub enum ObjectError {
     LogFull,
 }
 
-pub type ObjectAnswer = Result<Called, ObjectError>;
+pub type ObjectResponse = Result<Called, ObjectError>;

@@ -304,7 +304,9 @@ impl Turn {
         let bytes = serde_json::to_vec(&(waiting, new)).map_or(usize::MAX, |json| json.len());
         let must_wait = |put: &Put| waiting.iter().any(|it| it.bucket == put.bucket && it.group() == put.group());
         let is_in_same_queue = |job: &RunningJob| {
-            waiting.iter().any(|put| job.holds_up(&put.bucket, put.group()) || job.queue.as_ref() == Some(&put.bucket))
+            waiting
+                .iter()
+                .any(|put| job.blocks_group(&put.bucket, put.group()) || job.queue.as_ref() == Some(&put.bucket))
         };
 
         match &self.job {

@@ -85,7 +85,7 @@ pub enum Question {
     Test(String),
     Restart,
     /// Needs format level 2.
-    App(crate::app::AppQuestion),
+    App(crate::app::AppRequest),
     Contacts,
     /// Asks for the key and the certificate of the authority with this SHA-256. Needs format level 2.
     NewAuthority([u8; 32]),

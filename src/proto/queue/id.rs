@@ -64,7 +64,7 @@ pub struct RunningJob {
 impl RunningJob {
     /// Whether `group` in `queue` may be blocked until this job ends.
     #[must_use]
-    pub fn holds_up(&self, queue: &str, group: Option<&str>) -> bool {
+    pub fn blocks_group(&self, queue: &str, group: Option<&str>) -> bool {
         group == Some(&self.id.key) && self.queue.as_ref().is_none_or(|own| own == queue)
     }
 }

@@ -27,7 +27,7 @@ pub struct Edit {
 
 impl Control {
     /// Records an edit that has been made. Without a control majority it is only logged, so that data stays editable.
-    pub async fn note_by_hand(&self, caller: &Caller, change: ManualChange, bucket: &str, key: &Key) {
+    pub async fn audit_manual_change(&self, caller: &Caller, change: ManualChange, bucket: &str, key: &Key) {
         let Some(hash) = self.key_hash(bucket, key) else { return };
         let (action, description) = match change {
             ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),

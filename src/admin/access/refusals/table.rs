@@ -92,7 +92,7 @@ impl RefusalView {
 
     /// Whether the requests were refused because of their token.
     #[must_use]
-    pub fn is_of_token(&self) -> bool {
+    pub fn is_caused_by_token(&self) -> bool {
         ["unauthorized", "forbidden"].contains(&self.code.as_str())
     }
 
@@ -202,7 +202,7 @@ impl Refusals {
         table.rows.iter().filter_map(view).collect()
     }
 
-    pub fn rows_here(&self) -> Vec<RefusalView> {
+    pub fn local_refusal_rows(&self) -> Vec<RefusalView> {
         self.rows(|_| true)
     }
 
@@ -216,7 +216,7 @@ impl Refusals {
     /// The tables of all machines, added up.
     pub async fn view(&self) -> RefusalsView {
         let (tables, unanswered) =
-            self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.rows_here() }).await;
+            self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.local_refusal_rows() }).await;
 
         let mut groups = BTreeMap::<_, RefusalView>::new();
         for row in tables.into_iter().flatten() {
@@ -242,7 +242,7 @@ impl Refusals {
             let _infallible = writeln!(text, "{NAME}{{{labels}}} {count}");
         };
 
-        for RefusalView { code, token, token_state, bucket, count, .. } in self.rows_here() {
+        for RefusalView { code, token, token_state, bucket, count, .. } in self.local_refusal_rows() {
             line(&code, &token.unwrap_or_default(), token_state.name(), &bucket.unwrap_or_default(), count);
         }
         line("other", "", TokenState::None.name(), "", self.table.lock().dropped);

@@ -37,7 +37,7 @@ impl Link {
         let user = state.users.get(&self.user);
         self.until > time::mono()
             && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
-            && self.maker.still_backs(state, self.made_ms, time::wall_ms())
+            && self.maker.still_authorizes(state, self.made_ms, time::wall_ms())
     }
 }
 

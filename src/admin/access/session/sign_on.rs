@@ -266,7 +266,7 @@ impl SignOn {
 
     /// The last admin keeps the user and its scopes, but loses its sessions.
     async fn change_user(&self, caller: &Caller, what: String, command: Command) -> Result<(), SignInError> {
-        let changed = self.control.order_in_words(caller, what, command).await;
+        let changed = self.control.order_with_text(caller, what, command).await;
         let Err(NodeError::Control(Refused::LastAdmin(name))) = changed else {
             self.access.end_revoked(caller).await;
             return Ok(changed.map(drop)?);

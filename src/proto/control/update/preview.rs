@@ -26,7 +26,7 @@ impl Preview {
 
     /// The audit text that cancels the preview.
     #[must_use]
-    pub fn cancelled_in_words(&self) -> String {
+    pub fn cancellation_text(&self) -> String {
         format!("cancels the update to release {}", self.release)
     }
 
