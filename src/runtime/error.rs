@@ -1,5 +1,5 @@
-//! [`NodeError`] says why a node refuses a request. Its variants follow what the caller can do next. Each message says
-//! whether anything changed.
+//! [`NodeError`] says why a node refuses a request. Errors get separate variants where the caller must react
+//! differently. Each message says whether anything changed.
 
 use std::time::Duration;
 
@@ -24,12 +24,14 @@ use ringfort_store::partition::StoreError;
 pub enum NodeError {
     #[error("this node has as many requests as it takes; nothing was changed; try again in a moment")]
     Busy,
-    /// `has` describes what the caller already holds.
+    /// A device or token has reached its share: the part of this node's capacity that one caller may use. `has`
+    /// describes what it is using.
     #[error(
         "this {} has {has} at this machine, which is its share; nothing was changed",
         if *is_device { "device" } else { "token" }
     )]
     ShareUsedUp { is_device: bool, has: String },
+    /// A device or token has used up its volume: its quota of bytes written per hour.
     #[error(
         "this {} has written the {volume} that it may write in an hour; nothing was changed; {} sets that",
         if *is_device { "device" } else { "token" },
@@ -75,7 +77,7 @@ pub enum NodeError {
     /// A patch cannot be read, or does not suit its bucket.
     #[error("{0}; nothing was changed")]
     BadPatch(String),
-    /// One field of a patch does not fit the record.
+    /// One field of a patch cannot be applied to the stored record.
     #[error("{named}: {fault}; nothing was changed")]
     Field { named: String, fault: Fault },
     #[error("index `{0}` is still being built; try again when `ringfort index ls` shows it ready")]
@@ -93,7 +95,7 @@ pub enum NodeError {
     /// The storage index cannot be read.
     #[error("{detail}; nothing was changed; the node restarts and rebuilds it")]
     IndexFailed { detail: String },
-    /// The outcome is unknown, because the node stopped first.
+    /// The outcome is unknown, because the node or the operation stopped before it was confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
     #[error("{}", with_outcome(.0))]
@@ -102,7 +104,7 @@ pub enum NodeError {
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
     )]
     TooFewOwners { answered: usize, need: usize },
-    /// A read could not write its result back to enough owners in time.
+    /// A read could not write its result back to enough owners (the nodes that store the key) in time.
     #[error("the value is on too few machines to be safe, and could not be copied to more in time; try again")]
     NotSettled,
     #[error(

@@ -1,5 +1,5 @@
-//! The lease of a task's attempt, as seen by a thread that writes data. The store checks no fencing tokens, so the
-//! thread checks the lease before each write.
+//! The lease that lets this node run one attempt of a task, as seen by a thread that writes data. The store checks no
+//! fencing tokens, so the thread checks the lease before each write.
 
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
@@ -30,8 +30,8 @@ impl LeaseRenewer {
 }
 
 impl LeaseWatch {
-    /// Returns once the lease is valid. Waits while it is expired, because a new leader may renew it. Fails when the
-    /// attempt has ended.
+    /// Returns once the lease is valid. If it has expired, waits for a renewal, which a new leader may still grant.
+    /// Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is dropped.
     pub async fn check(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if time::since_boot_ms() < *self.0.borrow_and_update() {

@@ -99,7 +99,7 @@ impl Outcomes {
         self.counts.lock().get_mut(&hash).map(|(_, sum)| sum.add(1, outcome.took)).is_some()
     }
 
-    /// The counts since the last call.
+    /// Returns the counts since the last call, and resets them.
     pub fn take(&self) -> impl Iterator<Item = (Series, Sum)> + use<> {
         std::mem::take(&mut *self.counts.lock()).into_values()
     }

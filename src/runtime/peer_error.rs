@@ -37,7 +37,8 @@ impl PeerError {
         };
 
         tracing::warn!(error = %self, "a peer's request failed");
-        // Releases below level 3 cannot decode `Invalid` or `Failed`. `NotYet` also makes them try another replica.
+        // Below format level 3, a peer may be unable to decode `Invalid` or `Failed`. `NotYet` also makes it try
+        // another replica.
         if view.state.level() >= Level::THREE { why } else { Why::NotYet }
     }
 }

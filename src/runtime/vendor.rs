@@ -1,6 +1,6 @@
-//! An HTTP client for the vendor's servers. It reads the list of releases (a static file beside them, in the `manifest`
-//! format of self_update), downloads a release and uploads bundles. It uses the site's proxy and certificate authority
-//! if they are set. A downloaded release is verified like any other file.
+//! An HTTP client for the servers of the vendor, who publishes releases. It reads the release list (a static file in
+//! the `manifest` format of self_update), downloads a release and uploads support bundles. It uses the configured proxy
+//! and certificate authority, if any. A downloaded release is verified like any other release file.
 
 use std::io;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub struct Vendor {
     pub proxy: Option<String>,
     /// The file of CA certificates that verify the server. `None` uses the system's trust store.
     pub authorities: Option<String>,
-    /// The key of a cluster-wide proxy or CA setting that is ignored here, because it could expose a secret in the URL
-    /// that the machine owner has configured.
+    /// The name of a cluster-wide proxy or CA setting that is ignored here. It could expose the secret in a URL from
+    /// this machine's own configuration file.
     pub ignored: Option<&'static str>,
 }
 

@@ -36,8 +36,8 @@ mod columns;
 pub mod retries;
 pub mod table;
 
-/// How many entries this node reads ahead: enough that each partition is seldom sought again, and few enough to take
-/// only a few MiB.
+/// How many entries this node reads ahead: enough to need few seeks per partition, and few enough to take only a few
+/// MiB.
 const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -148,7 +148,8 @@ impl Exports {
     }
 }
 
-/// All values of a bucket that are live at `at_ms`, in any order and without its definition.
+/// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines are in no
+/// particular order, and omit the bucket's definition.
 pub fn rows_of(
     keys: &Keys,
     snapshot: Option<&Arc<Snapshot>>,
@@ -174,7 +175,7 @@ fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) 
 pub struct Lines(Job);
 
 impl Lines {
-    /// The highest stamp of the keys read so far, including deleted ones.
+    /// The highest write timestamp of the keys read so far, including deleted ones.
     pub fn highest_stamp(&self) -> Option<Stamp> {
         self.0.highest_stamp
     }
@@ -287,7 +288,7 @@ impl Job {
     }
 }
 
-/// The value of a key for a CSV row. Fails if it has siblings.
+/// The value of a key for a CSV row. Fails if the key has siblings (several concurrent values).
 fn only_value<'o>(key: &Key, object: &'o Object, now_ms: u64) -> Result<Option<&'o [u8]>, NodeError> {
     let mut live = object.live(now_ms);
     let first = live.next().and_then(|sibling| sibling.live(now_ms)).map(|(_, body)| &*body.0);

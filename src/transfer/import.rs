@@ -121,7 +121,7 @@ pub enum ImportProgress {
     },
 }
 
-/// An import whose file passed the first pass.
+/// An import that is ready to store rows: its file passed the first pass, and its bucket exists.
 pub struct Import {
     imports: Imports,
     /// The lease of the task that runs this import, if a task does.
@@ -135,7 +135,7 @@ pub struct Import {
     permit: Permit,
 }
 
-/// Imports files, for requests and for sources.
+/// Imports files, for API requests and for sources (tasks that fetch a file and import it).
 #[derive(Clone)]
 pub struct Imports {
     pub control: Arc<Control>,
@@ -196,7 +196,7 @@ impl Imports {
         // Check access before the upload's result, because revoked access may be why the upload was aborted.
         self.control.recheck(caller)?;
         let mut surveyed = self.survey(file?, options).await?;
-        // Free the key digests. Only a source that mirrors a file needs them.
+        // Free the key digests. Only a mirroring source needs them, to delete the keys that its file lacks.
         drop(surveyed.take_keys());
 
         // Check again, because a source may have begun to mirror into the bucket during the upload.
@@ -407,6 +407,7 @@ impl Survey {
         Ok((shape, survey))
     }
 
+    /// Runs the first pass, reading the file only as `shape` specifies.
     fn of(file: &File, shape: &Shape) -> Result<Self, NodeError> {
         let failed = |error: io::Error| unreadable(&error);
         let mut rows = open(file, shape).map_err(failed)?;

@@ -6,13 +6,13 @@ use ringfort_runtime::error::NodeError;
 
 /// The most characters that Excel allows in a string within a formula.
 const FORMULA_TEXT_MAX: usize = 255;
-/// Digits of a number that a spreadsheet keeps.
+/// How many significant digits of a number a spreadsheet keeps.
 const DIGITS_MAX: usize = 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CsvStyle {
     pub separator: u8,
-    /// Adds a byte order mark, and writes text that a spreadsheet would convert as a formula, such as `="007"`.
+    /// Adds a byte order mark. Text that a spreadsheet would convert is wrapped in a formula, such as `="007"`.
     pub for_spreadsheet: bool,
 }
 

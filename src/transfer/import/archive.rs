@@ -195,7 +195,7 @@ enum PartError {
 #[derive(Default)]
 struct Sizes {
     tags: usize,
-    /// The longest tag whose text a style can copy.
+    /// The attribute bytes of the longest tag so far. This bounds the font name or number format that a style copies.
     longest_tag: usize,
     /// The number of sheets, shared strings or styles, depending on the part's role.
     items: usize,
@@ -204,6 +204,7 @@ struct Sizes {
     cell_depth: Option<usize>,
 }
 
+/// Parses a part's XML, and fails if it exceeds a limit. Adds the file names of its link targets to `linked`.
 fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
     let mut sizes = Sizes::default();

@@ -31,6 +31,7 @@ type Row = Map<String, Value>;
 pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 
 impl Sample {
+    /// Adds the row to the sample if it is a small JSON object and its key digest is among the smallest so far.
     pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
         let has_room = self.0.len() < ROWS_MAX || self.0.last_key_value().is_some_and(|(last, _)| digest <= *last);
         if let [Action::Put { body, .. }] = entry.values.as_slice()

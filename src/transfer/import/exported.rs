@@ -48,7 +48,7 @@ struct Line<'a> {
     bucket: Option<Origin>,
 }
 
-/// The bucket that an export was made of.
+/// The settings of the bucket that an export came from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     #[serde(flatten)]

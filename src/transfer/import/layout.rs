@@ -74,6 +74,7 @@ impl Record {
         self.fields.get(index).map_or("", |field| field.trim())
     }
 
+    /// Whether the row fits a header of this width: it has a field for each column, and no value beyond them.
     fn fits(&self, columns: usize) -> bool {
         self.fields.len() >= columns && self.width() <= columns
     }
@@ -113,6 +114,7 @@ pub fn is_number(field: &str) -> bool {
 }
 
 impl Sample<'_> {
+    /// Parses the first rows of the sample. Omits legend lines, and a last row that may be cut off.
     fn records(self, separator: u8) -> Vec<Record> {
         let Ok(mut table) = Table::with_header(self.text, separator, 1) else { return Vec::new() };
         let mut records = Vec::<Record>::new();
@@ -149,8 +151,8 @@ impl Sample<'_> {
     }
 }
 
-/// Skips lines, which end with LF, CR LF or CR. Quotes in a title line are ignored, but a sheet's row counts as one
-/// line.
+/// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within quotes. In a
+/// converted sheet, quoted line breaks do not count, so each row is one line.
 pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io::Result<()> {
     let mut is_quoted = false;
     while lines > 0
@@ -299,7 +301,8 @@ fn first_fits(records: &[Record]) -> bool {
     gaps.count() < 2 && rows.iter().filter(|row| row.fits(width)).count() * 2 >= rows.len()
 }
 
-/// The layout of a file whose first row does not fit, or has one column (`is_single_column`).
+/// Looks for title lines or an unnamed first column, in a file whose first row does not fit the rows below it or has
+/// one column (`is_single_column`). Returns `None` if it finds neither, and fails if the layout is ambiguous.
 fn other_layout(
     sample: Sample<'_>,
     separators: &[u8],
@@ -440,7 +443,7 @@ fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
     if names.filled() < count || !is_distinct {
         false
     } else if is_quoted {
-        // One name above two columns of text may as well be a title.
+        // One name above two columns of text could also be a title.
         is_rising || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
         let is_counter = COUNTERS.iter().any(|name| names.field(0).eq_ignore_ascii_case(name));

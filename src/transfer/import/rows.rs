@@ -22,7 +22,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 
 const IMPORT_COLUMNS_MAX: usize = 1024;
-/// The header is part of the control state, which every node holds in memory.
+/// Limits the total size of the column names. They go into the control state, which every node holds in memory.
 const IMPORT_HEADER_BYTES_MAX: usize = 64 * 1024;
 
 /// A file is refused if fewer than one in this many of its rows can be stored.
@@ -165,7 +165,7 @@ impl<R: Read> Rows<R> {
         }
     }
 
-    /// The definition of the bucket that an export was made of, once its row was read.
+    /// Takes the definition of the bucket that an export came from. `None` until the line that has it was read.
     pub fn take_definition(&mut self) -> Option<exported::Origin> {
         self.definition.take()
     }
@@ -216,7 +216,7 @@ impl<R: Read> Rows<R> {
     }
 }
 
-/// The text of a file, and how many lines above JSON values were skipped.
+/// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the number skipped.
 pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>, u32)> {
     let mut text = Text::open(from, shape.encoding)?;
     let skipped = if shape.format == Format::Ndjson { shape.skip_lines.unwrap_or(0) } else { 0 };
@@ -262,7 +262,8 @@ fn within_limits(entry: Entry) -> Result<Entry, Rejection> {
     }
 }
 
-/// The text for refusing a file in which too few rows are valid.
+/// If too few rows are valid, returns the text to append to the first row error when the file is refused. Returns
+/// `None` if enough are valid.
 pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<String> {
     let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
     match rows - rejected {
@@ -506,7 +507,7 @@ fn scalar(value: &RawValue) -> Option<String> {
     }
 }
 
-/// The fields that could be a key.
+/// Lists up to ten fields that could be the key, for an error message.
 pub fn key_candidates(fields: &JsonFields<'_>) -> String {
     let names = fields.iter().filter(|(_, value)| scalar(value).is_some()).map(|(name, _)| name.as_str());
     names.take(10).collect::<Vec<_>>().join(", ")

@@ -21,10 +21,10 @@ use ringfort_proto::kv::object::apply::SIBLINGS_MAX;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 
-/// Errors an import lists; further ones are only counted.
+/// The most row errors that a report lists. Further ones are only counted.
 const IMPORT_ERRORS_MAX: usize = 100;
 
-/// The overhead of a sibling in a stored object: the dot, the stamp and the operation.
+/// The metadata bytes of a sibling (one of a key's concurrent values): its write id, timestamp and operation record.
 const SIBLING_BYTES: usize = 160;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
@@ -81,7 +81,7 @@ impl Storing {
         Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress, lease: None }
     }
 
-    /// Writes only while the lease of a task lasts.
+    /// Sets the lease of the task that runs the import. Each row then starts only while that lease is valid.
     pub fn under(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
     }
@@ -118,7 +118,7 @@ impl Storing {
         self.report_error(RowError { line, column: 1, reason }, text())
     }
 
-    /// Stores a row of an import, within the limits of a write.
+    /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits of a normal write.
     pub fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
         self.count()?;
         match self.normalize(entry) {
@@ -206,7 +206,7 @@ impl Storing {
         }
 
         let json = map::normal(&body.0).map_err(|refusal| refusal.to_string())?;
-        // The limits apply separately to the merged fields and the strong ones.
+        // The limits apply separately to the fields that replicas merge and to the strongly consistent ones.
         let within_limits = match view.state.strong_fields(self.bucket.id) {
             Some((names, _)) => {
                 let (merged, strong) = map::split(&json, names);
@@ -221,12 +221,13 @@ impl Storing {
         Ok(within_limits.err().map(|refusal| refusal.to_string()))
     }
 
+    /// Records the rejection of a row that is already counted in `report.rows`.
     fn reject(&mut self, line: u64, reason: String, row: String) -> Result<(), NodeError> {
         self.report.rejected += 1;
         self.report_error(RowError { line, column: 1, reason }, row)
     }
 
-    /// Counts a row and reports progress. Waits while the lease is expired.
+    /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or fails if it is lost.
     pub fn count(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
             lease.check_blocking()?;
@@ -309,7 +310,7 @@ fn stored_bytes(value: &Action) -> usize {
     }
 }
 
-/// Why normal writes could not store these siblings.
+/// Describes the write limit that these siblings exceed. `None` if they are within the limits.
 fn exceeded_sibling_limit(siblings: &[Action]) -> Option<String> {
     let count = siblings.len();
     let bytes = siblings.iter().map(stored_bytes).sum::<usize>();

@@ -103,7 +103,7 @@ impl<R: BufRead> Table<R> {
         }
     }
 
-    /// Reads a sheet that was converted to CSV, from this row on.
+    /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from` begins.
     pub fn of_sheet(from: R, row: u64) -> Self {
         Self { is_sheet: true, ..Self::new(from, b',', row) }
     }
@@ -142,8 +142,9 @@ impl<R: BufRead> Table<R> {
         }
     }
 
-    /// Whether the row that was read last belongs to a legend. A legend begins below an empty line with `COLUMN: a
-    /// sentence`, and continues with such lines and a few other sentences.
+    /// Whether the row that was read last belongs to a legend, a text that explains the columns. A legend begins below
+    /// an empty line with `COLUMN: a sentence`, and continues with such lines and a few other sentences. Call this once
+    /// per row, because it tracks where the legend ends.
     pub fn is_legend(&mut self, columns: usize, is_column: impl Fn(&str) -> bool) -> bool {
         let follows_blank_line = std::mem::take(&mut self.follows_blank_line);
         let remarks_left = self.legend_remarks_left.take();

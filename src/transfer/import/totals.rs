@@ -109,7 +109,8 @@ impl Totals {
         self.comments.add(line, &text.chars().take(LABEL_BYTES_MAX).collect::<String>());
     }
 
-    /// Whether this row repeats the header, as where two exports were joined.
+    /// Whether this row repeats the header, as happens when two exports are concatenated. If so, records it for the
+    /// report.
     pub fn is_header(&mut self, line: u64, fields: &Fields, columns: &[String]) -> bool {
         let is_header =
             columns.len() > 1 && fields.iter().map(|field| field.trim_start_matches('\u{feff}')).eq(columns);
@@ -120,7 +121,8 @@ impl Totals {
     }
 
     /// Whether this row is a total: it has one of the [`LABELS`], the sum of a column, and no other text. Unless
-    /// `may_guess` is set, such a row is only noted for the report, and counts as data.
+    /// `may_guess` is set, such a row is only noted for the report, and counts as data. Call this once per row, because
+    /// it also updates the running sums.
     pub fn is_total(&mut self, line: u64, fields: &Fields, may_guess: bool) -> bool {
         let first = fields.iter().map(str::trim).find(|field| !field.is_empty()).unwrap_or_default();
         let is_label = first.len() <= LABEL_BYTES_MAX

@@ -61,7 +61,7 @@ fn rewound(mut file: &File) -> io::Result<&File> {
     Ok(file)
 }
 
-/// A temporary file that stays within the limit and leaves the disk its reserve. Its errors carry a [`NodeError`].
+/// A temporary file whose writes fail if it exceeds `limit` or disk space is low. Disk errors wrap a [`NodeError`].
 struct Temporary<'d> {
     file: File,
     bytes: u64,

@@ -145,7 +145,7 @@ fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
     }
 }
 
-/// Returns false, and writes nothing, if the sheet is empty.
+/// Writes a sheet as CSV. Returns false, and writes nothing, if the sheet is empty.
 fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> io::Result<bool> {
     let is_1904 = workbook.has_1904_epoch();
     let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;

@@ -63,6 +63,7 @@ impl Wrapper {
         self.skip_depth = 1;
     }
 
+    /// Advances the scanner by one byte. Returns whether that byte opens an array that is not being skipped.
     fn opens_array(&mut self, byte: u8) -> bool {
         if self.in_string {
             self.in_string = self.is_escaped || byte != b'"';

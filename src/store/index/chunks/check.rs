@@ -13,7 +13,7 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The keys that one page verifies, which amount to 1 MiB of chunks.
+/// How many keys one call of `read_page` verifies. Their chunks amount to about 1 MiB.
 const PAGE_KEYS: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +22,7 @@ pub enum CheckId {
     Chunks(PartitionId, BucketId),
 }
 
+/// A resumable check of one table, or of one bucket's chunks in one partition.
 #[derive(Clone)]
 pub enum DiskCheck {
     Table(TableCheck),

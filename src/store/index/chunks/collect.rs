@@ -16,7 +16,8 @@ use ringfort_base::codec;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_proto::kv::key::IndexKey;
 
-/// The bytes that one step processes. Pages are small because writes to the index block while a page is appended.
+/// The size of a page: the bytes that one step of a collection processes. Pages are small because writes to the index
+/// block while a page is appended.
 const PAGE_BYTES: u64 = 2 * 1024 * 1024;
 /// The fixed cost of visiting a key, in bytes, as counted towards [`PAGE_BYTES`].
 const KEY_WEIGHT: u64 = 1024;
@@ -36,6 +37,7 @@ pub struct Room {
     pub reserve: u64,
 }
 
+/// The state of one bucket's garbage collection. It advances in steps, each of which scans at most one page of keys.
 pub struct Collection {
     bucket: BucketId,
     /// Whether the bucket was removed. Its keys are then about to be deleted, so nothing is copied.
@@ -68,6 +70,7 @@ pub(crate) struct Move {
     object: RecordBytes,
 }
 
+/// The result of one call of [`ChunkedIndex::collect_page`].
 pub(crate) enum Step {
     /// The caller passes these to [`ChunkedIndex::relocate`] before the next step, or drops the collection.
     Moves(Vec<Move>),
@@ -159,6 +162,8 @@ impl ChunkedIndex {
         }
     }
 
+    /// Scans the next page of keys, and returns the objects to move. While measuring, these are the large objects still
+    /// in the tree. While emptying, they are the live objects of the chosen files.
     fn scan_page(&self, collection: &mut Collection, room: Room) -> Result<Vec<Move>, IndexError> {
         let Collection { bucket, is_removed, cursor, phase, is_incomplete, damage } = collection;
         let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES

@@ -113,6 +113,7 @@ impl Drop for ChunkFile {
     }
 }
 
+/// Whether a read error means that data is lost: the file is missing or truncated, or the device reports `EIO`.
 pub fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
         || Errno::from_io_error(error) == Some(Errno::IO)
