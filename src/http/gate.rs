@@ -52,6 +52,7 @@ pub struct Gate {
     pub table: Table,
 }
 
+/// The middleware's entry point. Checks the host and looks up the route, then admits and runs the request.
 pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     // `GET` handlers also serve `HEAD`, but HTTP defines `Range` only for `GET`.
     if request.method() == axum::http::Method::HEAD {
@@ -161,6 +162,7 @@ fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bo
     }
 }
 
+/// Renders `problem` in the route's error format, and discards the request body.
 fn refuse(node: &Node, row: &Row, problem: Problem, request: Request) -> Response {
     let response = (row.refuse)(node, problem, &RefusedRequest::of(&request));
     crate::body::discard(request.version(), request.into_body());
@@ -183,7 +185,8 @@ fn take_wait_permit(node: &Node, request: &Request) -> Option<Part> {
     node.fleets.share_of(&peer::token(request.headers())?)?.take(Pool::Waits, 1).ok()
 }
 
-/// Checks the caller's rights. Probes need no slot, so that a busy node does not look dead.
+/// Identifies the caller, checks its rights and attaches it to the request. Adds rate-limit delays to `waited`. Public
+/// routes need no slot, so that a busy node still passes health probes.
 async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut Duration) -> Result<SlotNeed, Problem> {
     let peer = request.extensions().get::<Peer>().copied();
     if route.need == Need::Site && bearer(request.headers()).is_some_and(|secret| node.site.admits(secret)) {
@@ -275,6 +278,8 @@ fn steer_to_other_nodes(node: &Node, from: Option<IpAddr>, lists_nodes: bool, re
     }
 }
 
+/// Authenticates the caller. A modifying request from a browser session or to a public route must also pass the CSRF
+/// check.
 fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> Result<Caller, Problem> {
     if peer == Some(Peer::Local) {
         return Ok(Caller::local());

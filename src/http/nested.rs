@@ -1,5 +1,5 @@
-//! Serves the requests that the app sends to its own node. They pass the gate and the handlers of the API like any
-//! other.
+//! Serves nested requests: those that the app sends to its own node. They go through the same access checks and
+//! handlers as external API requests.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use crate::served::Served;
 use ringfort_apps::host::{Api, REPLY_BYTES_MAX, REPLY_TIME};
 use ringfort_features::queues::nested::JobRun;
 
+/// Builds the callback through which the app engine sends its requests. Responses are limited in time and size.
 #[must_use]
 pub fn api(served: Served) -> Api {
     let served = Arc::new(served);
@@ -26,8 +27,8 @@ pub fn api(served: Served) -> Api {
             let too_slow =
                 || Problem::new(StatusCode::GATEWAY_TIMEOUT, "too_slow", "the request exceeded the app call's timeout");
 
-            // A job waits longer, so that it sees a slow object method fail. Otherwise the attempt would not count, and
-            // the job would be retried forever.
+            // A queue job's request gets a longer timeout, so that a slow object method times out first. Only that
+            // failure uses up one of the job's tries; without it the job would be retried forever.
             let limit = if request.extensions().get::<Arc<JobRun>>().is_some() { 3 * REPLY_TIME } else { REPLY_TIME };
             match timeout(limit, handle(&served, request)).await.unwrap_or_else(|_late| Err(too_slow())) {
                 Ok(response) => response,

@@ -120,7 +120,7 @@ pub fn router_of<S: Clone + Send + Sync + 'static>(rows: &[Route<S>]) -> Router<
     rows.iter().fold(Router::new(), |router, row| router.route(row.path, row.handler.clone()))
 }
 
-/// What a route set needs to render a refusal of the gate.
+/// The parts of a request that are needed to render its error response when the middleware refuses it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedRequest {
     pub method: Method,
@@ -149,7 +149,7 @@ impl RefusedRequest {
     }
 }
 
-/// Renders a refusal of the gate for a route set.
+/// Renders an error from the middleware in the format of one [`RouteSet`], such as JSON or an HTML page.
 pub type Refuse = fn(&Node, Problem, &RefusedRequest) -> Response;
 
 /// Renders every refusal as an RFC 9457 problem document, which is what devices and programs expect.
@@ -257,6 +257,7 @@ fn direct_prefix(path: &str) -> Option<&'static str> {
     (!bucket.is_empty() && !key.is_empty() && (allows_slashes || !key.contains('/'))).then_some(prefix)
 }
 
+/// Whether a route that requires these rights is one through which devices read or write values.
 pub(super) fn is_for_devices(need: Need) -> bool {
     matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues)
 }

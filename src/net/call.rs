@@ -337,7 +337,7 @@ impl Endpoint {
     }
 
     /// Sends a POST without a body. Returns the status, the beginning of the response and its [`retry_after`]. After an
-    /// error the program may have received the request.
+    /// error the server may have received the request.
     pub async fn post(
         &self,
         stream: Box<dyn Stream>,

@@ -43,11 +43,11 @@ pub struct App {
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<Rollback>,
-    /// Jobs that are paused because the active version does not declare them.
+    /// The tasks, sources and sink consumers that are paused because the active version does not declare them.
     pub paused: BTreeSet<String>,
     pub alarms: BTreeMap<String, Switch>,
-    /// The fleet keys that came from a manifest, and not from an admin. A rollback changes neither the fleets' keys nor
-    /// this record.
+    /// The fleet keys that an app manifest has installed, as opposed to those that an admin has added. A rollback
+    /// changes neither the fleets' keys nor this record.
     pub fleet_keys: FleetKeys,
     pub servers: BTreeMap<String, Server>,
 }
@@ -62,7 +62,7 @@ pub struct AppSite {
     pub outputs: BTreeSet<String>,
 }
 
-/// Where `ctx.fetch` finds a server at this site.
+/// The address and credentials of an external server that the app calls by name with `ctx.fetch`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
     pub url: String,
@@ -79,7 +79,8 @@ impl Server {
     }
 }
 
-/// The export that a task's `call` or a sink's `to` names as `app:EXPORT`. `None` for other targets, such as URLs.
+/// The name of the app's exported function, if a task's `call` or a sink's `to` has the form `app:EXPORT`. `None` for
+/// other targets, such as URLs.
 #[must_use]
 pub fn export_of(target: &str) -> Option<&str> {
     target.strip_prefix("app:").filter(|name| is_export(name))
@@ -97,6 +98,7 @@ pub struct Rollback {
     pub is_automatic: bool,
 }
 
+/// A deployed version of the app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deployed {
     pub name: String,

@@ -157,11 +157,11 @@ pub struct State {
     pub gone: BTreeSet<NodeId>,
     pub invites: Shared<BTreeMap<u64, Invite>>,
     pub next_invite: u64,
-    /// Counts the ordered departures of nodes, so that two concurrent orders can be detected.
+    /// Counts the commands to leave, remove or replace a node, so that two concurrent ones can be detected.
     pub partings: u64,
     /// Pauses handoff on every node.
     pub pause: Option<Pause>,
-    /// [`stored`] writes this and the fields below it. A new part of the state goes into `sections`.
+    /// This field and those below it are serialized by [`stored`]. A new part of the state goes into `sections`.
     #[serde(skip)]
     pub update: Update,
     #[serde(skip)]
@@ -280,7 +280,7 @@ pub enum Command {
         /// argon2id in PHC text form.
         password_hash: String,
     },
-    /// [`Command::Note`] for the audit log of access.
+    /// Like [`Command::Note`], but the entry also goes into [`State::access_audit`].
     NoteAccess,
     /// Changes nodes or layout.
     Cluster(Change),

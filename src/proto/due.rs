@@ -8,8 +8,8 @@ use crate::kv::index::{Definition, Type};
 
 /// The name of the field, and of its index.
 pub const FIELD: &str = "due";
-/// Other owners handle a row that is overdue by this long, because its first owner may be frozen or may have missed the
-/// write.
+/// A row's owners are the nodes that replicate it, and the first live one normally handles it. The others take over
+/// once it is overdue by this long, because that first owner may be frozen or may have missed the write.
 const TAKE_OVER_AFTER_MS: u64 = 5_000;
 /// Searches overlap by this much, because a row reaches the index some time after its `due` was chosen.
 const LOOK_BACK_MS: u64 = 5_000;

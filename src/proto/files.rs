@@ -1,4 +1,5 @@
-//! A file is a strong [`Row`] that names an upload, and that upload's chunks in an internal `lww` bucket.
+//! A file consists of a [`Row`] in a strongly consistent bucket, which refers to an upload, and that upload's chunks in
+//! an internal last-write-wins bucket.
 //!
 //! 1. An uploader picks a random id and records it in the row ([`Edit::Begin`]). Each edit is a compare-and-set.
 //! 2. It writes the chunks. They never change, so no replica of a chunk can be stale.
@@ -212,6 +213,7 @@ impl Row {
         !self.kept.is_empty()
     }
 
+    /// Returns a copy of the row with `edit` applied.
     pub fn edited(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
         let mut row = self.clone();
         let kept = |extent, reason| Kept { extent, reason, since_ms: now_ms };
@@ -263,6 +265,7 @@ impl Row {
         Some(self.kept.remove(index).extent)
     }
 
+    /// Drops the oldest upload that is retained for `reason`, if there are more than [`REPLACED_MAX`] of them.
     fn drop_excess(&mut self, reason: Reason) {
         if self.count(reason) > REPLACED_MAX
             && let Some(oldest) = self.kept.iter().position(|kept| kept.reason == reason)

@@ -2,9 +2,9 @@
 //! `tests/sim/world/queues.rs` drive.
 //!
 //! 1. A group is one key, and its [`row`] holds all its jobs. A job without a group has a key of its own.
-//! 2. Each [`step`] is a pure function of the row and the cluster's time. It runs inside a proposal, so steps
-//!    never conflict.
-//! 3. Each owner keeps a [`window`] of the next ready rows, and offers them to workers. An offer is only a hint,
+//! 2. Each operation, or [`step`], is a pure function of the row and the cluster's time. It runs inside a Paxos
+//!    proposal, so steps never conflict.
+//! 3. Each replica keeps a [`window`] of the next ready rows, and offers them to workers. An offer is only a hint,
 //!    because the step checks the row again.
 //! 4. A row whose job must be declared dead is due, like the timer of an object ([`crate::due`]).
 //! 5. A row with too many dead jobs is also due, until the oldest have moved to the [`archive`].

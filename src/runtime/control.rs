@@ -215,8 +215,8 @@ impl Control {
         state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
     }
 
-    /// A machine that is down may not know that the last update was finished, and could still roll back to a release
-    /// that cannot read the new format.
+    /// Fails if any member is not up. Such a node may not know that the last update was finished, and could still roll
+    /// back to a release that cannot read the new format.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
         let state = self.state();
         let peer_status = Arc::clone(&self.peer_status.borrow());
@@ -250,7 +250,8 @@ impl Control {
         if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
     }
 
-    /// A node outside the cluster never learns that a token or user was removed, so it must accept none.
+    /// Fails if this node is no longer a member. It would never learn that a token or user was removed, so it must
+    /// accept no credentials.
     pub fn check_membership(&self) -> Result<(), NodeError> {
         if self.departure_reason.get().is_some() { Err(NodeError::NotAMember) } else { Ok(()) }
     }

@@ -14,6 +14,7 @@ use ringfort_observe::alarm::rejections::{Fault, Rejection};
 use ringfort_observe::refusals::Last;
 use ringfort_runtime::caller::Caller;
 
+/// Counts `response` if it is an authentication or permission failure, or an unusual error on a device route.
 pub(super) fn count(
     node: &Node,
     RequestSummary { route, uri, credential, from, .. }: &RequestSummary,
@@ -87,7 +88,7 @@ fn is_ordinary(status: StatusCode, code: &str) -> bool {
             | "still_computing" | "sources_changed"
             // Hitting a field's bound in a strong bucket is like a failed precondition.
             | "too_low" | "too_high"
-            // A gateway also tries to take an id just to learn who holds it.
+            // A gateway may try to acquire a register id just to learn who holds it.
             | "held"
             // The app has an alarm of its own.
             | "app_failed"

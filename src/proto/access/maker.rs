@@ -29,7 +29,7 @@ impl Maker {
         Some(Self { name: name.to_owned(), via, stamp: Some(stamp) })
     }
 
-    /// The maker of an invite; `None` if the audit no longer has its entry.
+    /// The maker of an invite; `None` if the audit log no longer has its entry.
     #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
         let wanted = reference(invite);

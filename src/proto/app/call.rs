@@ -1,5 +1,5 @@
-//! The request that forwards a stored object's call to the first owner of its key, and the response. Variants are
-//! appended, never reordered.
+//! The request that forwards a stored object's call to its first owner (the first live node among its key's replicas),
+//! and the response. Variants are appended, never reordered.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub struct ObjectCall {
 pub struct Called {
     /// The method's return value as JSON.
     pub result: String,
-    /// The bytes to charge to the device's volume for the row and the puts.
+    /// The bytes of the row and its puts, which are charged to the device's write quota.
     pub put_bytes: u64,
 }
 

@@ -14,8 +14,8 @@ pub const ALARMS_INDEX: &str = "alarms";
 /// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an underscore.
 pub const STUCK: &str = "_stuck";
 const STUCK_AFTER_TRIES: u32 = 4;
-/// An object remembers at least this many calls with a `once` key. It keeps more if they are younger than
-/// [`DONE_RECENT_MS`] and fit into [`DONE_BYTES`].
+/// To detect repeats, an object remembers at least this many calls with an idempotency key (`once`). It keeps more if
+/// they are younger than [`DONE_RECENT_MS`] and fit into [`DONE_BYTES`].
 const DONE_MIN: usize = 16;
 const DONE_RECENT_MS: u64 = 10 * 60_000;
 /// When the age of a remembered call is computed, each gap between two calls counts as at most this long. Otherwise an
@@ -25,7 +25,7 @@ const DONE_BYTES: usize = 64 << 10;
 const DONE_OVERHEAD_BYTES: usize = 40;
 /// How long a removed object remembers its calls.
 const DONE_KEPT_MS: u64 = 24 * 3_600_000;
-/// The node that has committed puts gets this time to deliver them.
+/// How long the node that has committed puts has to deliver them, before the row becomes due and a timer retries.
 const DELIVERY_MS: u64 = 5_000;
 const FIRST_PAUSE_MS: u64 = 1_000;
 const PAUSE_MS_MAX: u64 = 10 * 60_000;
@@ -65,6 +65,7 @@ pub struct Row {
     pub failure: Option<TimerFailure>,
 }
 
+/// A write to a bucket or queue that a method has requested. It is committed with the row, and delivered afterwards.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Put {
@@ -126,7 +127,7 @@ impl Put {
 }
 
 impl Row {
-    /// The size of the remembered `once` calls, up to their usual limit.
+    /// The size of the remembered `once` calls, capped at `DONE_BYTES`.
     #[must_use]
     pub fn done_bytes(&self) -> usize {
         self.done.iter().map(Done::bytes).sum::<usize>().min(DONE_BYTES)

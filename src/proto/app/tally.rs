@@ -28,6 +28,7 @@ impl Senders {
     }
 }
 
+/// The call, failure and crash counts of one app version on one node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     pub calls: u64,
@@ -49,13 +50,13 @@ impl Tally {
         }
     }
 
-    /// `device` is set if its call is known to be the cause.
+    /// Counts a process that died or exceeded a limit. `device` is set if its call is known to be the cause.
     pub fn count_death(&mut self, device: Option<u64>) {
         self.deaths += 1;
         self.blamed.add(device);
     }
 
-    /// Merges in the senders that another node has served and blamed.
+    /// Merges in another node's record of who sent calls and whose calls failed. The counts do not change.
     pub fn add_senders_of(&mut self, other: &Self) {
         self.senders.join(other.senders);
         self.blamed.join(other.blamed);
@@ -66,6 +67,7 @@ impl Tally {
         matches!(self.blamed, Senders::Device(_))
     }
 
+    /// Whether all failures come from one device, and that device is not the only caller.
     fn works_for_all_but_one(&self) -> bool {
         self.blames_one_device() && self.senders != self.blamed
     }

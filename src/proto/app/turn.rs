@@ -1,5 +1,6 @@
-//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so at once: the row's
-//! ETag is the only fence.
+//! A turn is one call or timer run of a stored object. Any node may run it, and several may do so at once: only the
+//! conditional write on the row's ETag keeps them from overwriting each other. A put is a write to a bucket or queue
+//! that the object's method requests.
 //!
 //! 1. Read the row, and deliver the puts that an earlier turn has left.
 //! 2. Run the method on a copy of the state. It has no effect but its [`Change`].
@@ -9,7 +10,8 @@
 //! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog,
 //! because any other call may be the one that makes room.
 //!
-//! A driver may give up at any step. The call has then had no effect, unless a write was in doubt or has succeeded.
+//! The driver, which performs the I/O for a turn, may give up at any step. The call has then had no effect, unless a
+//! write has succeeded or its outcome is unknown.
 
 use std::collections::BTreeSet;
 
@@ -119,6 +121,7 @@ impl Trigger {
         if let Self::Call { method, .. } = self { method } else { "wake" }
     }
 
+    /// The key that identifies repeats of this call: its method and its idempotency key, if it has one.
     fn once(&self) -> Option<String> {
         if let Self::Call { method, once: Some(once), .. } = self { Some(format!("{method}/{once}")) } else { None }
     }
@@ -203,6 +206,7 @@ impl Turn {
         self.restore_pause_ms = pause_ms;
     }
 
+    /// Handles the result of [`Step::Deliver`].
     pub fn delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
@@ -226,6 +230,8 @@ impl Turn {
         self.begin(now_ms)
     }
 
+    /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or the method cannot
+    /// run.
     fn begin(&mut self, now_ms: u64) -> Step {
         let once = if Mutant::ForgetAOnceKey.is_on() { None } else { self.trigger.once() };
         if let Some(done) = self.row.done.iter().find(|done| Some(&done.once) == once.as_ref()) {
@@ -242,6 +248,7 @@ impl Turn {
         }
     }
 
+    /// Handles the result of [`Step::Run`]: the method's change, or the error that it threw.
     pub fn ran(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
         let Change { state, mut wake_at, mut alarms, mut out, result, seed, doubt_ms } = match outcome {
             Ok(change) => change,
@@ -294,6 +301,7 @@ impl Turn {
         self.write(now_ms)
     }
 
+    /// Checks whether the `new` puts may be added while earlier ones cannot be delivered.
     fn check_backlog(&self, new: &[Put]) -> Result<(), Refusal> {
         let Some(why) = &self.blocked else { return Ok(()) };
         if new.is_empty() {
@@ -323,6 +331,7 @@ impl Turn {
         }
     }
 
+    /// Handles a successful [`Step::Write`].
     pub fn written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         let Phase::Committing(result) = &mut self.phase else { return Step::End };
@@ -333,7 +342,7 @@ impl Turn {
         self.finish(Ok(result), now_ms)
     }
 
-    /// The condition of the write has failed.
+    /// Handles a [`Step::Write`] whose condition failed. The turn restarts, unless its response is already decided.
     pub fn conflicted(&mut self) -> Step {
         if self.is_answered() {
             return Step::End;

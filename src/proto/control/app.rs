@@ -81,6 +81,7 @@ impl State {
         self.sections.app.previous().ok_or_else(|| Reason::Conflict.because(why))
     }
 
+    /// Fails if an app with a different name is deployed.
     pub fn check_app_name(&self, name: &str) -> Result<(), Refused> {
         let Some(other) = self.sections.app.current().filter(|current| current.name != name) else { return Ok(()) };
         let runs = &other.name;

@@ -170,7 +170,8 @@ fn document(command: &DocumentCommand) -> AuditRecord {
         DocumentCommand::Put { name, draft } => {
             let action = match (&draft.content, draft.from_ms) {
                 (None, _) => Action::Remove,
-                // A staged version changes nothing until it comes into force.
+                // A version scheduled for later is audited as `Create`, because it does not replace the current content
+                // yet.
                 (Some(_), Some(_)) => Action::Create,
                 (Some(_), None) => Action::WriteData,
             };

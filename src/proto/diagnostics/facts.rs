@@ -30,6 +30,7 @@ pub struct AlarmFacts {
 }
 
 impl AlarmFacts {
+    /// Facts that hold only the digest of this cause text.
     #[must_use]
     pub fn of_cause(cause: &str) -> Self {
         let letters: String = cause.matches(char::is_alphabetic).collect();

@@ -1,4 +1,5 @@
 //! The job ids and receipts that clients see. Both include the row's key, so a request need not name the group as well.
+//! A put enqueues a job, and a take leases it to a worker.
 
 use std::fmt;
 

@@ -7,7 +7,8 @@ use super::row::{Row, State};
 use crate::kv::rows::Partitions;
 use ringfort_base::codec::Blob;
 
-/// `now_ms` is the cluster time at the node that serves the take, whose time also applies to the take's step.
+/// In each variant, `now_ms` is the cluster time of the node that handles the worker's dequeue. The dequeue uses the
+/// same time, so both nodes agree on which jobs are ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueRequest {
     Offer {
@@ -43,7 +44,8 @@ pub enum QueueResponse {
 /// Keys of rows that are ready in one node's replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// Rows for which this node is the first owner. It briefly reserves them for the requester.
+    /// Rows for which this node is the first owner, meaning the first live replica. It briefly reserves them for the
+    /// requester.
     pub own: Vec<Blob>,
     /// Rows with a different first owner, which may have missed the write. Each comes with the time it became ready.
     pub others: Vec<(Blob, u64)>,

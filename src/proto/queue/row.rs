@@ -13,7 +13,8 @@ pub const SKEW_MS: u64 = 3_000;
 /// How long a job waits for the clocks to agree on whether it has expired.
 const DISPUTE_PAUSE_MS: u64 = 5_000;
 
-/// Times are milliseconds since 1970. An unknown field is an error, because writing the row back would drop it.
+/// A group of jobs, which run one at a time and in order. Times are milliseconds since 1970. An unknown field is an
+/// error, because writing the row back would drop it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Row {
@@ -64,7 +65,7 @@ pub struct Job {
     /// The job's current delay, lease or back-off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
-    /// The id of the latest take. A receipt is valid only if it has this id.
+    /// The id of the latest take (a lease of the job to a worker). A worker's receipt is valid only if it has this id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub take: Option<Tag>,
     /// The worker of the last take has reported a failure.
@@ -140,6 +141,7 @@ fn is_zero(count: &u32) -> bool {
     *count == 0
 }
 
+/// Whether `at_ms` is further ahead of `now_ms` than normal clock skew explains.
 #[must_use]
 pub fn is_in_the_future(at_ms: u64, now_ms: u64) -> bool {
     at_ms > now_ms.saturating_add(SKEW_MS)
@@ -220,6 +222,7 @@ impl Job {
         if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
     }
 
+    /// Why the job must be marked dead at `time`, or `None` if it stays live.
     pub(super) fn cause_of_death(&self, time: ClusterTime) -> Option<Cause> {
         let now_ms = time.now_ms;
         // If all clocks have gone back by more than the TTL, the job's age is unknown, so it counts as expired.
@@ -295,7 +298,7 @@ impl Row {
             is_changed = true;
         }
 
-        // A job that has expired by some clocks only may neither die nor start.
+        // If the clocks disagree on whether the job has expired, delay it instead of starting it or marking it dead.
         if let Some(first) = self.jobs.first_mut()
             && !first.is_waiting(now_ms)
             && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
@@ -309,14 +312,14 @@ impl Row {
     }
 
     pub(super) fn mark_dead(&mut self, index: usize, cause: Cause) {
-        // The retention counts from this time, so it must not be too early.
+        // The archive's retention period starts at the death, so use the latest time that any clock may show.
         let death = Death { at: self.time().latest_ms(), cause };
         self.dead.push(Job { wait: None, death: Some(death), ..self.jobs.remove(index) });
     }
 
     /// Ends the lease of the running job and refunds its try, because no worker will report to a restored cluster. The
-    /// job then runs before later jobs, while app objects can still deduplicate its calls. Returns whether a job was
-    /// running.
+    /// job can then rerun at once, before the app objects that it called forget the idempotency keys of those calls.
+    /// Returns whether a job was running.
     pub fn release_after_restore(&mut self) -> bool {
         let Some(job) = self.jobs.first_mut().filter(|job| job.lease().is_some()) else { return false };
         job.taken = job.taken.saturating_sub(1);

@@ -1,5 +1,6 @@
-//! The state transitions of a group of jobs. Steps and replies are sent between nodes, so their variants are appended,
-//! never reordered.
+//! The state transitions, or steps, of a group of jobs. A put enqueues a job, a take leases it to a worker, and a
+//! report gives the worker's result. Steps and replies are sent between nodes, so their variants are appended, never
+//! reordered.
 
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,7 @@ use ringfort_base::id::OpId;
 
 /// A back-off doubles up to this length.
 const BACKOFF_MS_MAX: u64 = 3_600_000;
+/// How long a job waits after [`Report::Release`] before it can be taken again.
 const RELEASE_PAUSE_MS: u64 = 1_000;
 /// Each level of [`Reserve`] lets a group exceed its limits by this many jobs, and by [`JOB_BYTES_MAX`] bytes.
 const RESERVE_JOBS: usize = 32;
@@ -112,7 +114,7 @@ pub enum Report {
 /// An administrative command on the jobs of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Order {
-    /// Puts dead jobs at the end of their group, with new tries and a new TTL.
+    /// Requeues dead jobs at the end of their group, and resets their try count and TTL.
     Retry,
     /// Removes dead jobs.
     Drop,

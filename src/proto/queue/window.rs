@@ -45,11 +45,12 @@ pub struct Moment {
     /// The cluster's time.
     pub now_ms: u64,
     pub steady_ms: u64,
-    /// The partitions for which this node is the first live owner.
+    /// The partitions for which this node is the first owner: the first live node among their replicas.
     pub leads: Partitions,
 }
 
 impl Entry {
+    /// The time until the row is both ready and no longer reserved.
     fn free_in_ms(&self, moment: &Moment) -> u64 {
         self.head
             .ready_in_ms(moment.now_ms)

@@ -37,7 +37,7 @@ impl Preview {
 }
 
 impl State {
-    /// The waiting release, the release that it would replace, and the wall time of the preview.
+    /// The verified release that awaits its rollout, the release that it would replace, and when it was verified.
     #[must_use]
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
         let actions = [AuditAction::CheckRelease, AuditAction::CancelRelease, AuditAction::BeginUpdate];
