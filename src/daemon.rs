@@ -45,7 +45,7 @@ mod rescue;
 
 use reload::{Reloader, SetLog};
 
-/// How long a stop waits for its timeline entry. A hung disk must not keep a machine up.
+/// How long shutdown waits for the stop event to be written to the timeline, so that a hung disk cannot block it.
 const TIMELINE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. The store is closed by then. A remaining thread
@@ -95,7 +95,7 @@ fn set_log(logs: &Logs) -> SetLog {
     Box::new(move |filter| logs.set_filter(filter))
 }
 
-/// Records the worker's final error in the crash buffer for its report, because nobody may be watching the terminal.
+/// Records a fatal error for the crash report, because nobody may be watching the terminal.
 fn note_failure(failure: &Failure) {
     if !failure.message.is_empty() {
         let at = time::rfc3339(time::wall_ms());
@@ -134,6 +134,8 @@ fn started_by(name: &str) -> Option<u32> {
     std::env::var(name).ok().and_then(|pid| pid.parse().ok())
 }
 
+/// Runs this process in the role that its environment selects: preflight check, crash sender, rescue console, worker,
+/// supervisor or launcher.
 fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u8, Failure> {
     let config = run_args.load_to_write()?;
     let logs = Logs::new();

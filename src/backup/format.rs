@@ -48,13 +48,14 @@ use ringfort_proto::sources;
 /// bucket's `partition_by` and `left_out`.
 pub const FORMAT: u32 = of_level(Level::NEWEST);
 
-/// The format that a cluster writes. The oldest release that runs at its level can restore it, as after a rollback.
+/// The backup format for a cluster's format level, which is the data format version that all its nodes support. Every
+/// release that supports the level can restore the backup, so it stays usable after a rollback.
 #[must_use]
 pub const fn of_level(level: Level) -> u32 {
     level.0 as u32 + 1
 }
 
-/// Room for the largest object that a merge can produce, in base64.
+/// A line must hold the largest object that merging replicas can produce, in base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -140,7 +141,7 @@ pub struct End {
 pub enum Part {
     /// The first line.
     Backup(Head),
-    /// The second line.
+    /// The second line, with the cluster-wide configuration.
     Access(Access),
     /// A fleet and its blocked devices. Fleets follow the second line.
     Fleet(SavedFleet),
@@ -154,7 +155,7 @@ pub enum Part {
     Versions {
         highest_ms: u64,
     },
-    /// Separates the rows of a register from its refused states, which follow.
+    /// Separates the rows of a register from the writes that it refused but kept, which follow.
     Refused {
         register: String,
     },

@@ -66,6 +66,7 @@ pub mod s3;
 pub mod scheduler;
 pub mod view;
 
+/// Names the operation in error messages.
 const ACTIVITY: &str = "writing a backup";
 
 /// The most chunks that are buffered for a slow reader.
@@ -204,6 +205,7 @@ impl Backups {
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
+    /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if `backup_keys` is set.
     async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.stream(caller, without)).await?;
 
@@ -235,6 +237,7 @@ impl Backups {
         self.keys.snapshot().await?.ok_or_else(|| Refused::Level(why.to_owned()).into()).map(Some)
     }
 
+    /// Spawns the task that writes the backup, and returns its unencrypted output.
     async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
         let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
         let permit = Arc::new(self.permits.long_job()?);
@@ -314,7 +317,7 @@ impl Backups {
     }
 }
 
-/// Where the buckets of a backup go.
+/// The output channel, throttle and progress tracker for saving one bucket.
 struct Output<'o> {
     to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
     pace: &'o Pace,
@@ -346,8 +349,8 @@ impl Output<'_> {
     }
 }
 
-/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's highest stamp, or that
-/// floor if it is higher.
+/// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's highest stamp (version
+/// timestamp), or that floor if it is higher.
 async fn save(
     mut writer: Writer,
     head: Part,
@@ -370,6 +373,7 @@ async fn save(
     }
 }
 
+/// Writes the changes that sinks have not delivered yet.
 async fn save_undelivered(
     mut writer: Writer,
     sinks: &SinkService,
@@ -427,7 +431,7 @@ async fn save_documents(
     Ok(writer)
 }
 
-/// Users, tokens, settings and the definitions of jobs, as a backup holds them.
+/// Collects the users, tokens, settings, tasks, sources and sinks that a backup saves.
 fn access_of(state: &State) -> Access {
     let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
     Access {

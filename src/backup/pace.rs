@@ -18,7 +18,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Pace {
     permits: Arc<Permits>,
     store: Arc<DiskStore>,
-    /// The journal's last record, and when the node was last seen busy.
+    /// The journal's durable position at the last check, and when the node was last seen busy.
     last_activity: Mutex<(u64, Option<Instant>)>,
 }
 

@@ -35,8 +35,9 @@ impl Planned {
     }
 }
 
-/// The buckets to save, ordered so that those which a restore opens first come first. File buckets precede other large
-/// buckets, because a file that is deleted before it is saved is much slower to read from the snapshot.
+/// The buckets to save. Queues, app objects and small buckets come first, because a restore needs them first. File
+/// buckets precede other large buckets, because a file that is deleted before it is saved is much slower to read from
+/// the snapshot.
 pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<Planned> {
     let mut all = Vec::new();
 
@@ -55,7 +56,7 @@ pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTre
     all
 }
 
-/// Extrapolates from the partitions that this node owns and has counted.
+/// Estimates the bucket's cluster-wide size from the partitions that this node owns and has counted.
 fn estimate(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
     let owned = state.layout.assignments().filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
     let mut size = BucketSize::default();

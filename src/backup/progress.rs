@@ -37,7 +37,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Such as `restoring: 40 %, about 3 min left`.
+    /// A one-line description, such as `restoring: 40 %, about 3 min left`.
     #[must_use]
     pub fn summary(&self) -> String {
         let step = match self.step {
@@ -83,6 +83,7 @@ impl Job {
         self.position.lock().done += amount;
     }
 
+    /// Records that these buckets are restored and available to clients.
     pub fn opened(&self, buckets: impl IntoIterator<Item = String>) {
         self.open.lock().extend(buckets);
     }

@@ -1,5 +1,6 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
 //! anything changes, and existing data is never replaced. Clients get 503 for each bucket until its values are back.
+//! Such a bucket is called closed, and the restore opens it once it is complete.
 
 mod contents;
 mod definitions;
@@ -123,7 +124,7 @@ fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option
 }
 
 impl RestoreOptions {
-    /// Reads `without` from names that are separated by commas or spaces.
+    /// Parses a list of bucket names, separated by commas or spaces, for the `without` option.
     #[must_use]
     pub fn names_in(list: &str) -> BTreeSet<String> {
         list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
@@ -150,7 +151,7 @@ impl RestoreOptions {
     }
 
     fn wants(&self, bucket: &str) -> bool {
-        // Release 0.2.0 saves the record of an unfinished restore like any bucket.
+        // A marker bucket records an unfinished restore. Skip it, because release 0.2.0 included it in backups.
         !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
@@ -290,7 +291,7 @@ impl Restore {
         }
         let targets = self.create_buckets().await?;
 
-        // The attempt lasts as long as this thread, even if the request is gone.
+        // The thread owns `self`, so the restore keeps its claim on the buckets even if the request is dropped.
         worker::block("restoring a backup", move || {
             let rows = self.store_and_open(targets, to, &mut report)?;
             report.stored += rows.stored + rows.unchanged;
@@ -377,7 +378,7 @@ impl Restore {
         storing.map_or_else(|| Ok(ImportReport::default()), Storing::finish)
     }
 
-    /// Restores the jobs, the settings and the app.
+    /// Restores the tasks, sources, settings and app, and the users and tokens if they were not restored earlier.
     async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
         let Self { backups, caller, options, contents, .. } = self;
         let Access { tasks, sources, settings, app_outputs, .. } = &contents.access;
@@ -408,6 +409,7 @@ impl Restore {
         backups.restore_app(caller, app, options, report).await
     }
 
+    /// Adds each bucket's outcome to the report, with notes on what the operator still has to do.
     fn report_buckets(&self, report: &mut RestoreReport) {
         let Self { options, contents, claim, .. } = self;
         if options.bucket.is_none() {

@@ -10,8 +10,9 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
 
-/// Above the reserve, the data needs room for two segments of the journal and one compaction.
+/// Space for two journal segments. A backup leaves this free, in addition to the disk's reserve.
 const JOURNAL_BYTES: u64 = 64 << 20;
+/// The most space that a backup leaves free for one compaction of the index.
 const COMPACTION_BYTES_MAX: u64 = 512 << 20;
 
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! Backups in S3-compatible storage: their names, the list, the test of the settings, and the restore from there.
+//! Names, lists and restores backups in S3-compatible storage, and tests the S3 settings.
 //!
 //! ```text
 //! FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]

@@ -28,6 +28,7 @@ use ringfort_runtime::worker;
 /// How often a node checks whether a backup is due.
 const BACKUP_TICK: Duration = Duration::from_secs(60);
 
+/// Names the operation in error messages.
 const ACTIVITY: &str = "keeping a backup";
 const CHUNK_BYTES: u64 = 256 * 1024;
 
@@ -150,6 +151,7 @@ impl Backups {
         schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
     }
 
+    /// Makes a backup if one is due, and records any failure for the alarm.
     async fn take_turn(&self, schedule: &Schedule, history: &mut AttemptHistory) {
         let failed = self.back_up_if_due(schedule, history).await.err();
         history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
@@ -187,8 +189,8 @@ impl Backups {
         let now_ms = time::wall_ms();
         let steady_ms = time::steady_ms().0;
 
-        // Skip the backup during a restore. Let it become overdue, because the open buckets may accept writes
-        // meanwhile.
+        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
+        // accept writes, which no backup covers yet.
         if state.is_being_restored() {
             return Ok(());
         }
@@ -229,7 +231,8 @@ impl Backups {
         dir == self.disk.dir().join(BACKUPS_INSIDE)
     }
 
-    /// Creates the file first, so that a backup starts only if the directory is usable.
+    /// Writes a backup to `partial_path`. Creates the file first, so that a backup starts only if the directory is
+    /// usable.
     async fn write_backup(
         &self,
         schedule: &Schedule,
@@ -277,6 +280,8 @@ impl Backups {
         Ok((file, new_backup))
     }
 
+    /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the size of the newest
+    /// backup.
     async fn check_space(
         &self,
         schedule: &Schedule,

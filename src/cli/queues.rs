@@ -1,4 +1,5 @@
-//! `ringfort queue`: puts, lists, retries and removes jobs. [`work`] runs a command for each.
+//! `ringfort queue`: enqueues, lists, retries and removes jobs. [`work`] runs a command for each job. A dead job has
+//! failed for good or has expired, and runs again only on request.
 
 mod work;
 
@@ -33,7 +34,7 @@ pub enum QueueCommand {
         /// The queue
         queue: String,
     },
-    /// Put dead jobs at the end of their group again, with all their tries and a new TTL
+    /// Requeue dead jobs at the end of their group, and reset their try count and TTL
     Retry(Selection),
     /// Remove dead jobs
     Drop(Selection),

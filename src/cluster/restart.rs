@@ -176,8 +176,8 @@ impl Restarts {
     }
 }
 
-/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`]. Only entries with a sequence
-/// number below `before_seq` count.
+/// Refuses if the audit log has a restart of another machine within the last [`RESTART_GAP_MIN`]. Only entries with a
+/// sequence number below `before_seq` count.
 fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
     let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
     let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));

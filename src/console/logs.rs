@@ -1,5 +1,5 @@
-//! `/logs`: the log of all machines from any of them, with filters that are in the address, page by page; the newest page is
-//! live where script runs. And the same lines as a file.
+//! `/logs`: searches and downloads the merged log of all machines. The filters are query parameters. The page with the
+//! newest lines updates live if JavaScript is enabled.
 
 use std::collections::BTreeSet;
 
@@ -20,18 +20,18 @@ use ringfort_node::Node;
 use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::search::Level;
 
-/// Bytes of a line's message, and of what stands behind it, on the console; the rest is in the download.
+/// The page truncates a line's target, message and details to this size each. The download has the full text.
 const LOG_SHOWN_BYTES_MAX: usize = 400;
 
-/// The target of the lines that repeat the audit.
+/// The log target of lines that mirror audit log entries.
 const AUDIT: &str = "ringfort::audit";
 
-/// The page.
+/// The path of the log page.
 pub const LOGS: &str = "/logs";
-/// The same lines as a file of any name.
+/// The path that downloads the matching lines. The file name must end in `.ndjson`.
 pub const DOWNLOAD: &str = "/logs/{file}";
 
-/// Parameters of the page that say which lines are shown.
+/// The query parameters that filter the lines.
 const FILTERS: [&str; 7] = ["node", "level", "target", "text", "regex", "since", "until"];
 
 #[derive(Template)]
@@ -41,7 +41,7 @@ struct Whole {
     view: View,
 }
 
-/// What changes while somebody watches.
+/// The part of the page that live updates replace.
 #[derive(Template)]
 #[template(path = "logs.html", block = "live")]
 pub struct Live {
@@ -53,7 +53,7 @@ struct View {
     nodes: Vec<(String, String)>,
     rows: Vec<Row>,
     silent: Vec<SilentView>,
-    /// The address of the page before this one; empty where there is none.
+    /// The URL of the page with older lines, or empty if there are none.
     earlier: String,
     /// Whether these are the newest lines.
     is_newest: bool,
@@ -62,7 +62,7 @@ struct View {
     damaged: u64,
 }
 
-/// The filters, as they were given.
+/// The submitted filter values, in the order of `FILTERS`.
 #[derive(Default)]
 pub struct FilterForm([String; 7]);
 
@@ -75,14 +75,14 @@ impl FilterForm {
         Ok(given)
     }
 
-    /// One of them by name, as it is shown: an address may have been made by somebody else.
+    /// A filter's value, sanitized for display, because the URL may come from an untrusted link.
     #[must_use]
     pub fn get(&self, name: &str) -> String {
         let named = FILTERS.into_iter().zip(&self.0).find(|(known, _)| *known == name);
         named.map(|(_, value)| text::one_line(value)).unwrap_or_default()
     }
 
-    /// Whether nothing is filtered.
+    /// Whether no filter is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(String::is_empty)
@@ -92,7 +92,7 @@ impl FilterForm {
         FILTERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
     }
 
-    /// As parameters of an address.
+    /// The filters as a URL query string.
     #[must_use]
     pub fn query(&self) -> String {
         let given = FILTERS.into_iter().zip(&self.0).filter(|(_, value)| !value.is_empty());
@@ -112,7 +112,7 @@ pub(super) struct Row {
     pub(super) more: String,
 }
 
-/// How a level is drawn: its colour, and its icon.
+/// The CSS class and icon name for a log level.
 #[must_use]
 pub fn kind(level: &Level) -> (&'static str, &'static str) {
     match level {
@@ -125,7 +125,7 @@ pub fn kind(level: &Level) -> (&'static str, &'static str) {
 
 pub(super) fn row(line: LineView) -> Row {
     let LineView { at, name, mut record } = line;
-    // Every line of the audit has the same message; its fields say what happened.
+    // All audit lines have the same message, so build a useful one from their fields.
     if record.target == AUDIT
         && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
     {
@@ -150,7 +150,7 @@ pub(super) fn row(line: LineView) -> Row {
     }
 }
 
-/// The newest first. Every machine logs each change of the audit, and the page shows it once.
+/// Converts lines to rows, newest first. Every machine logs each audit entry, so duplicates are dropped.
 fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
     let mut changes = BTreeSet::new();
     lines.retain(|LineView { record, .. }| {
@@ -159,7 +159,7 @@ fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
     lines.into_iter().rev().map(row).collect()
 }
 
-/// Reads what is asked for and asks all machines.
+/// Parses the filters, and searches the logs of all machines.
 async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
     let given = FilterForm::of(query)?;
     let state = node.control.state();
@@ -173,7 +173,7 @@ async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
                 Err(error) => (None, error.to_string()),
             }
         }
-        // What was typed into the form is said on the page.
+        // Show an invalid filter as a message on the log page, so that the user can correct it.
         Err(problem) => (None, problem.detail),
     };
     let empty = LogPage { lines: Vec::new(), next: None, newest: None, silent: Vec::new(), damaged: 0 };
@@ -193,7 +193,7 @@ async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
     })
 }
 
-/// The newest lines that fit, the newest first; none where what is asked for is wrong.
+/// The newest matching lines, newest first. Empty if the query is invalid or the search fails.
 pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<Row> {
     let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
     asked.lines_max = lines_max;
@@ -201,12 +201,12 @@ pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<
     page.map(|page| rows(page.lines)).unwrap_or_default()
 }
 
-/// What a live view of it shows.
+/// Builds the fragment for a live update of the page.
 pub async fn live(node: &Node, query: &Query) -> Result<Live, Problem> {
     Ok(Live { view: view(node, query).await? })
 }
 
-/// Where the live lines of a page come from.
+/// The names of the query parameters that the page accepts.
 #[must_use]
 pub fn parameters() -> Vec<&'static str> {
     FILTERS.into_iter().chain(["before"]).collect()
@@ -222,7 +222,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     page::render(&Whole { page, view })
 }
 
-/// `GET /logs/{file}`: one line for each record, as it is on disk.
+/// `GET /logs/{file}`: the matching records, untruncated, as one JSON object per line.
 pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
     check_name(&uri)?;
     let query = Query::parse(&uri, &[&parameters()[..], &["limit"]].concat())?;

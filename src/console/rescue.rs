@@ -155,7 +155,8 @@ fn refuse(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
     rendered.unwrap_or_else(|Refused(problem)| problem.into_response())
 }
 
-/// Builds the response for a request that the gate rejects, or whose path has no route.
+/// Builds the response for a request that is rejected before it reaches a handler, such as one that lacks access or
+/// matches no route.
 fn refuse_at_the_gate(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         return page::lock_down(problem.into_response());

@@ -19,8 +19,8 @@ use ringfort_proto::tasks::state::FENCE_JUMP;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::exported;
 
-/// The most times that the lost cluster is assumed to have removed or restored a register after the backup. Each of
-/// those raised its fencing tokens by [`FENCE_JUMP`].
+/// An assumed upper bound on how often the original cluster removed or restored a register after the backup. Each time,
+/// its fencing tokens rose by [`FENCE_JUMP`].
 const LOST_JUMPS_MAX: u64 = 256;
 /// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them all would delay
 /// opening the first buckets.
@@ -51,6 +51,7 @@ impl Upload {
     }
 }
 
+/// What the first pass collects: the definitions in a backup, and the positions of its values.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) head: Option<Head>,
@@ -68,6 +69,7 @@ pub(super) struct Contents {
 }
 
 impl Contents {
+    /// When the backup began, in RFC 3339 format.
     pub(super) fn made(&self) -> String {
         self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
     }
@@ -88,8 +90,8 @@ impl Contents {
         }
     }
 
-    /// New floors for the buckets whose saved versions are ahead of the clock, so that a sink's receiver accepts their
-    /// next events.
+    /// Lower bounds for the timestamps of new versions, for each bucket whose saved versions are ahead of the clock.
+    /// Without them, a sink's receiver would take new events for older than those that it already has.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
         // The lost cluster kept issuing versions after the backup, and so did each cluster restored from it.
         let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.made()).unwrap_or(now_ms));

@@ -19,6 +19,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
 impl Backups {
+    /// Keeps the app from running until an admin starts it.
     pub(super) async fn hold_app(&self, caller: &Caller, report: &mut RestoreReport) -> Result<(), NodeError> {
         self.control.order(caller, Command::App(AppCommand::Hold(true))).await?;
         report.notes.push("the app is held until you run `ringfort app start`, or start it on its page".to_owned());
@@ -145,7 +146,8 @@ impl Backups {
         Ok(feeds)
     }
 
-    /// Existing users and tokens are not overwritten, so that the operator keeps access.
+    /// Restores fleets, users, tokens and the layout commit mode. Existing users and tokens are not overwritten, so
+    /// that the operator keeps access.
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,

@@ -1,4 +1,5 @@
-//! The later passes of a restore store the buckets in stages, and open each stage when it is whole. All calls block.
+//! The later passes of a restore store the values. A stage is a group of buckets that become available to clients
+//! together, once all of them are stored. All calls block.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -179,6 +180,7 @@ fn store_value(storing: &mut Storing, target: &Target, line: u64, text: &[u8]) -
     storing.restore_entry(line, &target.section.head.name, entry)
 }
 
+/// Ends the lease of a queue row's running job, because its worker will not report to the restored cluster.
 fn release_running_job(value: &mut Action) {
     if let Action::Put { body, .. } = value
         && let Some(mut row) = Row::decode(&body.0)

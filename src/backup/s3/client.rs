@@ -67,7 +67,7 @@ pub(super) struct Upload {
     id: String,
 }
 
-/// A response, by the name of its root element.
+/// An XML response body. Each variant is named after its root element.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 enum Document {
@@ -113,6 +113,7 @@ struct Retries {
 }
 
 impl Retries {
+    /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry period is over.
     async fn after(&mut self, error: S3Error) -> Result<(), S3Error> {
         if !error.is_transient || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for {
             return Err(error);
@@ -249,6 +250,7 @@ impl Client {
         self.remove(name, &[]).await
     }
 
+    /// Sends a DELETE request. A missing object or upload counts as success.
     async fn remove(&self, name: &str, query: &[(&str, &str)]) -> Result<(), S3Error> {
         match self.call(&Request::new(Method::Delete, Some(name), query)).await {
             Err(error) if !error.is_absent => Err(error),

@@ -11,8 +11,8 @@ use ringfort_base::{time, units};
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::error::NodeError;
 
-/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes, and report more as an
-/// expired or denied request.
+/// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes, but may report a
+/// larger skew only as an expired or denied request.
 const CLOCK_SKEW_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 

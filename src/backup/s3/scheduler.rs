@@ -35,7 +35,7 @@ const TICK_MS: u64 = 4000;
 const TAKEOVER_AFTER: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-/// A slow attempt is retried after this multiple of its duration, up to a quarter of the interval.
+/// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the backup interval.
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster is abandoned at this age.
 const ABANDONED_MS: u64 = 7 * 86_400_000;
@@ -152,7 +152,8 @@ impl S3Backups {
             return Ok(());
         }
 
-        // Skip the backup during a restore. Let it become overdue, because the open buckets accept writes meanwhile.
+        // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
+        // accept writes, which no backup covers yet.
         let is_ready = history.not_before <= time::mono() && !self.backups.control.state().is_being_restored();
         let wants_turn = is_ready && history.peer_uploaded_at.is_none();
         self.status.lock().announcement.is_uploading = wants_turn;
@@ -182,6 +183,8 @@ impl S3Backups {
         self.take_turn(schedule, history).await
     }
 
+    /// Uploads a backup if the listing confirms that one is due, then prunes old ones. The caller has checked that no
+    /// peer is uploading.
     async fn take_turn(&self, schedule: &Schedule<S3Folder>, history: &mut AttemptHistory) -> Result<(), NodeError> {
         let client = self.client(schedule.dir.clone(), RETRY_BRIEFLY);
         let listed = client.list().await?;

@@ -147,6 +147,7 @@ fn is_workspace(dir: &Path) -> bool {
     dir.join("pnpm-workspace.yaml").exists() || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
+/// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and any source map.
 fn code_of(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
     let main_bytes = read(&dir.join(main)).map_err(|why| to_failure(&why.message))?;
     let absolute_dir = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;

@@ -30,8 +30,9 @@ use ringfort_base::{time, units};
 use ringfort_features::queues::view::JobView;
 use ringfort_net::client::full;
 
-/// How long one take waits for a job. This is below the timeouts of common proxies.
+/// How long one dequeue request waits for a job. This is below the timeouts of common proxies.
 const WAIT_MS: u64 = 30_000;
+/// The delay between two attempts to send a report. The other short waits are derived from it.
 const PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
@@ -75,7 +76,7 @@ type TryFailure = (String, Disposition);
 enum Disposition {
     Retry,
     Dead,
-    /// The job is not at fault, so it gets its try back.
+    /// The job is not at fault, so this attempt does not count towards its limit of tries.
     Release,
 }
 
@@ -227,7 +228,8 @@ impl Worker<'_> {
             .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
-    /// Retries a report until it is accepted, is rejected, or times out. Returns when the successful attempt began.
+    /// Posts a job update to the endpoint `suffix`, and retries temporary failures until `deadline`. Returns the start
+    /// time of the successful attempt.
     async fn report(&self, suffix: &str, document: &Value, deadline: Instant) -> Result<Instant, Failure> {
         let path = path(&self.options.queue, suffix, &[]);
         loop {
@@ -273,6 +275,8 @@ impl Worker<'_> {
             .spawn()
     }
 
+    /// Waits for the command while renewing its lease. Kills its process group if the lease is lost, the timeout
+    /// passes, or a second stop signal arrives.
     async fn supervise(
         &self,
         child: &mut Child,
@@ -328,6 +332,8 @@ impl Worker<'_> {
         self.report("/fail", &json!(failure), deadline).await
     }
 
+    /// Runs the command for one job, and reports the outcome. `sent_ms` is when the job was requested, by the boot
+    /// clock.
     async fn work(&self, job: &JobView, sent_ms: u64, stop_signals: &mut StopSignals) -> Done {
         let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;

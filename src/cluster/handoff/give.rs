@@ -1,8 +1,8 @@
 //! Serves pages of a partition to its new owner.
 //!
-//! A preference list is longer than most buckets' `n`, so the new owner may be within the first `n` for only some
-//! buckets. It gets only those (`Assignment::gives`). It can become a replica of another bucket only through a new
-//! layout transition, in which it requests the pages again.
+//! Each partition has an ordered list of owners, and a bucket with `n` replicas is stored on the first `n` of them. So
+//! the new owner may be a replica of only some buckets, and it gets only those (`Assignment::gives`). It can become a
+//! replica of another bucket only through a new layout transition, in which it requests the pages again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};

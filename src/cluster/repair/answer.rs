@@ -56,6 +56,7 @@ impl Page {
 }
 
 impl Repair {
+    /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no root is available.
     pub async fn handle_roots(&self, view: &View, peer: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS {
             return respond(view, Err(PeerError::TooLarge));

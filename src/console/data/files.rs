@@ -29,6 +29,7 @@ pub const DELETE: &str = "/data/{bucket}/delete-file";
 
 /// A size budget for the table's rows, which keeps a page within 150 KiB even with long keys.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
+/// The estimated size of a row's HTML, without its key.
 const ROW_MARKUP_BYTES: usize = 1024;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] =

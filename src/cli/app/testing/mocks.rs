@@ -90,6 +90,7 @@ impl Mocks {
         }
     }
 
+    /// Passes a request to the test, and waits for its response. `None` closes the connection.
     async fn exchange(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let target = head.uri.path_and_query()?.as_str().strip_prefix('/')?;

@@ -28,7 +28,7 @@ use ringfort_proto::due;
 
 const POLL_EVERY: Duration = Duration::from_millis(25);
 const AHEAD_SECONDS_MAX: u64 = 3660 * 86_400;
-/// The largest value of a task's `late` setting.
+/// The largest allowed value of a task's `late` setting, which limits how long after its due time a run may start.
 const TASK_LATE: &str = "400d";
 
 pub(super) struct Site {
