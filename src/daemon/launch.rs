@@ -1,6 +1,7 @@
 //! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It chooses again
-//! when another release takes over. It also runs the probation, so that a new release never validates itself, and it
-//! starts the previous release when the new one keeps crashing together with its supervisor.
+//! when another release takes over. It also runs the probation (the health checks after a new release's first start),
+//! so that a new release never validates itself, and it starts the previous release when the new one keeps crashing
+//! together with its supervisor.
 
 use std::ffi::OsString;
 use std::io;
@@ -74,7 +75,7 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Runs releases until one ends for good. Returns the exit status.
+/// Runs one release after another, until one exits and is neither restarted nor replaced. Returns the exit status.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     let mut launcher = Launcher {
@@ -107,6 +108,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
 }
 
 impl Launcher {
+    /// Chooses the release to start. A release on probation is chosen only if its start can be recorded on disk.
     fn choose(&self) -> Choice {
         let mut slots = Slots::read(&self.data);
         let before = slots.clone();
@@ -230,7 +232,7 @@ impl Launcher {
         Outcome::Next
     }
 
-    /// The release has failed its probation, so the previous one starts next.
+    /// Records that the release has failed its probation or cannot be executed, so that another one starts next.
     fn give_up(&self, reason: &str) -> Outcome {
         tracing::error!(reason, "the release is given up; the one before it starts again");
         let mut slots = Slots::read(&self.data);

@@ -1,5 +1,5 @@
-//! A new release reads the configuration and files of a running node without changing them. So the node never stops for
-//! a release that cannot read them.
+//! The preflight check of an update: a new release reads the configuration and files of a running node without changing
+//! them. So the node never stops for a release that cannot read them.
 
 use ringfort_base::exit::Exit;
 use ringfort_base::release;

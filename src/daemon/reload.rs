@@ -1,6 +1,6 @@
 //! Reloads the configuration on SIGHUP or `ringfort config reload`. It reads and validates everything first. If
 //! anything is invalid, the old configuration stays in force. The node's own certificate is also checked without a
-//! reload, because addresses change and time passes.
+//! reload, because addresses change and certificates expire.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
 
-/// How often to check that the server certificate still fits, so that it soon covers a new DHCP address.
+/// How often to check that the server certificate needs no renewal. The interval is short, so that a new DHCP address
+/// is soon covered.
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Changes the log filter.

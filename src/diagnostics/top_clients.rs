@@ -1,4 +1,5 @@
-//! Counts requests by client at the gate. The busiest clients appear in reports of overload and on the runtime page.
+//! Counts requests by client in the HTTP middleware. The busiest clients appear in reports of overload and on the
+//! runtime page.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

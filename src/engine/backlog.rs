@@ -12,6 +12,7 @@ const LONG_TURN: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
 const ROUND_CPU: Duration = Duration::from_millis(10);
 
+/// The call that a turn belongs to, and its sender: the number that identifies the calling device.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin {
     pub(crate) sender: u64,
@@ -41,6 +42,7 @@ impl<T> Backlog<T> {
         self.round_cpu.clear();
     }
 
+    /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up [`ROUND_CPU`].
     pub(crate) fn note_turn(&mut self, sender: u64, cpu: Duration, now: impl FnOnce() -> Duration) {
         let round_cpu = self.round_cpu.entry(sender).or_default();
         *round_cpu += cpu;
@@ -73,6 +75,7 @@ impl<T> Backlog<T> {
         self.paused.values().filter(|paused| !paused.turns.is_empty()).map(|paused| paused.until).min()
     }
 
+    /// Among the senders with deferred turns, the one whose pause ends first.
     fn first(&mut self) -> Option<&mut Paused<T>> {
         self.paused.values_mut().filter(|paused| !paused.turns.is_empty()).min_by_key(|paused| paused.until)
     }

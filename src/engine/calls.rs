@@ -1,5 +1,6 @@
-//! Tracks the open calls with their timers and nested requests. JavaScript runs in turns: one message or timer, and all
-//! promise jobs that follow. A turn's processor time counts for the call that caused it.
+//! Tracks the open calls with their timers and nested requests (those that the app makes during a call). JavaScript
+//! runs in turns: one message or timer, and all promise jobs that follow. A turn's processor time counts for the call
+//! that caused it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -63,7 +64,7 @@ pub(crate) struct Calls {
     pub(crate) overflowed: Rc<Cell<bool>>,
     open: BTreeMap<u64, Rc<Call>>,
     requests: BTreeMap<u64, Request>,
-    /// When the store was last slow or unavailable, or a turn last waited long for other devices.
+    /// When the store was last slow or unavailable, or a turn was last queued for long behind other devices' calls.
     last_stall: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
     is_draining: bool,
@@ -147,6 +148,7 @@ impl Calls {
         self.exceeded_limit().is_some()
     }
 
+    /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the exception to report for it.
     fn exceeded_limit(&mut self) -> Option<&mut Thrown> {
         if self.overflowed.take() {
             self.exceeded.get_or_insert((Cause::OutOfMemory, Thrown::default()));
@@ -154,7 +156,8 @@ impl Calls {
         self.exceeded.as_mut().map(|(_, thrown)| thrown)
     }
 
-    /// Returns the processor time of the turn.
+    /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and the process starts
+    /// draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
         let began = std::mem::replace(&mut self.turn_began, read(ClockId::ThreadCPUTime));
         self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
@@ -214,6 +217,8 @@ impl Calls {
         });
     }
 
+    /// Informs the node if `call` fails during a turn that delivers a transient error to another call. The two calls
+    /// probably await the same promise.
     fn note_shared_error(&mut self, call: u64) {
         if self.follows_error && call != self.current.number {
             self.output.send(&ToNode::SharesError { call, of: self.current.number });
@@ -285,13 +290,15 @@ impl Calls {
         self.requests.values().filter(|request| request.is_internal).map(|request| request.call.sender)
     }
 
-    /// Records how long a turn has waited for other devices.
+    /// Records a stall if a turn was queued too long behind other devices' calls.
     pub(crate) fn note_wait(&mut self, waited: Duration) {
         if waited >= STALL_THRESHOLD {
             self.last_stall = Some(now());
         }
     }
 
+    /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504 reply counts as a
+    /// stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
         let Request { call, sent, .. } = self.requests.remove(&request)?;
         let now = read(ClockId::Monotonic);

@@ -1,4 +1,5 @@
-//! Loads the prelude and the app, and passes messages and timers to `prelude/host.js`.
+//! Loads the prelude (the built-in JavaScript runtime) and the app, and passes messages and timers to
+//! `prelude/host.js`.
 
 use std::cell::RefCell;
 use std::io;
@@ -257,6 +258,7 @@ impl<'js> EventLoop<'js> {
         self.turn(call, begin);
     }
 
+    /// Runs one turn of `call`: `begin`, and then all pending promise jobs.
     fn turn(&self, call: Rc<Call>, begin: impl FnOnce() -> Result<()>) {
         self.calls.borrow_mut().begin_turn(Rc::clone(&call));
         if let Err(error) = begin() {

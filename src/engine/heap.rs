@@ -51,6 +51,7 @@ impl Heap {
         Self { bytes: 0, floor_bytes: 0, collector, overflowed }
     }
 
+    /// Accounts for a block that changes from `old` to `new` bytes, and allocates it unless the headroom is used up.
     /// `allocate` must return null, or a block of [`RustAllocator`] that replaces one of `old` bytes.
     fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
         let wanted = (self.bytes - old).saturating_add(new);

@@ -81,11 +81,14 @@ pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
     let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")), export: None };
 
     let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
-    // `method_failed` is excused too, because the method's own process has already reported that failure.
+    // `method_failed` is not blamed on this call either, because the method's own process has already reported that
+    // failure.
     let is_excused = |status: &u16| [429, 503, 504, 507].contains(status) || text(member("code")) == "method_failed";
     Exception { thrown, excused_status: status.filter(is_excused) }
 }
 
+/// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the length of a request's
+/// method and path.
 fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
     if line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
         return Err(rquickjs::Exception::throw_range(ctx, wire::TOO_LARGE));
@@ -93,6 +96,7 @@ fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c By
     Ok(Content { headers: &headers.0, body: &body.0 })
 }
 
+/// Creates the JavaScript object that holds all native functions.
 pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
     let native = web::all(ctx)?;
     crypto::add_to(&native)?;

@@ -17,8 +17,8 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The CPU time limit of a job between two awaits. The node enforces the job's overall timeout.
 pub const JOB_CPU: Duration = Duration::from_secs(30);
 pub const HEAP_BYTES: usize = 128 << 20;
-/// The body size limit of the app's responses, and of nested requests and their replies. The largest stored value fits,
-/// even in base64.
+/// The body size limit of the app's responses, and of nested requests (those that the app makes) and their replies. The
+/// largest stored value fits, even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -164,6 +164,7 @@ pub struct Thrown {
     pub export: Option<String>,
 }
 
+/// Appends `message` to `to` as one frame.
 pub fn write(to: &mut Vec<u8>, message: &impl Serialize) {
     let start = to.len();
     to.extend_from_slice(&[0; 4]);

@@ -14,7 +14,7 @@ pub struct Job<'j> {
     pub lease: Option<LeaseWatch>,
 }
 
-/// The texts appear in ledgers and alarms, so they never quote the app.
+/// Why a job gave no result. The messages are static, so that no app output reaches run histories or alarms.
 #[derive(Debug)]
 pub enum JobError {
     NotBegun(&'static str),
@@ -23,6 +23,7 @@ pub enum JobError {
 }
 
 pub trait AppJobs: Send + Sync {
-    /// Runs the export, and returns a task's note or a sink consumer's response. Dropping the future cancels the call.
+    /// Calls the app's exported function, and returns its result: a task's status message, or a sink consumer's
+    /// response. Dropping the future cancels the call.
     fn run_job<'j>(&'j self, job: Job<'j>) -> BoxFuture<'j, Result<String, JobError>>;
 }

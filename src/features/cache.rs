@@ -1,4 +1,5 @@
 //! The cache serves results while their sources are unchanged, and issues one ticket at a time for a missing result.
+//! Sources are the keys from which a result is computed. A ticket is the signed permission to store that result.
 //! [`ringfort_proto::cache`] has the rules, [`leases`] makes the other callers wait, and [`drops`] invalidates tickets.
 
 use std::collections::BTreeMap;
@@ -40,7 +41,7 @@ pub struct Cache {
     cluster: Arc<Cluster>,
     keys: Keys,
     leases: Mutex<Leases>,
-    /// Jobs share these signals.
+    /// Signals that the lease of a computation was released. Several computations may share one signal.
     released: [Notify; 32],
     lines: Mutex<BTreeMap<Job, Arc<leases::Line>>>,
     hits: AtomicU64,
@@ -59,12 +60,14 @@ pub struct Question {
 }
 
 impl Question {
+    /// The id of the computation of this result from `basis`.
     fn job(&self, basis: Basis) -> Job {
         basis.state.job(&self.key, basis.last_drop.unwrap_or_default())
     }
 }
 
-/// What a computation starts from. Its result is stored only while this holds.
+/// The state of the sources and the result's latest drop (explicit invalidation) when a computation began. The result
+/// is stored only if the sources are unchanged and it was not dropped again.
 #[derive(Clone, Copy)]
 pub struct Basis {
     state: State,
@@ -78,9 +81,9 @@ pub struct Found {
 }
 
 pub enum Lookup {
-    /// With its ETag.
+    /// The cached result and its ETag.
     Hit(Found, String),
-    /// With a ticket, if the caller may write.
+    /// No valid result is stored. Holds a ticket if the caller may write.
     Miss(Option<String>),
     /// Another caller has the ticket.
     Computing(Job),
@@ -105,8 +108,8 @@ impl Cache {
         }
     }
 
-    /// Fails if the caller may not read a source, there are too many, the bucket is missing, or an update is
-    /// unfinished.
+    /// Validates a request for a result. Fails if the caller may not read a source, there are too many sources, the
+    /// bucket is missing or unsuitable, or a cluster update is unfinished.
     pub async fn question(
         &self,
         caller: &Caller,
@@ -138,7 +141,8 @@ impl Cache {
         Ok(Question { may_compute, bucket, id, key: index_key, sources })
     }
 
-    /// Decodes a ticket into its request and the basis at that time. Also fails if it was not issued for this result.
+    /// Decodes a ticket into its request and the basis on which it was issued. Fails like [`Self::question`], or if the
+    /// ticket was not issued for this result.
     pub async fn redeem(
         &self,
         caller: &Caller,
@@ -161,6 +165,7 @@ impl Cache {
         Ok(IndexKey::new(self.control.view_with(bucket).await?.named(bucket)?.id, key))
     }
 
+    /// Reads all sources, and returns a digest of their versions.
     async fn state(&self, question: &Question) -> Result<State, NodeError> {
         let reads = question.sources.iter().map(|(bucket, key)| async move {
             let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
@@ -197,7 +202,8 @@ impl Cache {
         })
     }
 
-    /// Returns without waiting for a computation.
+    /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller holds it. Never waits
+    /// for a computation.
     pub async fn look_up(&self, question: &Question) -> Result<Lookup, NodeError> {
         let job = match self.read(question).await? {
             ControlFlow::Break(hit) => return Ok(hit),
@@ -253,7 +259,7 @@ impl Cache {
         stored
     }
 
-    /// Lets the next caller compute.
+    /// Releases a ticket without storing a result, so that the next caller can compute it.
     pub async fn give_back(&self, (question, basis): (Question, Basis)) {
         self.release(&question, question.job(basis)).await;
     }

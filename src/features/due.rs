@@ -1,5 +1,6 @@
 //! Finds the due rows of one strong bucket in this node's own index, by the rules of [`ringfort_proto::due`]. A row is
-//! found again and again until its `due` changes. Rows that are not due cost neither memory nor time.
+//! due once the time in its `due` field has passed, and is found repeatedly until that field changes. Rows that are not
+//! due cost neither memory nor time.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,5 +1,6 @@
-//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the protocol. This file
-//! reads and edits rows, and the modules move the chunks.
+//! The file service stores values of up to 1 GiB in chunks. [`ringfort_proto::files`] explains the protocol. Each
+//! stored file has a row: a strongly consistent record of its versions and running uploads. This module reads and edits
+//! rows, and the submodules move the chunks.
 
 mod collector;
 mod download;
@@ -262,14 +263,15 @@ impl Files {
         )
     }
 
-    /// Edits a row, and deletes the chunks that it drops in the background. Returns the new row.
+    /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
         let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.with_bucket_name(error))?;
         self.delete_later(file, old.dropped_in(&new));
         Ok(new)
     }
 
-    /// Returns the row before and after the edit. It does not check for free space, because deletes need it too.
+    /// Applies an edit, retrying on conflicts, and returns the row before and after it. It does not check for free
+    /// space, because deletes must work on a nearly full disk.
     async fn compare_and_set(&self, file: &FileRef, edit: &Edit) -> Result<(Row, Row), NodeError> {
         let key = file.row_key();
         let mut retries = Retries::default();

@@ -1,6 +1,7 @@
-//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports.
-//! `take` finds jobs for workers among the owners' `offers`, `counts` feeds the console and the alarms, and `orders`
-//! has the operators' commands.
+//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
+//! row is the stored value with all jobs of one group, a step is one atomic change of a row, and a take is a worker's
+//! request to lease jobs. `take` finds jobs among the `offers` of the owners (the nodes that replicate a row), `counts`
+//! feeds the console and the alarms, and `orders` has the operators' commands.
 
 mod archive;
 mod counts;
@@ -212,8 +213,8 @@ impl Queues {
         }
     }
 
-    /// Charges a large row to the calling device's write quota, because each step rewrites the whole row. `done` is the
-    /// take that is being reported as done; completing a job is always free.
+    /// Charges a large row to the calling device's write quota, because each step rewrites the whole row. `done`
+    /// identifies the lease of a job that the request reports as done; completing a job is always free.
     pub async fn charge(&self, caller: &Caller, queue: &str, key: &str, done: Option<Tag>) -> Result<(), NodeError> {
         let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else { return Ok(()) };
         if caller.is_app() && done.is_none() {
@@ -292,6 +293,7 @@ impl Queues {
         Ok(JobPut { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
     }
 
+    /// Applies a worker's report, such as done, failed or a lease extension, to the job that the receipt names.
     pub async fn report(
         &self,
         queue: &Queue,
@@ -326,6 +328,7 @@ impl Queues {
         Ok(())
     }
 
+    /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job alarm.
     pub fn set_dead_are_handled(&self, name: &str, are_handled: bool) {
         let mut dead_handled_by_app = self.dead_handled_by_app.lock();
         if are_handled {

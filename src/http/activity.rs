@@ -67,7 +67,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// `None` for the console, and for requests that manage the cluster.
+    /// The activity of a route. `None` for the console, and for requests that manage the cluster.
     pub(super) fn of(method: &str, path: &str, need: Need) -> Option<Self> {
         let is_for_data =
             matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData);

@@ -1,7 +1,8 @@
-//! Counts each request once, when the gate has its response. [`RequestCount::finish`] feeds every view of that count:
-//! the latency histogram, the outcome series, the table of refusals and the busiest clients.
+//! Counts each request once, when the gate (the middleware in front of every handler) has its response.
+//! [`RequestCount::finish`] feeds every view of that count: the latency histogram, the outcome series, the table of
+//! refusals and the busiest clients.
 //!
-//! A name from a request enters a series only if the cluster has an object of that name.
+//! A bucket or other name from a request becomes the label of a series only if the cluster has an object of that name.
 
 mod download;
 mod refusals;
@@ -53,7 +54,7 @@ pub(super) struct RequestCount<'r> {
     /// The app has sent this request. The device's call of the app already counts as traffic.
     is_nested: bool,
     is_finished: bool,
-    /// The time that the request has waited for a slot.
+    /// The time that the request has waited for admission (a free request slot).
     pub(super) admission_time: Duration,
     /// The time that the request body took to arrive.
     pub(super) body_time: Duration,
@@ -306,7 +307,7 @@ impl Drop for RequestCount<'_> {
             return add(self.node, &activity.outcome(summary, "internal"));
         }
 
-        // Each range ends just after a common timeout.
+        // The client has disconnected. Each range ends just after a common client timeout.
         let detail = match self.started.elapsed().as_millis() {
             0..3_500 => "within 3 s",
             3_500..12_500 => "after 4 to 12 s",

@@ -1,5 +1,6 @@
 //! Probation checks a new release as devices would see it. The release must respond, be ready, serve reads and stay
-//! within its error limit. Its memory must not keep growing. The checks use the control socket.
+//! within its error limit. Its memory must stay within twice that of the previous release, plus a margin. The checks
+//! use the control socket.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ const MEMORY_SPARE: u64 = 512 * 1024 * 1024;
 /// The environment variable that sets the probation's length in seconds. Only debug builds honour it.
 const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 
-/// Watches a release that has just been started.
+/// Monitors a release that has just been started, and returns the reason if it fails. Passes at once without a `trial`.
 pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let Some(trial) = trial else { return Ok(()) };
     let (lasts, start_timeout) = durations();

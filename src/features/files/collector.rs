@@ -103,6 +103,7 @@ impl Files {
         self.all_buckets().iter().map(|bucket| bucket.chunks.id).collect()
     }
 
+    /// Registers the chunk buckets with the store, and returns the buckets that need a collection.
     async fn due_buckets(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
         match worker::block(ACTIVITY, move || Ok(store.separate_buckets(&chunk_buckets))).await {

@@ -25,7 +25,8 @@ use ringfort_runtime::worker;
 
 /// The most chunks per disk read. Reads are batched because a thread switch costs as much as reading a chunk.
 const BATCH_CHUNKS: usize = 16;
-/// The most downloads that may read ahead. Each holds two batches, 16 MiB in total. Other downloads read single chunks.
+/// The most downloads that may read ahead. Each holds two batches, so together they hold 16 MiB. Other downloads read
+/// single chunks.
 const READ_AHEAD_DOWNLOADS_MAX: usize = 8;
 /// A client that takes longer than this to consume a batch loses its read-ahead permit to a faster client.
 const FAST_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);

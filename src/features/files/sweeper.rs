@@ -1,7 +1,8 @@
-//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of each partition drops
-//! the expired uploads from its rows. The search for orphaned chunks, to which no row refers, reads all files. So it
-//! runs only after startup, after many failed deletions, and once a day. It is throttled like the scrub, and each sweep
-//! resumes it where the last one stopped.
+//! Frees the space of replaced versions and broken uploads. Every minute, the first live owner of each partition (the
+//! first reachable node among its replicas) drops the expired uploads from its rows. The search for orphaned chunks, to
+//! which no row refers, reads all files. So it runs only after startup, after many failed deletions, and once a day. It
+//! is throttled like the scrub (the background check for damaged data), and each sweep resumes it where the last one
+//! stopped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};

@@ -63,7 +63,7 @@ pub struct Upload {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Uncommitted,
-    /// A commit may have taken effect, or still do so.
+    /// A commit was attempted. It may have taken effect, or may take effect later.
     InDoubt,
     /// The upload was committed or never registered, so it needs no cleanup.
     Finished,
@@ -164,7 +164,8 @@ impl Chunker {
 }
 
 impl Upload {
-    /// Returns when the file is on disk and current.
+    /// Stores the body, verifies its size and digests, and commits it. Returns once it is on disk and is the file's
+    /// current version.
     pub async fn receive(mut self, body: Pieces) -> Result<Version, NodeError> {
         Box::pin(self.store_chunks(Chunker { body, rest: Bytes::new() })).await?;
         if let Some(size) = self.options.size.filter(|size| *size != self.size) {

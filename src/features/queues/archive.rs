@@ -1,4 +1,5 @@
-//! Moves dead jobs into the [`archive`] and out of it.
+//! Moves dead jobs into the [`archive`] and out of it. A group's row keeps only its latest dead jobs; the archive
+//! stores each older one in a row of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -99,7 +100,7 @@ impl Queues {
         ArchivedJob::of(key, value.as_ref())
     }
 
-    /// Visits each archived job below `prefix` with its group, until `visit` returns false.
+    /// Visits each archived job whose key starts with `prefix`, together with its group, until `visit` returns false.
     async fn visit_archive(
         &self,
         queue: &Queue,
@@ -153,6 +154,7 @@ impl Queues {
         }
     }
 
+    /// Retries or drops one dead job, whether it is in its group's row or in the archive.
     async fn order_one(&self, queue: &Queue, id: &JobId, order: Order) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
         let mut changed = self.order_step(queue, &id.key, Step::Order(order, Which::One(id.job))).await?;
@@ -167,6 +169,7 @@ impl Queues {
         Ok(changed)
     }
 
+    /// Applies a step (one atomic change) that retries, drops or cancels jobs in the row at `key`.
     pub(super) async fn order_step(&self, queue: &Queue, key: &str, step: Step) -> Result<JobsChanged, NodeError> {
         let Reply::Ordered { jobs, left } = self.step(&queue.key(key)?, step).await? else {
             return Err(NodeError::Unknown);

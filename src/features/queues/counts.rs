@@ -1,6 +1,6 @@
 //! Counts the jobs of each queue for the console, alarms, metrics and support bundle. Each node scans the partitions
-//! for which it is the first live owner, skipping unchanged ones. A stored counter would make every step write a second
-//! key.
+//! for which it is the first live owner (the first reachable replica), skipping unchanged ones. A stored counter would
+//! make every change of a job write a second key.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow, Range};
@@ -38,7 +38,8 @@ const COUNT_EVERY: Duration = Duration::from_secs(5);
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
 const FAST_SCAN: Duration = Duration::from_millis(200);
-/// A queue that no worker has polled for this long is unattended. This is twice the maximum wait of a take.
+/// A queue that no worker has polled for this long is unattended. This is twice the longest that a worker's poll may
+/// wait.
 const UNATTENDED_MS: u64 = 10 * 60_000;
 /// The most rows that one scan passes to [`Queues::advance`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
@@ -100,11 +101,13 @@ impl Queues {
         }
     }
 
+    /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now` marks an interactive
+    /// request, which needs fresher counts.
     async fn count(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
         let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
-        // Also query members that lead no partition, because workers may be polling them.
+        // Also query members that are the first owner of no partition, because workers may be polling them.
         let should_query = |node: &_| !led_by(*node).is_empty() || self.keys.strong().reaches(*node);
         let nodes: Vec<_> = view.state.members.keys().copied().filter(should_query).collect();
         view.check_read_quorums(queue.id, &nodes)?;

@@ -26,7 +26,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 
-/// How long a put waits for room in a group whose [`Reserve`] is used up too.
+/// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is used up too.
 const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS_MAX: usize = 32;

@@ -1,5 +1,6 @@
-//! Keeps this node's [`Window`] of ready rows in sync with its store. The window is updated only on a take, so a queue
-//! without workers costs nothing.
+//! Keeps this node's [`Window`] of ready rows in sync with its store. An offer lists keys from that window, as
+//! candidates for a worker. The window is updated only when a worker polls for jobs, so a queue without workers costs
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,14 +43,16 @@ pub(super) struct Offers {
     layout: Option<u64>,
 }
 
-/// All owners of a queue, each with the partitions for which it is the first live owner.
+/// All nodes that replicate a queue, each with the partitions for which it is the first live owner: the preferred one
+/// among the reachable replicas.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
     until_ms: u64,
 }
 
-/// The arguments of [`Window::note`].
+/// A row's key and partition, with its head and version if it is stored locally. These are the arguments of
+/// [`Window::note`].
 type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 
 impl Queues {
@@ -72,6 +75,7 @@ impl Queues {
         Arc::clone(&owners)
     }
 
+    /// The current times and the partitions for which this node is the first live owner, as input for the window.
     fn moment(&self, queue: &Queue, now_ms: u64) -> Moment {
         let leads = self.owners(queue).leads.get(&self.cluster.who.node).copied().unwrap_or_default();
         Moment { now_ms, steady_ms: steady_ms(), leads }
@@ -83,6 +87,8 @@ impl Queues {
         Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
     }
 
+    /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the requester's cluster
+    /// time.
     pub(super) async fn wait_for_offer(self: &Arc<Self>, queue: &Queue, from_ms: u64) -> Result<(), NodeError> {
         let began_ms = steady_ms();
         loop {

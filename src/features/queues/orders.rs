@@ -41,6 +41,7 @@ pub struct JobsChanged {
     pub left: usize,
 }
 
+/// Decodes a row, which holds the jobs of one group. A missing value gives an empty row.
 pub(super) fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value
         .and_then(|it| it.live(0))
@@ -169,6 +170,7 @@ impl Queues {
         }
     }
 
+    /// Retries or drops all dead jobs of the queue, including archived ones.
     async fn order_all(&self, queue: &Queue, order: Order) -> Result<JobsChanged, NodeError> {
         let mut changed = JobsChanged::default();
         let archived_groups = self.groups_in_archive(queue).await?;

@@ -1,5 +1,6 @@
-//! Finds jobs for a worker. A take starts a Paxos round only for a row that appears ready, so an empty poll costs no
-//! fsync.
+//! Finds jobs for a worker. A take is a worker's request to lease jobs. It gets candidate rows (a row holds one group's
+//! jobs) from the owners, the nodes that replicate them. It starts a Paxos round only for a row that appears ready, so
+//! an empty poll costs no fsync.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -115,8 +116,8 @@ impl Queues {
             || self.ready_in(self.keys.strong().read(&key).await?.as_ref())?.is_zero())
     }
 
-    /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts a step, because its
-    /// job would stay leased to nobody until the lease expires.
+    /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts a write that leases
+    /// a job, because that job would stay leased to nobody until the lease expires.
     pub async fn wait(
         self: &Arc<Self>,
         caller: &Caller,
@@ -148,6 +149,7 @@ impl Queues {
         }
     }
 
+    /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand out.
     fn ready_in(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
         let head = value.and_then(|it| it.live(0)).map(|(_, body)| Head::decode(&body.0).ok_or_else(corrupt_row_error));
         let in_ms = head.transpose()?.and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
@@ -242,8 +244,8 @@ impl Queues {
             let request = QueueRequest::Offer { now_ms, limit: limit - keys.len() };
             if let QueueResponse::Offer(offer) = self.request_from(node, queue.id, request, ANSWER_BUDGET).await {
                 keys.extend(offer.own);
-                // The first owner's replica can briefly lag a put. A long poll can wait for it to catch up; an
-                // immediate take uses the other replicas' offers.
+                // The replica of the first owner, which normally offers the row, can briefly lag a put. A long poll can
+                // wait for it to catch up; an immediate take uses the other replicas' offers.
                 others.extend(
                     offer.others.into_iter().filter(|(_, since)| !is_long_poll || due::takes(*since, now_ms, false)),
                 );
