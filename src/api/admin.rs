@@ -1,4 +1,5 @@
-//! `/v1/tokens`, `/v1/users`, `/v1/sign-in-links` and `/v1/claim-code`.
+//! Manages credentials: `/v1/tokens`, `/v1/users`, `/v1/sign-in-links`, and `/v1/claim-code`, which returns the code
+//! needed to create the first user.
 
 use std::time::Duration;
 
@@ -32,7 +33,8 @@ use ringfort_runtime::caller::Caller;
 const TOKEN_PARAM: Param = Param::at("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::at("/v1/users/{name}");
 
-/// A bucket, a bucket with a prefix of keys, `document:NAME` or `sink:NAME`.
+/// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or
+/// `sink:NAME`.
 const AREA_PATTERN: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
 /// The longest lifetime that a caller may request for a sign-in link.
@@ -181,6 +183,7 @@ pub struct LinkDocument {
     pub ttl: Option<String>,
 }
 
+/// Sorts and deduplicates the scopes. Fails if there are none.
 fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     scopes.sort_unstable();
     scopes.dedup();

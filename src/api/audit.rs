@@ -1,4 +1,4 @@
-//! `/v1/audit`.
+//! `/v1/audit` lists the entries of the audit log, page by page.
 
 use axum::Json;
 use axum::extract::State;

@@ -350,7 +350,8 @@ async fn read(node: &Node, caller: &Caller, op: &Op<'_>, budget: &Mutex<Response
 /// charged to the response's budget.
 const DEVICE_READS_MAX: usize = 8;
 
-/// Limits the bytes of values in one response, and charges them to the caller's share if it has one.
+/// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the node's resources),
+/// the bytes also count against it.
 struct ResponseBudget {
     limit: usize,
     left: usize,

@@ -1,4 +1,4 @@
-//! `/v1/buckets`: definitions.
+//! `/v1/buckets` lists, shows, creates, updates and removes buckets.
 
 use std::collections::BTreeMap;
 

@@ -182,6 +182,7 @@ const TICKET_HEADER: Parameter =
     parameter::header("Ringfort-Ticket", "The ticket from the cache miss", Form::TextUpTo(12 * 1024), "AQEG");
 const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", Form::DURATION, "1h");
 
+/// Describes a cache route, adding the error responses that all cache routes have.
 fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
         (400, "The id, a parameter or a header is invalid", Content::Problem),

@@ -94,7 +94,8 @@ pub(crate) async fn poll(
                 Ok(changed) => changed?,
                 Err(_elapsed) => read().await?,
             },
-            // Do not read again: thousands of waiters are dismissed at once, and each rereads at another node.
+            // The node is stopping or redirecting its clients, which ends all long polls at once. Return the value
+            // already read, to avoid thousands of reads; each client reads again at another node.
             dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
         };
         node.control.recheck(&caller)?;

@@ -175,7 +175,7 @@ pub async fn find(State(node): State<Node>, request: Request) -> Result<Json<Fou
     Ok(Json(Found { addresses: node.membership.find_members(&addresses).await? }))
 }
 
-/// `POST /v1/invites`: the token is shown once.
+/// `POST /v1/invites` creates an invite. Only this response contains its secret.
 pub async fn invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

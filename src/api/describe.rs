@@ -106,11 +106,12 @@ pub(crate) fn plain(responses: &[Answer]) -> Described {
     Described::default().with(responses)
 }
 
+/// Describes a route that responds with 200 and a JSON `T`.
 pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> Described {
     plain(&[(200, meaning, Content::json::<T>())])
 }
 
-/// The error responses of any route that changes the control state.
+/// The error responses that routes which write have in common: an unknown outcome and a full disk.
 pub(crate) fn change() -> Described {
     plain(&[
         (504, "Whether the change took effect is unknown", Content::Problem),
@@ -130,6 +131,7 @@ pub(crate) fn named_change() -> Described {
     ])
 }
 
+/// Describes a route that creates or updates a resource from a JSON `Request`, and responds with its `View`.
 pub(crate) fn made<Request: JsonSchema, View: JsonSchema>(example: Value) -> Described {
     let view = Content::json::<View>();
     named_change()
@@ -137,6 +139,7 @@ pub(crate) fn made<Request: JsonSchema, View: JsonSchema>(example: Value) -> Des
         .document::<Request>(example)
 }
 
+/// The responses of a route that deletes a named resource.
 pub(crate) fn removed() -> Described {
     change().with(&[
         (204, "Removed", Content::Nothing),
@@ -147,7 +150,8 @@ pub(crate) fn removed() -> Described {
     ])
 }
 
-/// The responses of a route that changes the membership or the layout.
+/// The responses of a route that changes the cluster's membership or partition ownership. `status` and `done` describe
+/// the success response.
 pub(crate) fn ordered<View: JsonSchema>(status: u16, done: &'static str) -> Described {
     change().with(&[
         (status, done, Content::json::<View>()),

@@ -1,5 +1,8 @@
 //! `/v1/documents` serves versioned configuration, where each version takes effect at a given time. [`crate::routing`]
 //! reuses the handlers.
+//!
+//! A version is "staged" until its time comes, and then "in force". The "seal" is the time up to which the history of
+//! all documents is final.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -99,6 +102,7 @@ pub struct DocumentReceipt {
     pub notes: Vec<String>,
 }
 
+/// The document that the path addresses. `/v1/routes` addresses the document that holds the routing table.
 fn name(uri: &Uri) -> Result<String, Problem> {
     if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.of(uri) }
 }
@@ -195,6 +199,8 @@ pub(crate) async fn read_version(
     version_response(&node, &node.documents.version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
 }
 
+/// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`). `If-None-Match: *`
+/// yields version 0.
 fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
     let bad = || {
         Problem::bad_request(

@@ -4,13 +4,14 @@ use crate::describe::Described;
 use crate::parameter::Parameter;
 use ringfort_http::route::Route;
 
-/// The routes of one file. [`crate::routes`] lists these.
+/// The routes of one handler module. [`crate::routes`] combines those of all modules.
 pub(crate) struct Routes {
     pub(crate) endpoints: Vec<Endpoint>,
     /// The path parameters of these routes, in addition to [`crate::parameter::IN_ANY_PATH`].
     pub(crate) in_path: Vec<Parameter>,
 }
 
+/// A route, with the function that builds its OpenAPI description.
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
     pub(crate) describe: fn() -> Described,
@@ -39,8 +40,8 @@ impl Endpoint {
     }
 }
 
-/// Whether `path` is the empty-key variant of another route. The router needs such paths, but the OpenAPI document
-/// omits them.
+/// Whether `path` is another route's path with an empty wildcard, such as `/v1/kv/{bucket}/` or `/app`. The router
+/// needs such paths, but the OpenAPI document omits them.
 #[must_use]
 pub fn is_empty_key(path: &str) -> bool {
     path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP)

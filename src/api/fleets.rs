@@ -1,4 +1,5 @@
-//! `/v1/fleets` manages fleets, whose devices each have their own token, and blocks single devices.
+//! `/v1/fleets` manages fleets and blocks single devices. A fleet is a group of devices with common access rules, in
+//! which each device has its own token.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -51,7 +51,7 @@ pub(crate) fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Resul
         (None, Some(share)) if caller.is_app() => format!("/{}", share.number()),
         (None, _) => String::new(),
     };
-    // The number of `via` is stable across releases, because the audit's hash chain includes it too.
+    // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
     Ok(Some([&[caller.via as u8], caller.name.as_bytes(), device.as_bytes(), b"\0", key.as_bytes()].concat()))
 }
 

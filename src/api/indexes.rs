@@ -1,4 +1,4 @@
-//! `/v1/buckets/{bucket}/indexes`: the indexes on fields. `lists` queries them.
+//! `/v1/buckets/{bucket}/indexes` manages secondary indexes on the fields of values. [`crate::lists`] queries them.
 
 use axum::body::Body;
 use axum::extract::State;

@@ -150,12 +150,13 @@ fn receipt_response(receipt: &Receipt) -> Response {
     response
 }
 
-/// Whether a writer may also read the key. The gate has checked only write access.
+/// Whether a writer may also read the key. The access middleware (`http::gate`) has checked only write access.
 fn may_read(caller: &Caller, bucket: &str, key: &Key) -> bool {
     caller.may_at(Need::ReadValues, bucket, key)
 }
 
-/// Adds the siblings that the writer must merge to `problem`. If they cannot be read, returns `problem` unchanged.
+/// Attaches the key's siblings (concurrent values) to `problem`, so that the writer can merge them. If they cannot be
+/// read, returns `problem` unchanged.
 async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -> Problem {
     match node.keys.get(bucket, key, ReadOptions::default()).await {
         Ok(Some(value)) => problem.with_members(json!(siblings(&value))),
@@ -201,6 +202,7 @@ pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
     Ok((Range { prefix, after, way: Way::Forward }, limit(query, LIST_PAGE_MAX)?))
 }
 
+/// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
 pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(max);
     if !(1..=max).contains(&limit) {

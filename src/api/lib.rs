@@ -1,6 +1,6 @@
 //! The JSON API serves devices and programs. A handler parses the request, calls one subsystem of `Node` and writes the
-//! response. Each file declares its routes with their OpenAPI text ([`endpoint`]), and [`routes`] joins them.
-//! `http::gate` checks access before any handler runs.
+//! response. Each module declares its routes with their OpenAPI descriptions ([`endpoint`]), and [`routes`] combines
+//! them. The middleware `http::gate` checks access before any handler runs.
 
 pub mod admin;
 pub mod app;

@@ -70,7 +70,7 @@ pub struct ListRow {
     /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // Serde cannot read raw JSON through `flatten`, so a reader parses the row as a `Reading` too.
+    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row again as a `Reading`.
     #[serde(flatten, skip_deserializing)]
     pub value: Option<Reading>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

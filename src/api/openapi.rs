@@ -1,5 +1,5 @@
-//! Builds the OpenAPI 3.1 document from the routes. It adds the security schemes and error responses that all routes
-//! with the same [`Need`] share.
+//! Builds the OpenAPI 3.1 document from the routes. It derives each route's security schemes and generic error
+//! responses from its access requirement ([`Need`]).
 
 use std::collections::BTreeMap;
 

@@ -15,7 +15,7 @@ pub(crate) const IN_ANY_PATH: &[Parameter] = &[
     path("key", "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes", Form::KEY, "EDDF"),
 ];
 
-/// The values that a parameter takes.
+/// The type and constraints of a parameter, as declared in the OpenAPI document.
 #[derive(Clone, Copy)]
 pub(crate) enum Form {
     Text,
@@ -110,7 +110,7 @@ impl Parameter {
     }
 }
 
-/// Reads the query of a request, and refuses a name that is not among `known`.
+/// Parses the query string, and rejects any parameter that is not in `known`. Values are not validated here.
 pub(crate) fn parse(uri: &Uri, known: &[Parameter]) -> Result<Query, Problem> {
     Query::parse_with_list(uri, known.iter().filter(|it| it.is_in_query()).map(|it| it.name), "")
 }

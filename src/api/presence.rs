@@ -1,4 +1,5 @@
-//! `/v1/presence`: which ids are online.
+//! `/v1/presence` tracks which ids, such as those of devices, are online. An id is present until it is removed, or
+//! until its TTL passes without a renewal.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -142,6 +143,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     Ok((Remark::empty_if(listing.count == 0), Json(listing)))
 }
 
+/// Describes a presence route, adding the error responses that all presence routes have.
 fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
     let refusals = [
         (400, "The id or a parameter is invalid", Content::Problem),

@@ -1,5 +1,8 @@
-//! `/v1/queue`: what producers and workers send. `orders` has the routes of operators. Each handler checks the caller's
-//! access itself, because the group is in the query or in a receipt.
+//! The `/v1/queue` routes for producers and workers. The routes for operators are in [`orders`].
+//!
+//! A group is a sequence of jobs that run in order. A worker "takes" (leases) a job and gets a receipt, with which it
+//! reports the result. Access can be limited by group, and the group is in the query or the receipt instead of the
+//! path, so each handler checks the caller's access itself.
 
 pub mod orders;
 
@@ -209,7 +212,7 @@ fn describe_report<R: JobReport>() -> Described {
     ])
 }
 
-/// Calls a handler without the router.
+/// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would extract.
 fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
     handler: fn(State<Node>, Extension<Caller>, Request) -> F,
     node: Node,
@@ -264,6 +267,7 @@ async fn put(
     Ok(Json(node.queues.put(&name, &options, (content_type, &sent.bytes), once.as_deref(), run).await?))
 }
 
+/// Returns the queue, after checking that the caller may both read and write `group`.
 async fn authorize_worker(
     node: &Node,
     caller: &Caller,

@@ -1,5 +1,6 @@
-//! `/v1/register` gives each id to one holder at a time. The holder saves the id's state with a fencing token. A save
-//! with a stale token is refused, and its state is kept for inspection.
+//! `/v1/register` gives each id to one holder at a time. A program "takes" (acquires) an id and gets a "fence" (fencing
+//! token), with which it saves the id's state. A save with a stale fence is rejected, but its body is kept for
+//! inspection as a "refused state".
 
 use axum::body::Body;
 use axum::extract::{Request, State};

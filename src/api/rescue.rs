@@ -1,5 +1,7 @@
 //! `/v1/rescue` reports whether a node is in rescue mode. A running node only reports that it is healthy. The rescue
 //! console returns a full diagnosis, and also responds to health probes and device requests.
+//!
+//! In rescue mode the node serves no data, and the rescue console, a small HTTP server, responds in its place.
 
 use std::sync::OnceLock;
 

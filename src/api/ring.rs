@@ -28,7 +28,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-/// The default duration of a handoff pause: long enough to cover a peak hour.
+/// How long handoff (moving partitions to their new owners) is paused by default: long enough to cover a peak hour.
 const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The path that locates a key, as axum matches it.

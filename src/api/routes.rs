@@ -1,4 +1,4 @@
-//! Joins the routes of all files into the table that is served, and into `/v1/openapi.json`.
+//! Combines the routes of all handler modules into the route table and `/v1/openapi.json`.
 
 use std::sync::OnceLock;
 
@@ -17,7 +17,8 @@ use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
 use ringfort_proto::access::scope::Need;
 
-/// All API routes. The key-value routes come first, because the gate searches the table in this order.
+/// All API routes. The key-value routes come first, because the access middleware (`http::gate`) searches the table in
+/// this order.
 fn all() -> Vec<Routes> {
     vec![
         kv::routes(),

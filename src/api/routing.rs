@@ -32,9 +32,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-/// The version of the routing table that resolved the request.
+/// The response header with the version of the routing table that resolved the request.
 const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
-/// The table is also the document `routes`, with the same scopes.
+/// The routing table is stored as the document `routes`. This path to it requires the same scopes as `/v1/routes`.
 const ALIAS_PATH: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
 const VERSION_PATH: &str = "/v1/routes/versions/{number}";
@@ -101,6 +101,7 @@ pub struct MatchedRule {
     pub to: String,
 }
 
+/// Resolves a `/d/` path through the routing table, and responds with a redirect, a value or a file.
 async fn follow(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,

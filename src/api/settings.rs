@@ -115,6 +115,7 @@ async fn unset(
     change(&node, &caller, &uri, "").await
 }
 
+/// Sets the setting that the path names. An empty `value` resets it to its default.
 async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
     let key = SETTING_PARAM.of(uri)?;
     let changed = node.configuration.set(caller, &[(&key, value)]).await?;

@@ -1,6 +1,6 @@
 //! Logs and counts refused requests. Only a few are logged per minute, with a count of the rest, so that they cannot
-//! fill the disk. Two counts can raise an alarm: the share of requests refused in the last minute, and the [`table`] of
-//! refusals by code, token and bucket.
+//! fill the disk. Alarms are based on the fraction of requests rejected in the last minute, on the number of tokens
+//! refused in that minute, and on the [`table`] of refusals by code, token and bucket.
 
 pub mod table;
 
@@ -40,11 +40,11 @@ pub struct Refusals {
     telemetry: Arc<Telemetry>,
     table: Mutex<Table>,
     fleets: Arc<Fleets>,
-    /// Unknown tokens and sessions.
+    /// Limits the log lines about unknown tokens and sessions.
     pub unknown: LogLimiter,
-    /// Known callers without the required rights.
+    /// Limits the log lines about known callers without the required rights.
     pub not_enough: LogLimiter,
-    /// Requests that name another host.
+    /// Limits the log lines about requests whose `Host` does not name this node.
     pub misdirected: LogLimiter,
     tokens: Mutex<RefusedTokens>,
     rejections: Mutex<Rejections>,

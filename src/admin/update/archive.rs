@@ -40,8 +40,8 @@ pub fn strip_outer_gzip(upload: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Verifies `upload`, renames it to its proper name, and extracts the program beside it in `directory`. Returns the
-/// release's version.
+/// Renames `upload` to `ringfort-RELEASE-TARGET.tar.gz` in `directory`, verifies its signature, and extracts the
+/// executable beside it. Returns the release's version.
 pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<String, String> {
     if keys.is_empty() {
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
@@ -113,6 +113,7 @@ fn name_in(path: &Path) -> Result<String, String> {
     if is_release_name && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
 }
 
+/// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this build.
 fn release_of(name: &str) -> Result<String, String> {
     let rest = name.trim_start_matches("ringfort-");
     let Some(release) = rest.strip_suffix(TARGET).and_then(|rest| rest.strip_suffix('-')) else {

@@ -1,4 +1,4 @@
-//! `/app/…`: passes a request to the app's `fetch`.
+//! `/app/…` passes an HTTP request to the `fetch` handler of the deployed JavaScript app.
 
 use axum::body::Body;
 use axum::extract::{Request, State};

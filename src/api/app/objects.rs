@@ -1,5 +1,7 @@
-//! Routes that call, wake and show one stored object of the app. `ctx.call` uses them too. The object's id is not in
-//! the path, because clients and proxies would normalize its dots and slashes.
+//! Routes that call, wake and show one stored object of the app. App code reaches them through `ctx.call`. The object's
+//! id is not in the path, because clients and proxies would normalize its dots and slashes.
+//!
+//! A turn is one run of an object's method or of its `wake` timer handler.
 
 use std::sync::Arc;
 
@@ -125,6 +127,7 @@ async fn wake(
     Ok(run(node, caller, name, Trigger::Wake, None).await)
 }
 
+/// Runs one turn of the object. `job` is set if the call comes from a queue job that the app is running.
 async fn run(
     node: Node,
     caller: Caller,

@@ -28,7 +28,7 @@ use ringfort_proto::files::Version;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-/// A request for a file that its caller may read.
+/// A download request that has passed the access check.
 pub(crate) struct FileRequest {
     pub(crate) node: Node,
     pub(crate) caller: Caller,
@@ -59,6 +59,7 @@ pub(super) async fn read(
     }
 }
 
+/// Decodes a file's metadata row, and returns the current version if there is one.
 fn version_in(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
     Ok(files::row_of(row.and_then(|row| row.object.live(row.now_ms).next()))?.current)
 }
@@ -68,7 +69,7 @@ impl FileRequest {
         self.respond(self.node.files.current(&self.file).await?).await
     }
 
-    /// Whether the client knows this state of the file already.
+    /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that header is current.
     fn client_is_current(&self, version: Option<&Version>) -> bool {
         version.map_or(!self.headers.contains_key(header::IF_NONE_MATCH), |version| {
             etag::is_known(&self.headers, version.etag().as_bytes())
@@ -84,7 +85,7 @@ impl FileRequest {
         }
 
         Ok(long_poll::answer(&self.node.clone(), &self.caller.clone(), immediate_response, async move {
-            // The row also changes when an upload begins or an old version expires.
+            // Loop, because the file's metadata row also changes when an upload begins or an old version expires.
             let changed = async {
                 loop {
                     row = waiter.changed(row.as_ref()).await?;

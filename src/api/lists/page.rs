@@ -1,5 +1,5 @@
-//! Writes the JSON of a [`super::ListPage`]. The common row, a text key with one JSON value, is written from the stored
-//! bytes, because a [`super::ListRow`] copies each of its fields first.
+//! Writes the JSON of a [`super::ListPage`]. The most common kind of row, a text key with one JSON value, is written
+//! directly from the stored bytes. This avoids the copies that building a [`super::ListRow`] would make.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The OpenAPI text of the register's routes.
+//! The OpenAPI descriptions of the `/v1/register` routes. Most functions are named after the handler they describe.
 
 use serde_json::json;
 
@@ -142,6 +142,7 @@ pub(super) fn refused_state() -> Described {
     reading(&[], &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
 }
 
+/// Describes a write that has no parameters and no response body.
 pub(super) fn change() -> Described {
     writing(&[], &[DONE])
 }

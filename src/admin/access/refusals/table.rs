@@ -1,5 +1,7 @@
 //! Counts refused requests by code, token and bucket. The table holds only names that the cluster issued and valid
 //! bucket names, and no other text from a request.
+//!
+//! A group is one such combination. It "keeps failing" during a long streak of refusals that has not ended yet.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -80,7 +82,7 @@ pub struct RefusalsView {
 }
 
 impl RefusalView {
-    /// The token's name, and what is wrong with it.
+    /// The token's name for display, followed by its state in parentheses unless it is valid.
     #[must_use]
     pub fn token_in_words(&self) -> String {
         match (&self.token, self.token_state) {
@@ -213,7 +215,7 @@ impl Refusals {
         rows
     }
 
-    /// The tables of all machines, added up.
+    /// Collects the refusal tables of all nodes, and merges the rows of equal groups.
     pub async fn view(&self) -> RefusalsView {
         let (tables, unanswered) =
             self.cluster.ask_all(Question::Refusals, ASK_WITHIN, async { self.local_refusal_rows() }).await;
