@@ -1,4 +1,5 @@
-//! `/v1/sinks`.
+//! `/v1/sinks` manages sinks, which deliver every change of their buckets to another system as an event. A parked event
+//! has been set aside, and is not delivered until an operator retries it.
 
 use std::time::Duration;
 
@@ -171,6 +172,7 @@ async fn read_large_json<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, 
     body::from_json(&body::whole(node, headers, body, LIST_BYTES_MAX).await?.bytes)
 }
 
+/// The error for a body that does not give exactly one of the alternatives in `choices`.
 fn choice_error(choices: &str) -> Problem {
     Problem::unprocessable("bad_document", format!("give either {choices}; nothing was changed"))
 }
@@ -260,6 +262,7 @@ async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body
     Ok(StatusCode::NO_CONTENT)
 }
 
+/// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and dropped.
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = name(&uri)?;
     let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;

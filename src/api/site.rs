@@ -1,4 +1,5 @@
-//! `/v1/site`: the link to a second site, and the one route that the other site calls.
+//! `/v1/site`: manages replication with a second site, which is a separate Ringfort cluster. One internal route
+//! receives that cluster's messages.
 
 use axum::body::Body;
 use axum::extract::State;

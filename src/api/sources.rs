@@ -1,4 +1,4 @@
-//! `/v1/sources`.
+//! `/v1/sources` manages sources, which import a file into a bucket on a schedule.
 
 use axum::body::Body;
 use axum::extract::State;

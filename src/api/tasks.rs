@@ -1,4 +1,8 @@
-//! `/v1/tasks` and `/v1/programs`.
+//! `/v1/tasks` manages scheduled tasks, and leases their attempts to workers. `/v1/programs` tracks external processes,
+//! such as those workers, by their heartbeats.
+//!
+//! A `fence` is the fencing token of one attempt. A `life` is the session of one process, and its `patience` is its
+//! heartbeat timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -105,7 +109,8 @@ pub(crate) fn program_routes() -> Routes {
             Route::get("/v1/programs", Need::Observe, "List programs that send heartbeats", programs)
                 .described(|| describe::ok::<Programs>("All programs, sorted by name")),
             Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", beat_program)
-                // A gateway needs a session even if its token is limited to one register.
+                // Admit tokens that are limited to some buckets: a program needs a session even to use a single
+                // register.
                 .touching(Touches::Each)
                 .described(|| {
                     let renewed = (

@@ -90,7 +90,8 @@ pub async fn order(
     Ok(Json(node.updates.order(&caller, order).await?))
 }
 
-/// Unlike other flags, these accept any value, such as `1` or none, because released versions did.
+/// Parses a query flag leniently, for compatibility with earlier releases. Any value, even an empty one, means true,
+/// except for the usual spellings of false.
 fn is_set(flag: Option<&str>) -> bool {
     flag.is_some_and(|value| !["false", "0", "no", "off"].iter().any(|unset| value.eq_ignore_ascii_case(unset)))
 }

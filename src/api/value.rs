@@ -1,5 +1,5 @@
-//! Builds the response for a stored value, with its siblings and headers, and keeps browsers from executing its
-//! content.
+//! Builds the response for a stored value, with its siblings (concurrently written versions) and headers, and keeps
+//! browsers from executing its content.
 
 use axum::Json;
 use axum::body::Body;
@@ -130,7 +130,7 @@ pub(crate) fn raw(sibling: &Sibling, now_ms: u64) -> Response {
 pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
-    // Reserve space for the headers that the gate and the server add, or the map would grow on every read.
+    // Reserve space for the headers that the middleware and the server add, or the map would grow on every read.
     headers.reserve(12);
     if !coding.is_empty() {
         headers.insert(header::CONTENT_ENCODING, header_value(coding));

@@ -1,5 +1,7 @@
 //! Distinguishes the app's own failures from those that Ringfort or an external server caused. The decision rests on
 //! the responses to a call's nested requests, because the app may catch an error and throw a different one.
+//!
+//! A nested request is one that the app's code sends during a call, to Ringfort's API or to an external server.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};

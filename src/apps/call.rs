@@ -130,6 +130,7 @@ impl Work {
         if let Self::Job { attempt, .. } = self { attempt.as_deref() } else { None }
     }
 
+    /// The name of the JavaScript export that runs: `fetch`, `Class.method`, or a job's function.
     pub(crate) fn export(&self) -> &str {
         match self {
             Self::Fetch { .. } => "fetch",
@@ -139,6 +140,7 @@ impl Work {
 }
 
 impl Call {
+    /// Whether the caller has stopped waiting, or the call has been queued for longer than [`QUEUE_TIMEOUT`].
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         self.reply.is_closed() || now > self.began + QUEUE_TIMEOUT
     }

@@ -186,8 +186,8 @@ impl Deployments {
         Ok(self.host.status().await)
     }
 
-    /// Records the output buckets that only one of the two versions declares, before the cluster switches between them.
-    /// Each version can then deliver the puts that the other has committed.
+    /// Before a version switch, records the buckets that stored objects may write to in only one of the two versions.
+    /// Either version may then deliver the writes that the other has committed but not yet delivered.
     async fn record_outputs(&self, caller: &Caller, next: &Package) -> Result<(), NodeError> {
         let state = self.control.state();
         let before = match self.active_package(&state).await {
@@ -214,6 +214,7 @@ impl Deployments {
         Ok(())
     }
 
+    /// Verifies and test-loads a package. Returns it with its plan and the steps that create its resources.
     async fn prepare(&self, bytes: Bytes) -> Result<(Arc<Package>, Plan, Vec<Step>), NodeError> {
         let package = self.host.packages.open(bytes).await?;
         let manifest = &package.manifest;
@@ -360,6 +361,7 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     dropped.chain(resumed).chain([format!("replaces version {} by {new}", current.version)]).collect()
 }
 
+/// Describes each permission that the package's code gets, for display in a plan.
 fn rights_of(package: &Package) -> BTreeSet<String> {
     if package.source.is_none() {
         return BTreeSet::new();

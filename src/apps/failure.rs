@@ -1,4 +1,5 @@
-//! Describes a failure of the app twice: in full for the app's log, and without any device's text for a crash report.
+//! Formats a failure of the app in two ways: in full for the app's log, and with device data redacted for a crash
+//! report.
 
 use crate::log::Entry;
 use crate::package::Package;
@@ -38,8 +39,8 @@ impl Failure {
 
         let locations = frames.take(FRAMES_COMPARED).filter_map(|frame| frame.rsplit(' ').next());
         let locations: String = locations.collect();
-        // The prelude validates a method's changes after the method has returned. Such a stack has no app frames, so
-        // compare the prelude's frames.
+        // The prelude, Ringfort's own JavaScript in the engine, validates a method's changes after the method has
+        // returned. Such a stack has no app frames, so compare the prelude's frames.
         let prelude_frames = thrown.stack.lines().filter(|line| locations.is_empty() && line.contains("ringfort/"));
         format!(
             "{cause:?} {locations} {:?} {}",

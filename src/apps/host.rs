@@ -49,7 +49,8 @@ const PERMIT_BYTES: usize = 8 << 10;
 /// each proposal is a command for the control group.
 const TICK: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Other devices get this time to show that a new version works, before the failures of a single one count.
+/// If all failures come from one device, no rollback happens until this long after the deployment. Calls from other
+/// devices may show meanwhile that the version works.
 const HEAD_START_MS: u64 = 5_000;
 /// The `AppFailing` alarm is based on the calls in the current and the previous period of this length.
 const ALARM_PERIOD: Duration = Duration::from_secs(5 * 60);
@@ -67,7 +68,7 @@ pub(crate) struct Current {
     pub(crate) last_period: Tally,
     /// Why the active version failed to start, and the time of that attempt.
     pub(crate) problem: Option<(String, Instant)>,
-    /// Why the present settings would refuse the package that runs.
+    /// Why the running package would be rejected at its next start, for example because its key is no longer trusted.
     pub(crate) refusal: Option<String>,
 }
 
@@ -150,7 +151,8 @@ impl Host {
         self.current.borrow().admit(caller)
     }
 
-    /// Whether the app waits for an admin to start it. It is loaded meanwhile, so that its status shows what it needs.
+    /// Whether a restore has put the app on hold until an admin starts it. A held app is still loaded, so that its
+    /// status can list the remaining setup steps.
     pub fn is_held(&self) -> bool {
         self.control.state().sections.app_site.is_held
     }

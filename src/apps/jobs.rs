@@ -1,5 +1,5 @@
-//! Runs the app's exports on behalf of tasks and sinks. Those features keep their own run ledgers, fencing tokens and
-//! parked events.
+//! Runs the app's exported functions on behalf of tasks and sinks. Those features keep their own run histories, fencing
+//! tokens and parked events.
 
 use std::sync::Arc;
 
@@ -65,8 +65,8 @@ fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
     declared.and_then(|target| export_of(target)).or(named).map(str::to_owned)
 }
 
-/// Turns a task's return value into a note for its ledger. Ledgers are included in support bundles, so a string is kept
-/// only if it is a literal in the app's code.
+/// Turns a task's return value into a status message for its run history. Run histories are included in support
+/// bundles, so a string is kept only if it is a literal in the app's code.
 async fn public_note(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),

@@ -213,6 +213,8 @@ impl Manifest {
         )
     }
 
+    /// The names of the declared tasks and sources and, with the prefix [`CONSUMER`], of the sinks that the app
+    /// consumes.
     pub(crate) fn jobs(&self) -> BTreeSet<String> {
         let consumers = self.sinks.iter().filter(|(_, sink)| export_of(&sink.to).is_some());
         let consumers = consumers.map(|(name, _)| format!("{CONSUMER}{name}"));
@@ -239,8 +241,8 @@ impl Manifest {
         self.sinks.values().filter_map(|sink| export_of(&sink.to))
     }
 
-    /// Whether `me.put` may write to this bucket. Buckets that can reject a value permanently are excluded, because an
-    /// undeliverable put would block the stored object.
+    /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can reject a value
+    /// permanently are excluded, because an undeliverable put would block the stored object.
     pub(crate) fn takes_puts(&self, bucket: &str) -> bool {
         self.buckets
             .get(bucket)
@@ -249,7 +251,7 @@ impl Manifest {
             && self.sources.values().all(|source| source.bucket != bucket || source.mode != Some(Mode::Mirror))
     }
 
-    /// The buckets that `me.put` or `me.enqueue` may name.
+    /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
     pub(crate) fn outputs(&self) -> BTreeSet<String> {
         self.buckets.keys().filter(|name| self.takes_puts(name) || self.takes_jobs(name)).cloned().collect()
     }

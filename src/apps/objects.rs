@@ -1,6 +1,9 @@
-//! Routes a call of a stored object to the first live owner of its key, which runs each object's calls one at a time
-//! (ADR 39). The routing only avoids write conflicts, so a call that certainly had no effect can move on to the next
-//! node.
+//! Routes a call of a stored object to its first owner: the first reachable node among the replicas of its key. That
+//! node runs each object's calls one at a time (ADR 39). The routing only avoids write conflicts, so a call that
+//! certainly had no effect can move on to the next node.
+//!
+//! A stored object is an instance of one of the app's classes, whose state is kept in one row. A turn is one call or
+//! timer run of it. Its puts are its writes to other buckets, which are committed in the row and delivered afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +52,7 @@ pub mod view;
 
 /// The size limit of a call's request body: the argument together with the class, id and method names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
-/// The size limit of a `once` key. It is large enough for any job id.
+/// The size limit of a call's idempotency key, `once`. It is large enough for any job id.
 const ONCE_BYTES_MAX: usize = 512;
 /// The most calls that may wait for one object.
 const WAITING_MAX: usize = 256;
@@ -121,7 +124,8 @@ impl Objects {
         }
     }
 
-    /// Returns the method's result as JSON.
+    /// Calls a method of a stored object, and returns its result as JSON. The bytes that it writes are charged to the
+    /// calling device's write quota.
     pub async fn call(
         self: &Arc<Self>,
         caller: &Caller,
@@ -171,8 +175,8 @@ impl Objects {
         let call = Arc::new(ObjectCall { class, id, trigger, sender });
         let mut answer = self.route(&key, &call).await;
 
-        // A job may be allowed to add to the object's undelivered puts. A forwarded call does not carry the job, so
-        // retry on this node.
+        // The object's undelivered puts may be waiting for this very job to free space in its queue, so refusing the
+        // job could deadlock. Retry with the job attached, and on this node, because a forwarded call cannot carry it.
         if let (Err(ObjectError::Refused(Refusal::Undelivered(_))), Some(job)) = (&answer, job)
             && Box::pin(self.job_queues.may_block_puts(&job)).await.map_err(unavailable)?
         {

@@ -54,7 +54,7 @@ pub fn path_of(file: &str) -> String {
     format!("files/{file}")
 }
 
-/// The same entries and key always give the same bytes.
+/// Builds a package, and signs it if `key` is given. The same entries and key always give the same bytes.
 pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
     for (path, bytes) in entries {

@@ -76,8 +76,8 @@ impl Servers {
         }
     }
 
-    /// Sets or removes a server's address. The manifest need not declare the server yet, so that a site can prepare for
-    /// the next version.
+    /// Sets or removes a server's address. The manifest need not declare the server yet, so that an admin can prepare
+    /// for the next version.
     pub async fn set(&self, caller: &Caller, name: &str, address: Option<Address>) -> Result<(), NodeError> {
         check_bucket_name(name).map_err(|_other| crate::unsuitable(crate::manifest::NAME_RULE))?;
         let server = address.map(|address| self.check(address)).transpose()?;

@@ -37,7 +37,8 @@ pub(crate) struct Setup<'p> {
     pub(crate) notes: Vec<String>,
 }
 
-/// Validates the parts of a manifest that do not depend on the site, by planning against an empty cluster.
+/// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by planning against an empty
+/// cluster.
 pub fn check(package: &Package) -> Result<(), String> {
     Setup::plan(package, &State::default(), 1).map(drop)
 }
@@ -144,6 +145,8 @@ impl<'p> Setup<'p> {
         self.try_command(path, command.map_err(|why| self.package.manifest.error_at(path, why))?)
     }
 
+    /// Applies a command to the copy of the state, and adds it as a step if it changes anything. `path` is the manifest
+    /// entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
         let mut description = command.in_words_at(&self.state);
         if self.state.apply(command.clone()).map_err(|why| self.package.manifest.error_at(path, why))?
@@ -173,7 +176,8 @@ impl<'p> Setup<'p> {
             bucket.fields.iter().filter(|(_, how)| **how == Consistency::Strong).map(|(field, _)| field.clone());
         let manifest::Bucket { n, r, w, class, .. } = *bucket;
 
-        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep the site's values.
+        // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep their current
+        // values.
         let kind = Some(bucket.kind.unwrap_or(Definition::default().kind));
         let known = self.state.buckets.get(name).map(|known| &known.definition);
         let partition_by = if known.is_none() { bucket.partition_by } else { None };

@@ -1,5 +1,7 @@
 //! An app's source code. This module maps stack traces to the vendor's files. It also redacts reports, by
 //! distinguishing strings that appear in the code from text that may come from a device.
+//!
+//! The prelude is Ringfort's own JavaScript, which the engine loads with the app's code.
 
 use sourcemap::DecodedMap;
 
@@ -23,7 +25,8 @@ const BUILT_IN_ERRORS: [&str; 9] = [
     "TypeError",
     "URIError",
 ];
-/// Messages of QuickJS and of `ctx`, as the text before and after their variable part.
+/// Error messages of QuickJS and of the prelude that are safe to report, as the text before and after their variable
+/// part.
 const KNOWN_MESSAGES: [(&str, &str); 11] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),

@@ -30,10 +30,12 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The grace period before an alarm is raised. A machine that has just joined needs time to fetch the package, and an
 /// external server may be briefly down.
 const DOUBT_MS: u64 = 10_000;
+/// How long the alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
 /// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so occasional failures are
 /// normal.
 const JOBS_FAILED_MIN: u64 = 10;
+/// The alarm about failing jobs ends this long after the last failure.
 const JOBS_FAILED_WITHIN: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) fn subject_of(alarm: &str) -> Subject {

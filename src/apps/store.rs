@@ -29,7 +29,7 @@ use ringfort_runtime::settings::{Configuration, release_keys};
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
-/// How long an unused package is kept. A newer one may belong to a deployment in progress.
+/// How long an unused package is kept. Until then it may belong to a deployment in progress.
 const UNUSED_KEPT_MS: u64 = 10 * 60_000;
 const PRUNED_AT_ONCE: usize = 1000;
 

@@ -1,5 +1,7 @@
 //! One version of the app on this node. The engine processes of a role share one call queue, so calls simply wait while
 //! a process is replaced. When the queue's last sender is dropped, the processes finish their calls and exit.
+//!
+//! A role is a kind of work, such as request handlers or queue workers; see [`Role`].
 
 pub(crate) mod process;
 pub(crate) mod shared;
@@ -87,14 +89,15 @@ pub(crate) struct VersionStats {
     /// The roles whose last process did not start.
     pub(crate) failing_starts: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
-    /// The count and the public reason of each distinct failure.
+    /// The count and the redacted reason of each distinct failure.
     pub(crate) failures: BTreeMap<String, (u64, String)>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
 }
 
 impl VersionStats {
-    /// Support bundles include `reason`, so it must not quote any data.
+    /// Counts a job failure that gets no crash report. Support bundles include `reason`, so it must not contain user
+    /// data.
     pub(crate) fn count_unreported(&mut self, reason: String) {
         *self.unreported.entry(reason).or_default() += 1;
     }
@@ -138,7 +141,7 @@ impl Version {
         })
     }
 
-    /// Returns when the first process of each role is ready.
+    /// Starts the engine processes, and returns their call queues once the first process of each role is ready.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<Queues, Failure> {
         let manifest = &self.package.manifest;
         // One role uses at most half of the cores, so that the rest stay free for the store.
@@ -191,8 +194,9 @@ impl Version {
             self.record.lock().pids.insert(pid);
             self.record.lock().failing_starts.remove(&role);
 
-            // Only queue workers can postpone a replacement: a queued job that a cancelled job blocks is rerun in
-            // isolation. Tasks and consumers have no such fallback.
+            // A process is replaced after it cancels a job, which may have left a lock behind. Queue workers postpone
+            // this while too many old processes are draining, because a job that then times out is rerun in isolation.
+            // Tasks and consumers have no such fallback.
             let is_replaceable = || {
                 role != Role::Workers
                     || draining.iter().filter(|drain| !drain.is_finished()).count() < EXTRA_PROCESSES_MAX
@@ -316,6 +320,7 @@ impl Version {
         }
     }
 
+    /// Refuses the device's calls for the next [`BARRED_TIME`].
     pub(crate) fn bar(&self, device: u64) {
         let mut barred = self.barred.lock();
         barred.retain(|_, since| since.elapsed() < BARRED_TIME);
@@ -326,8 +331,8 @@ impl Version {
         self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
     }
 
-    /// Records a call's outcome, and sends it to the caller. With `met_obstacle`, a failure does not count towards a
-    /// rollback.
+    /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server
+    /// could not serve one of the call's requests; a failure then does not count towards a rollback.
     pub(crate) fn finish(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
             response.headers_mut().insert(FROM_APP, version);
@@ -442,7 +447,7 @@ impl Version {
     }
 }
 
-/// Returns when the queue is closed.
+/// Refuses every call in the queue, until the queue is closed.
 async fn refuse_all(queue: &Queue) {
     loop {
         let Some(call) = queue.lock().await.recv().await else { return };

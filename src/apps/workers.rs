@@ -1,5 +1,6 @@
-//! Takes jobs from the app's queues, and passes each job to its queue's export. Every node runs `at_once` workers for
-//! each such queue. A job uses up a try only when a worker reports that the job itself has failed.
+//! Takes jobs from the app's queues, and passes each job to the exported function that the manifest names for its
+//! queue. Every node runs `at_once` workers for each such queue. A job uses up a try only when a worker reports that
+//! the job itself has failed.
 
 mod attempt;
 mod dead;
@@ -57,7 +58,7 @@ fn report_of(outcome: Result<(), Unfinished>, job: &JobView, now_ms: u64) -> Rep
         Err(Unfinished::Failed(error)) => Report::Charge { error },
         Err(Unfinished::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
         Err(Unfinished::Refused(reason)) => {
-            // Refusals are not counted, so the back-off grows with the job's age instead.
+            // A refusal does not raise the job's try count, so the back-off grows with the job's age instead.
             let age_ms = time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer { reason, delay_ms: (age_ms / 10).clamp(least_ms, most_ms) }
         }
@@ -141,7 +142,7 @@ impl Workers {
         }
     }
 
-    /// Whether this node should leave jobs to others, or for later.
+    /// Whether this node should take no jobs for now, for example because the app is on hold or has failed to load.
     fn is_on_standby(&self) -> bool {
         let has_problem = self.host.current.borrow().problem.is_some();
         has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()

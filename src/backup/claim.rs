@@ -59,7 +59,7 @@ pub(super) struct Claim {
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,
-    /// An earlier attempt has restored the definitions and all other buckets.
+    /// Whether an earlier attempt has restored the definitions, and all buckets except `leftovers`.
     pub(super) is_resumed: bool,
 }
 

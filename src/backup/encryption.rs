@@ -1,4 +1,5 @@
-//! Encrypts a backup while it is written, and decrypts one while it is read. The result is a plain file of `age`.
+//! Encrypts a backup while it is written, and decrypts one while it is read. Encrypted backups use the standard `age`
+//! file format.
 
 use std::io::{self, Cursor, Read, Write};
 use std::sync::Arc;
@@ -47,7 +48,7 @@ pub(super) fn encrypted(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces
 }
 
 /// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and `key_file` is ignored.
-/// Blocks.
+/// Does blocking I/O.
 pub fn opened<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,

@@ -28,7 +28,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_transfer::export::retries::PageRetries;
 
-/// Files that a restore stores at a time, so that small ones share syncs.
+/// The most files that a restore uploads concurrently. Concurrency lets small files share disk syncs.
 const UPLOADS_AT_ONCE: usize = 16;
 
 /// The metadata of a file. Its content follows in [`Part::Bytes`] lines.

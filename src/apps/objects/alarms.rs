@@ -56,8 +56,9 @@ impl Objects {
         }
     }
 
-    /// Fires the timers of the stuck objects for which this node is the first owner. A wrong clock may have scheduled
-    /// their retries so far ahead that the scan for due rows does not find them.
+    /// Retries objects whose timers keep failing. A wrong clock may have scheduled their retries so far ahead that the
+    /// scan for due rows does not find them. Each node retries only the objects whose calls it runs itself, for which
+    /// `first_owner` returns `None`.
     fn retry_stuck(self: &Arc<Self>, Raised { class, ids, .. }: &Raised) {
         let keys = ids.iter().filter_map(|id| Some(self.locate(class, id).ok()?.key));
         for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {

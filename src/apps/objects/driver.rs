@@ -1,5 +1,7 @@
 //! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method, writes the row and delivers its
 //! puts.
+//!
+//! A turn is one call or timer run of a stored object. Its puts are the method's writes to other buckets and queues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -31,11 +33,11 @@ use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
-/// The part of a logged row that is not charged to the device's volume, because the call's request has already been
-/// charged about this much.
+/// In a bucket with a change log, this many bytes of a row are not charged to the device's write quota, because the
+/// call's request has already been charged about this much.
 const LOGGED_FREE_BYTES: usize = 512;
-/// The size limit of a method's change. Together with the sixteen `once` results that a row keeps, it fits into one
-/// value. The prelude enforces lower limits.
+/// The size limit of a method's change. Together with the sixteen results that a row keeps to deduplicate calls, it
+/// fits into one value. The prelude enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
 const DOUBT_MS_MAX: u64 = 5 * 60_000;
@@ -84,7 +86,8 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
         *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
-    // Derive stable keys only if the `once` key is a job id. Other `once` keys may be reused for a new call.
+    // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys may be reused for a
+    // new call.
     if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
         && JobId::parse(once).is_some()
     {
@@ -189,7 +192,7 @@ impl Objects {
         }
     }
 
-    /// The bytes that writing an object's row charges to a device's volume. A bucket with a change log costs more,
+    /// The bytes that writing an object's row charges to a device's write quota. A bucket with a change log costs more,
     /// because the log keeps every version of the row.
     fn weigh_row(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
         if bytes <= LOGGED_FREE_BYTES {
@@ -198,13 +201,14 @@ impl Objects {
         let free_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
             LOGGED_FREE_BYTES
         } else {
-            // The remembered `once` results are free, because an app cannot keep them small.
+            // The results kept for deduplication are not charged, because an app cannot keep them small.
             FREE_BYTES + row.done_bytes()
         };
         bytes.saturating_sub(free_bytes) as u64
     }
 
-    /// The bytes that a method's puts charge to a device's volume. Enqueuing a job also rewrites the row of its group.
+    /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also rewrites the row of its
+    /// group.
     async fn weigh_puts(&self, puts: &[Put]) -> u64 {
         let mut bytes = 0;
         for put in puts {
@@ -295,6 +299,8 @@ impl Objects {
         }
     }
 
+    /// Parses a method's output, and prepares its jobs. The inner error means that the output is invalid; the outer one
+    /// that the clocks disagree too much to measure a job's TTL.
     fn change_of(
         &self,
         call: &ObjectCall,
@@ -305,7 +311,7 @@ impl Objects {
         let change = change
             .ok_or_else(|| format!("{}.{} left a change that cannot be stored", call.class, call.trigger.method()));
 
-        // The sender of a timer is the object itself.
+        // A timer has no device to charge: its `sender` identifies the object itself.
         let device = match call.trigger {
             Trigger::Call { .. } | Trigger::Wake => call.sender.and_then(|number| self.job_queues.device_tag(number)),
             Trigger::Timer => None,

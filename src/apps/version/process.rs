@@ -1,5 +1,8 @@
 //! Drives one engine process: starts it, passes calls to it, and serves its nested requests. A process that violates
 //! the protocol is killed.
+//!
+//! A nested request is one that the app's code sends during a call. An [`Obstacle`] is an error response to it that is
+//! not the app's fault. A job is abandoned once its caller has stopped waiting for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -39,8 +42,8 @@ const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
 const BUFFER_BYTES_KEPT: usize = 256 << 10;
 const TICK: Duration = Duration::from_secs(2);
-/// A busy process that sends nothing for more ticks is killed, because a healthy engine times its calls out itself.
-/// Counting ticks instead of elapsed time avoids blaming the app for a frozen machine.
+/// A busy process that sends nothing for more than this many ticks is killed, because a healthy engine times its calls
+/// out itself. Counting ticks instead of elapsed time avoids blaming the app for a frozen machine.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK.as_secs() + 1;
 /// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far longer in wall time.
 const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU.as_secs() / TICK.as_secs();
@@ -74,7 +77,7 @@ pub(crate) struct Process {
     obstacles: VecDeque<(u64, Obstacle)>,
 }
 
-/// A nested request.
+/// Identifies a nested request in flight, and the call that sent it.
 #[derive(Clone, Copy)]
 struct NestedRequest {
     request: u64,
@@ -120,7 +123,7 @@ impl OpenCall {
 }
 
 impl Process {
-    /// Returns once the code is loaded.
+    /// Spawns an engine process, and waits until it has loaded the app's code.
     pub(crate) async fn start(version: &Arc<Version>, role: Role) -> Result<Self, Failure> {
         let (child, socket) =
             spawn().map_err(|error| Failure::Process(format!("its process cannot be started: {error}")))?;
@@ -434,6 +437,8 @@ impl Process {
         self.finish(call, Err(error));
     }
 
+    /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only
+    /// timed out.
     fn blame(&mut self, call: u64, failure: Failure) {
         let device = self.calls.get(&call).and_then(|open| open.call.sender);
         if let Some(device) = device
@@ -477,7 +482,7 @@ fn protocol_violation() -> Failure {
     Failure::Process("its process sent an invalid message, and was killed".to_owned())
 }
 
-/// The process ends by itself when this end of the socket closes.
+/// Spawns an engine process, and returns the socket to it. The process exits when that socket is closed.
 fn spawn() -> io::Result<(Child, UnixStream)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     let mut command = Command::new(program::own()?);

@@ -22,7 +22,7 @@ use ringfort_runtime::outcomes::Outcomes;
 pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>> + Send + Sync>;
 
 /// A request extension that marks a request as coming from the app. Only code in this process can add it. The caller
-/// carries the admission share of the device that called the app, so that device's limits apply.
+/// carries the quotas of the device that called the app, so the request counts against them.
 #[derive(Clone)]
 pub struct Nested(pub Caller);
 

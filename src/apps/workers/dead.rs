@@ -1,6 +1,6 @@
 //! Passes a queue's dead jobs to the export that the manifest names as `dead`, and drops each job that the export has
-//! handled. Only the first healthy node does this. All nodes watch for dead jobs that remain, and only those raise the
-//! alarm.
+//! handled. A dead job is one that the queue has given up on. Only one node runs the export, but every node polls, so
+//! that a job left unhandled for [`STUCK_MS`] raises the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,6 +51,8 @@ impl Workers {
         self.host.package()?.manifest.queues.get(name)?.worker_for_dead()
     }
 
+    /// Whether this node handles the dead jobs. That is the first healthy serving node, or the first serving node if
+    /// none is healthy.
     fn is_first(&self) -> bool {
         let first = self.cluster.serving().into_iter().min_by_key(|node| !self.cluster.is_fit(*node));
         first == Some(self.cluster.who.node)
