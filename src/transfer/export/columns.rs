@@ -24,8 +24,9 @@ pub struct Columns {
 }
 
 impl Columns {
-    /// Records the fields of a value. Fails if it is not a JSON object or there are too many columns.
+    /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
+        key_text(key)?;
         let object = object_of(key, body)?;
         for (name, is_key) in &mut self.known {
             *is_key &= object.get(name).is_some_and(|value| equals_key(key, value));
@@ -76,7 +77,7 @@ impl Columns {
         let mut object = object_of(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
         if self.key.is_some() {
-            row.push(String::from_utf8_lossy(key.as_bytes()).into_owned());
+            row.push(key_text(key)?.to_owned());
         }
         row.extend(self.names.iter().map(|name| match object.remove(name) {
             None => String::new(),
@@ -108,4 +109,25 @@ fn object_of(key: &Key, body: &[u8]) -> Result<Map<String, Value>, NodeError> {
         let key = key.as_bytes().escape_ascii();
         NodeError::Unsuitable(format!("the value of `{key}` is not a JSON object ({error}); export as NDJSON"))
     })
+}
+
+fn key_text(key: &Key) -> Result<&str, NodeError> {
+    std::str::from_utf8(key.as_bytes()).map_err(|_invalid| {
+        NodeError::Unsuitable(format!("key `{}` is not UTF-8 text; export as NDJSON", key.as_bytes().escape_ascii()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_binary_key_is_refused_instead_of_altered() {
+        let [text, binary] = [b"a", b"\xff"].map(|bytes| Key::new(bytes.to_vec()).unwrap());
+        let mut columns = Columns::default();
+        columns.add_fields(&text, b"{}").unwrap();
+
+        assert!(matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
+        assert!(matches!(columns.in_order(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
+    }
 }
