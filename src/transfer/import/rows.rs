@@ -443,8 +443,22 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
 
 /// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
 fn displayed_text(field: &str) -> String {
-    let text = field.strip_prefix("=\"").and_then(|field| field.strip_suffix('"'));
-    text.map_or_else(|| field.to_owned(), |text| text.replace("\"&\"", "").replace("\"\"", "\""))
+    let Some(mut rest) = field.strip_prefix("=\"").and_then(|field| field.strip_suffix('"')) else {
+        return field.to_owned();
+    };
+
+    // From left to right, a quote either begins `"&"`, which joins two parts, or is written twice.
+    let mut text = String::new();
+    while let Some((before, after)) = rest.split_once('"') {
+        text.push_str(before);
+        if let Some(next_part) = after.strip_prefix("&\"") {
+            rest = next_part;
+        } else {
+            text.push('"');
+            rest = after.strip_prefix('"').unwrap_or(after);
+        }
+    }
+    text + rest
 }
 
 pub fn json(body: Vec<u8>) -> Action {
@@ -515,4 +529,17 @@ pub fn key_candidates(fields: &JsonFields<'_>) -> String {
 
 pub(super) fn to_u64(number: usize) -> u64 {
     number as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::displayed_text;
+    use crate::export::table::as_formula;
+
+    #[test]
+    fn text_that_was_exported_as_a_formula_is_imported_unchanged() {
+        for text in ["007", r#"1"&"2"#, &"\"&".repeat(400), &"\"".repeat(600)] {
+            assert_eq!(displayed_text(&as_formula(text)), text);
+        }
+    }
 }
