@@ -140,6 +140,7 @@ async fn write(
 ) -> Result<Json<Receipt>, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
     let ttl_ms = query(&uri)?.ttl_ms("ttl")?;
+    headers::check_whole(&headers)?;
     let Some(ticket) = headers::text(&headers, &TICKET)? else {
         let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));

@@ -230,6 +230,7 @@ pub(crate) async fn write(
     let name = name(&uri)?;
     let query = parameter::parse(&uri, &[FROM_TIME, EMPTY])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
+    headers::check_whole(&headers)?;
     if headers::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
             "bad_header",

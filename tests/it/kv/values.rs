@@ -209,6 +209,17 @@ async fn a_plain_write_replaces_what_is_there_whatever_the_kind_of_the_bucket() 
 }
 
 #[tokio::test]
+async fn part_of_a_document_or_of_a_cached_result_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _client) = node(&dir).await;
+
+    for path in ["/v1/documents/tariff", "/v1/cache/l/k"] {
+        let refused = put(&node.owner(), path, &[("content-range", "bytes 5-9/10")], "12345").await;
+        assert_eq!(refused.problem(), (400, "partial_value".to_owned()), "{path}");
+    }
+}
+
+#[tokio::test]
 async fn a_coded_value_comes_back_with_its_coding_and_part_of_one_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (_node, client) = node(&dir).await;
