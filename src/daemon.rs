@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use ringfort_base::tasks::{blocking, request_queue};
+use ringfort_base::time::WallTime;
 use tokio::runtime;
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
@@ -16,7 +17,7 @@ use ringfort_admin::update::machine;
 use ringfort_api::routes;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{PanicRecord, Stage};
-use ringfort_base::{allocator, exit, file_size, flight, memory, pulse, time};
+use ringfort_base::{allocator, exit, file_size, flight, memory, pulse};
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
@@ -98,7 +99,7 @@ fn set_log(logs: &Logs) -> SetLog {
 /// Records a fatal error for the crash report, because nobody may be watching the terminal.
 fn note_failure(failure: &Failure) {
     if !failure.message.is_empty() {
-        let at = time::rfc3339(time::wall_ms());
+        let at = WallTime::now().rfc3339();
         let message = failure.message.replace('\n', " ");
         flight::note_line(format!("{at} ERROR ringfort: {message}").as_bytes());
     }

@@ -14,7 +14,8 @@ use crate::access::session::claim::Claim;
 use crate::access::session::guard::Guard;
 use crate::access::session::link::Links;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, schema, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec, schema};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::Rights;
@@ -99,7 +100,7 @@ impl Access {
         // No constant-time comparison is needed: timing can reveal only the hash of 256 random bits, not the secret.
         let (id, token) = state.token_with_hash(&hash).ok_or(BadToken::Unknown)?;
         match token.expires_ms {
-            Some(expires) if time::wall_ms() >= expires => Err(BadToken::Expired),
+            Some(expires) if WallTime::now().as_millis() >= expires => Err(BadToken::Expired),
             Some(_) | None => Ok(Caller {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
@@ -129,7 +130,7 @@ impl Access {
             return Err(NodeError::Control(Refused::BadName(rule.to_owned())));
         }
         let secret = format!("{TOKEN_PREFIX}{}", codec::base64url(&random_secret()?));
-        let made_ms = time::wall_ms();
+        let made_ms = WallTime::now().as_millis();
         let token = Token {
             name: name.to_owned(),
             hash: checksum::sha256(&[secret.as_bytes()]),

@@ -13,7 +13,8 @@ use tokio::sync::{Mutex, watch};
 
 use crate::update::view::UpdateView;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
-use ringfort_base::{release, time};
+use ringfort_base::release;
+use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::format::Level;
@@ -157,7 +158,7 @@ impl Updates {
             (Order::Pause, Some(_)) => return Ok(self.view()),
             (Order::Pause, None) => UpdateCommand::Pause,
             (Order::Resume, None) => UpdateCommand::Resume,
-            (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: time::wall_ms() },
+            (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: WallTime::now().as_millis() },
             (Order::Finish, _) => UpdateCommand::Finish,
         };
         control.order(caller, Command::Update(command)).await?;
@@ -277,7 +278,7 @@ async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Pr
     if !is_taken_at(Level::BASE) && is_taken_at(Level::ONE) {
         control.require_level(caller, Level::ONE).await?;
     }
-    let offer = UpdateCommand::Offer { release, file, at_ms: time::wall_ms(), waits: false };
+    let offer = UpdateCommand::Offer { release, file, at_ms: WallTime::now().as_millis(), waits: false };
     control.order(caller, Command::Update(offer)).await.map(drop)
 }
 

@@ -19,7 +19,7 @@ use ringfort_admin::access::TokenView;
 use ringfort_admin::access::users::UserView;
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX};
 use ringfort_base::redact::Redacted;
-use ringfort_base::{listen, schema, time};
+use ringfort_base::{listen, schema};
 use ringfort_http::path::Param;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
@@ -319,7 +319,7 @@ pub async fn make_link(
     let external =
         node.addresses.first_to_open().filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
     let url = external.unwrap_or(origin) + &path;
-    let made = LinkMade { url, path, expires: time::rfc3339(link.expires_ms) };
+    let made = LinkMade { url, path, expires: link.expires.rfc3339() };
     Ok((StatusCode::CREATED, Json(made)))
 }
 

@@ -5,7 +5,8 @@ use axum::extract::State;
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::IntoResponse;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX};
-use ringfort_base::{codec, schema, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{codec, schema};
 use ringfort_features::indexes::query;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
@@ -101,7 +102,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     // Take the time before the read, so that no value expires between being read and being rendered.
-    let now_ms = time::wall_ms();
+    let now_ms = WallTime::now().as_millis();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
         let mut found = node.indexes.query(&bucket, &by_index(index, &query)?).await?;
         let next = found.next.take().map(|position| codec::base64url(&position));

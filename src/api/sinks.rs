@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::describe;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Form};
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
 use ringfort_http::count::Remark;
@@ -266,7 +266,7 @@ async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
     let name = name(&uri)?;
     let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;
-    let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, time::wall_ms())?;
+    let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, WallTime::now().as_millis())?;
     Ok(Json(SinkBalance { hours: node.sinks.balance(&name, from_ms, to_ms).await? }))
 }
 
@@ -291,7 +291,7 @@ async fn resend(
     let selection = match read_large_json(&node, &headers, body).await? {
         SinkResend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
         SinkResend { from: Some(from), to, ids: None } => {
-            let (from_ms, to_ms) = span(Some(&from), to.as_deref(), time::wall_ms())?;
+            let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
             Selection::Between { from_ms, to_ms }
         }
         SinkResend { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),

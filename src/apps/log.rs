@@ -7,7 +7,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::source::{Source, WITHHELD};
-use ringfort_base::{schema, sort, time};
+use ringfort_base::time::WallTime;
+use ringfort_base::{schema, sort};
 use ringfort_runtime::cluster::questions::Unanswered;
 
 const LINES_MAX: usize = 1000;
@@ -21,7 +22,7 @@ const PARTS_MAX: usize = 16;
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     number: u64,
-    at_ms: u64,
+    at: WallTime,
     version: String,
     level: &'static str,
     parts: Vec<String>,
@@ -86,7 +87,7 @@ impl Entry {
     pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
         let parts: Vec<_> =
             self.parts.iter().map(|part| source.and_then(|it| it.literal(part)).unwrap_or(WITHHELD)).collect();
-        format!("{} {} {}", time::rfc3339(self.at_ms), self.level, parts.join(" "))
+        format!("{} {} {}", self.at.rfc3339(), self.level, parts.join(" "))
     }
 }
 
@@ -94,12 +95,12 @@ impl Log {
     pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
         let level = ["debug", "warn", "error"].into_iter().find(|known| *known == level).unwrap_or("info");
         let parts = parts.take(PARTS_MAX).collect();
-        let at_ms = time::wall_ms();
+        let at = WallTime::now();
 
         let mut lines = self.0.lock();
         // The first sequence number comes from the clock, so that numbers keep rising across a restart.
-        let number = lines.entries.back().map_or(at_ms * 1000, |last| last.number + 1);
-        let entry = Entry { number, at_ms, version: version.to_owned(), level, parts };
+        let number = lines.entries.back().map_or(at.as_millis() * 1000, |last| last.number + 1);
+        let entry = Entry { number, at, version: version.to_owned(), level, parts };
         lines.bytes += entry.bytes();
         lines.entries.push_back(entry);
 
@@ -116,7 +117,7 @@ impl Log {
     pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> Page {
         let entries = &self.0.lock().entries;
         let line = |entry: &Entry| Line {
-            at: time::rfc3339(entry.at_ms),
+            at: entry.at.rfc3339(),
             machine: machine.to_owned(),
             version: entry.version.clone(),
             level: entry.level.to_owned(),

@@ -14,7 +14,8 @@ use crate::package::{Package, Trust};
 use crate::unsuitable;
 use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec};
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
 use ringfort_kv::list::Range;
 use ringfort_proto::app::{AppCommand, BUCKET, PackageId};
@@ -128,7 +129,8 @@ impl PackageStore {
         let used: Vec<_> =
             self.control.state().sections.app.versions.iter().map(|it| codec::hex(&it.package)).collect();
         move |name, at_ms| {
-            used.iter().all(|used| used.as_bytes() != name) && time::wall_ms().abs_diff(at_ms) > UNUSED_KEPT_MS
+            used.iter().all(|used| used.as_bytes() != name)
+                && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_KEPT_MS
         }
     }
 
@@ -202,7 +204,7 @@ impl AppPackages for PackageStore {
             self.put(caller, &package).await?;
             let activate = AppCommand::Activate {
                 revision: app.revision,
-                version: package.deployed(time::wall_ms()),
+                version: package.deployed(WallTime::now().as_millis()),
                 is_on_trial: false,
                 fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable)?,
                 paused,

@@ -20,7 +20,8 @@ use crate::format::{Access, BucketHead, Head, Part, Writer};
 use crate::pace::Pace;
 use crate::plan::Planned;
 use crate::progress::{Job, Jobs, Step};
-use ringfort_base::{release, time};
+use ringfort_base::release;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::fleets::manage;
@@ -149,9 +150,9 @@ impl Backups {
             permits: runtime.permits.clone(),
             stopping: runtime.stopping.clone(),
             configuration: runtime.configuration.clone(),
-            scheduled_ms: AtomicU64::new(time::steady_ms().0),
+            scheduled_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             failed: Mutex::default(),
-            good_ms: AtomicU64::new(time::steady_ms().0),
+            good_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             attempts: Attempts::default(),
             jobs: Jobs::default(),
         }
@@ -239,7 +240,7 @@ impl Backups {
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
     async fn stream(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
-        let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, time::wall_ms());
+        let name = ringfort_proto::kv::backup::name_of(&self.cluster.who.name, WallTime::now().as_millis());
         let permit = Arc::new(self.permits.long_job()?);
 
         // Catch up to include the latest buckets and users, and audit the caller. Without a majority the backup still

@@ -20,7 +20,7 @@ use crate::{Backups, refused};
 use contents::{Contents, Section, Upload};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::format::Level;
@@ -245,7 +245,7 @@ impl Backups {
     /// derive fencing tokens and versions.
     async fn check_clock(&self) -> Result<(), NodeError> {
         let agreed = self.cluster.wait_for_time().await?;
-        if agreed.doubt_ms + agreed.now_ms.abs_diff(time::wall_ms()) > time::millis(CLOCK_SKEW_MAX) {
+        if agreed.doubt_ms + agreed.now_ms.abs_diff(WallTime::now().as_millis()) > time::millis(CLOCK_SKEW_MAX) {
             return Err(NodeError::ClockDisputed);
         }
         Ok(())

@@ -28,7 +28,8 @@ use super::progress::Step;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
 use super::{Backups, encryption, refused};
-use ringfort_base::{sort, time, units};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::restore::{self, Obstacle};
@@ -71,12 +72,12 @@ struct Status {
     announcement: Announcement,
     failure: Option<String>,
     /// When the cluster was last up to date with its backups, by the steady clock.
-    good_ms: u64,
+    good_at: SteadyTime,
 }
 
 impl Status {
     fn new() -> Self {
-        Self { announcement: Announcement::default(), failure: None, good_ms: time::steady_ms().0 }
+        Self { announcement: Announcement::default(), failure: None, good_at: SteadyTime::now() }
     }
 
     fn succeed(&mut self) {
@@ -173,7 +174,7 @@ impl S3Backups {
         let cannot = |what| move |error: S3Error| format!("it cannot {what}: {}", error.text);
         let who = &self.backups.cluster.who;
         let name = format!("ringfort-{}-{}.test", who.cluster, who.node);
-        let body = Bytes::from(format!("A test at {}\n", time::rfc3339(time::wall_ms())));
+        let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
         let bytes = body.len() as u64;
 
         client.list().await.map_err(cannot("list the bucket"))?;
@@ -320,10 +321,13 @@ impl S3Backups {
         let settings = self.backups.configuration.now();
         let schedule = settings.s3_backups.as_ref()?;
         let status = self.status.lock();
-        let now_ms = time::steady_ms().0;
+        let now = SteadyTime::now();
 
-        let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(status.good_ms) / 60_000);
-        status.failure.clone().or_else(|| schedule.is_too_old(status.good_ms, now_ms).then(too_old))
+        let too_old = || format!("none was finished for {} minutes", now.since(status.good_at).as_secs() / 60);
+        status
+            .failure
+            .clone()
+            .or_else(|| schedule.is_too_old(status.good_at.as_millis(), now.as_millis()).then(too_old))
     }
 }
 

@@ -9,13 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
 use super::room::{self, SpaceBudget};
 use crate::{BackupFile, Backups, files};
-use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::Schedule;
@@ -114,7 +114,9 @@ impl Backups {
             let differs = |next: &Arc<Settings>| next.backups != schedule || next.backup_without != without;
 
             *self.failed.lock() = None;
-            [&self.good_ms, &self.scheduled_ms].iter().for_each(|ms| ms.store(time::steady_ms().0, Ordering::Relaxed));
+            [&self.good_ms, &self.scheduled_ms]
+                .iter()
+                .for_each(|ms| ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed));
             let mut history = AttemptHistory {
                 failures: 0,
                 expected_bytes: exclusions_changed.then_some(0),
@@ -145,7 +147,7 @@ impl Backups {
         // The first node begins at once, and the others wait for their turns.
         let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
         let place = members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64;
-        let waited_ms = time::steady_ms().0.saturating_sub(self.scheduled_ms.load(Ordering::Relaxed));
+        let waited_ms = time::millis(SteadyTime::from_millis(self.scheduled_ms.load(Ordering::Relaxed)).elapsed());
         let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(waited_ms) };
         let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
         schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
@@ -170,11 +172,11 @@ impl Backups {
         let Backups { failed, good_ms, .. } = self;
         let schedule = self.schedule()?;
         let failed = failed.lock().clone();
-        let good_ms = good_ms.load(Ordering::Relaxed);
-        let now_ms = time::steady_ms().0;
+        let good_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
+        let now = SteadyTime::now();
 
-        let too_old = || format!("none was finished for {} minutes", now_ms.saturating_sub(good_ms) / 60_000);
-        let why = failed.or_else(|| schedule.is_too_old(good_ms, now_ms).then(too_old))?;
+        let too_old = || format!("none was finished for {} minutes", now.since(good_at).as_secs() / 60);
+        let why = failed.or_else(|| schedule.is_too_old(good_at.as_millis(), now.as_millis()).then(too_old))?;
         Some((schedule.dir.clone(), why))
     }
 
@@ -186,8 +188,8 @@ impl Backups {
         let owner = who.clone();
         let list_files = move || Ok((files::list(&dir)?.len(), files::own_times(&dir, &owner)?));
         let (count, own) = worker::block(ACTIVITY, move || list_files().map_err(failed)).await?;
-        let now_ms = time::wall_ms();
-        let steady_ms = time::steady_ms().0;
+        let now_ms = WallTime::now().as_millis();
+        let began = SteadyTime::now();
 
         // Skip the backup during a restore, but let the overdue alarm fire: buckets that are already restored may
         // accept writes, which no backup covers yet.
@@ -197,7 +199,7 @@ impl Backups {
         // An empty cluster may be waiting for a restore. Make no empty backup, which would then be the newest file in
         // the directory.
         if self.is_cluster_empty() && count > own.len() {
-            self.good_ms.store(steady_ms, Ordering::Relaxed);
+            self.good_ms.store(began.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
         if self.next_ms(schedule, own, now_ms) > now_ms {
@@ -222,7 +224,7 @@ impl Backups {
         })
         .await?;
 
-        self.good_ms.store(steady_ms, Ordering::Relaxed);
+        self.good_ms.store(began.as_millis(), Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }
@@ -293,7 +295,7 @@ impl Backups {
         let check = move || {
             let needed = expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
             if budget.available()? <= needed {
-                files::prune(&schedule, &who, time::wall_ms())?;
+                files::prune(&schedule, &who, WallTime::now().as_millis())?;
             }
 
             let available = budget.available()?;

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::progress::Running;
 use super::room::SpaceBudget;
 use super::{BackupFile, Backups, files};
-use ringfort_base::{sort, time};
+use ringfort_base::sort;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::control::restore::quoted;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{self, Schedule};
@@ -73,7 +74,7 @@ impl Backups {
                     .into_iter()
                     .filter(|(at_ms, file)| backup::plain_name(&file.name) == backup::name_of(&view.machine, *at_ms));
                 view.backups = own_files.map(|(_, file)| file).take(LISTED_MAX).collect();
-                view.next = Some(time::rfc3339(self.next_ms(&schedule, own, time::wall_ms())));
+                view.next = Some(time::rfc3339(self.next_ms(&schedule, own, WallTime::now().as_millis())));
             }
             Err(why) => view.failure = Some(why),
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::time;
+use crate::time::SteadyTime;
 
 /// Raises the soft limit to the hard limit, and returns it. The soft limit of 1,024 exists for programs that still use
 /// `select`. After an error the limit is unchanged.
@@ -30,7 +30,7 @@ static MET_MS: AtomicU64 = AtomicU64::new(0);
 pub fn note(error: &io::Error) {
     let errno = rustix::io::Errno::from_io_error(error);
     if errno == Some(rustix::io::Errno::MFILE) || errno == Some(rustix::io::Errno::NFILE) {
-        MET_MS.store(time::steady_ms().0.max(1), Ordering::Relaxed);
+        MET_MS.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
     }
 }
 
@@ -38,7 +38,7 @@ pub fn note(error: &io::Error) {
 #[must_use]
 pub fn met_within(window: Duration) -> bool {
     let met_ms = MET_MS.load(Ordering::Relaxed);
-    met_ms > 0 && time::steady_ms().0.saturating_sub(met_ms) <= time::millis(window)
+    met_ms > 0 && SteadyTime::from_millis(met_ms).elapsed() <= window
 }
 
 #[cfg(test)]

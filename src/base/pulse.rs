@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::{flight, tasks, tick, time};
+use crate::time::{self, Uptime};
+use crate::{flight, tasks, tick};
 
 /// Every second beat falls on a tick of the periodic checks.
 const BEAT: Duration = Duration::from_millis(125);
@@ -25,9 +26,13 @@ static ENDED: AtomicU64 = AtomicU64::new(0);
 static LASTED: AtomicU64 = AtomicU64::new(0);
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-fn now_ms() -> u64 {
+fn encode(at: Uptime) -> u64 {
     // Never 0, which means that there was no beat yet.
-    time::steady_ms().1 + 1
+    at.as_millis() + 1
+}
+
+fn decode(stored: u64) -> Option<Uptime> {
+    stored.checked_sub(1).map(Uptime::from_millis)
 }
 
 /// Starts the heartbeat thread, once. No pause is detected before this call.
@@ -36,7 +41,7 @@ pub fn begin() -> io::Result<()> {
     if BEGUN.set(()).is_err() {
         return Ok(());
     }
-    LAST_BEAT.store(now_ms(), Ordering::SeqCst);
+    LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
     thread::Builder::new().name("pulse".to_owned()).spawn(|| {
         let mut polls = 0;
         loop {
@@ -51,7 +56,7 @@ pub fn begin() -> io::Result<()> {
 pub(crate) fn beat(polls: &mut u64) {
     let _counted = standstills();
     flight::beat_process();
-    LAST_BEAT.store(now_ms(), Ordering::SeqCst);
+    LAST_BEAT.store(encode(Uptime::now()), Ordering::SeqCst);
     // Under a flood the runtime's heartbeat task can wait for seconds behind the others, and that is no hang.
     let now = tasks::polls();
     if std::mem::replace(polls, now) != now {
@@ -63,7 +68,7 @@ pub(crate) fn beat(polls: &mut u64) {
 #[must_use]
 pub fn standstills() -> u64 {
     let last = LAST_BEAT.load(Ordering::SeqCst);
-    let now = now_ms();
+    let now = encode(Uptime::now());
     let still = last != 0 && now.saturating_sub(last) > time::millis(STANDSTILL);
     // Only one of the threads that notice the pause counts it.
     if still && LAST_BEAT.compare_exchange(last, now, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
@@ -79,7 +84,7 @@ pub fn standstills() -> u64 {
 pub fn stood_still_within(age: Duration) -> Duration {
     let _noticed = standstills();
     let ended = ENDED.load(Ordering::SeqCst);
-    let is_within = ended != 0 && now_ms().saturating_sub(ended) < time::millis(age);
+    let is_within = decode(ended).is_some_and(|ended| Uptime::now() < ended + age);
     if is_within { Duration::from_millis(LASTED.load(Ordering::SeqCst)) } else { Duration::ZERO }
 }
 
@@ -88,5 +93,5 @@ pub fn stood_still_within(age: Duration) -> Duration {
 pub fn just_stood_still() -> bool {
     let _noticed = standstills();
     let ended = ENDED.load(Ordering::SeqCst);
-    ended != 0 && now_ms().saturating_sub(ended) < time::millis(AFTERMATH)
+    decode(ended).is_some_and(|ended| ended.elapsed() < AFTERMATH)
 }

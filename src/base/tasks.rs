@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use crate::time;
+use crate::time::{self, WallTime};
 
 pub mod blocking;
 mod meter;
@@ -59,14 +59,13 @@ pub struct TaskGroup {
 
 #[derive(Debug, Default)]
 struct Last {
-    begun_ms: u64,
+    begun: WallTime,
     failure: Option<Failure>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Wall milliseconds.
-    pub at_ms: u64,
+    pub at: WallTime,
     pub why: String,
 }
 
@@ -80,8 +79,8 @@ pub struct TaskStats {
     pub failed: u64,
     /// Restarts.
     pub begun_again: u64,
-    /// When the last kept or vital task started, in wall milliseconds.
-    pub since_ms: u64,
+    /// When the last kept or vital task started.
+    pub since: WallTime,
     /// The last failure.
     pub failure: Option<Failure>,
     /// Total busy time since the process started.
@@ -135,7 +134,7 @@ impl TaskGroup {
     /// Records a failure.
     pub fn failed(&self, why: &str) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        let failure = Failure { at_ms: time::wall_ms(), why: why.to_owned() };
+        let failure = Failure { at: WallTime::now(), why: why.to_owned() };
         self.last(|last| last.failure = Some(failure));
     }
 
@@ -148,7 +147,7 @@ impl TaskGroup {
     fn note_begin(&self) {
         // Nobody needs the start time of per-request tasks, and the lock would be costly for them.
         if matches!(self.kind, Kind::Kept | Kind::Vital) {
-            self.last(|last| last.begun_ms = time::wall_ms());
+            self.last(|last| last.begun = WallTime::now());
         }
     }
 }
@@ -237,7 +236,7 @@ pub fn look() -> Vec<TaskStats> {
             begun: read(&group.begun),
             failed: read(&group.failed),
             begun_again: read(&group.begun_again),
-            since_ms: last.begun_ms,
+            since: last.begun,
             failure: last.failure.clone(),
             busy: Duration::from_nanos(read(&group.busy_ns)),
             turns: read(&group.turns),

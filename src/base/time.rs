@@ -1,12 +1,17 @@
-//! Time as an input: the only place that reads a clock. The wall clock may trigger work, it never orders data.
+//! Time as an input: the only place that reads a clock. Each clock has its own type, so that two cannot be mixed.
+//!
+//! The wall clock can jump. It dates events, expires values and orders concurrent writes to `lww` buckets. Timeouts and
+//! leases use the monotonic clocks.
 
-use std::sync::OnceLock;
+mod clocks;
+
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::DateTimePrinter;
-use rustix::time::{ClockId, clock_gettime};
+
+pub use clocks::{BootTime, Clock, SteadyTime, Timestamp, Uptime, WallTime};
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
@@ -24,13 +29,7 @@ pub fn moved_ms() -> i64 {
     MOVED_MS.load(Ordering::Relaxed)
 }
 
-/// Milliseconds since 1970 by this machine's wall clock; 0 for a clock before that.
-#[must_use]
-pub fn wall_ms() -> u64 {
-    system_ms().saturating_add_signed(MOVED_MS.load(Ordering::Relaxed))
-}
-
-/// The same as other processes see it, which [`move_wall`] does not reach.
+/// Milliseconds since 1970 by the wall clock as other processes see it, which [`move_wall`] does not reach.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one reader of the wall clock")]
 pub fn system_ms() -> u64 {
@@ -45,24 +44,8 @@ pub fn mono() -> Instant {
     Instant::now()
 }
 
-/// Milliseconds since boot, by a clock that never jumps and keeps running while the machine sleeps.
-#[must_use]
-pub fn since_boot_ms() -> u64 {
-    let now = clock_gettime(ClockId::Boottime);
-    u64::try_from(now.tv_sec).unwrap_or(0) * 1000 + u64::try_from(now.tv_nsec).unwrap_or(0) / 1_000_000
-}
-
-/// A clock that never jumps while the process lives: the wall clock at the first call, plus the time since, including
-/// sleep. Use it for the age of temporary records. Returns milliseconds since about 1970, and since the first call.
-#[must_use]
-pub fn steady_ms() -> (u64, u64) {
-    static FIRST: OnceLock<(u64, u64)> = OnceLock::new();
-    let (began_ms, wall_ms) = FIRST.get_or_init(|| (since_boot_ms(), wall_ms()));
-    let lived = since_boot_ms().saturating_sub(*began_ms);
-    (wall_ms.saturating_add(lived), lived)
-}
-
 /// A duration in whole milliseconds, saturating.
+#[inline]
 #[must_use]
 pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)

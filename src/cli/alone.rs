@@ -24,7 +24,8 @@ use crate::{Global, connect, output};
 use ringfort_api::tasks::{LeaseView, TaskBeat, TaskReport};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::{TASK_POLL, TIMEOUT_MS};
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::BootTime;
 use ringfort_net::client::full;
 use ringfort_proto::tasks::definition::duration_ms;
 use ringfort_proto::tasks::ledger::Outcome;
@@ -59,8 +60,8 @@ pub struct AloneArguments {
 #[derive(Debug, Clone, Copy)]
 struct Turn {
     fence: u64,
-    /// The end of the lease, by [`time::since_boot_ms`].
-    until_ms: u64,
+    /// The end of the lease.
+    until: BootTime,
 }
 
 /// Why the command ended.
@@ -131,17 +132,17 @@ async fn run(
     signals: &mut Signals,
     turn: Turn,
 ) -> std::io::Result<(ExitStatus, Causes)> {
-    guard.start(arguments.command.clone(), turn.fence, turn.until_ms).await?;
-    let grace_ms = task.grace_ms();
-    let until_ms = Cell::new(turn.until_ms);
+    guard.start(arguments.command.clone(), turn.fence, turn.until).await?;
+    let grace = task.grace();
+    let until = Cell::new(turn.until);
     let is_fenced = Cell::new(false);
-    let mut renewing = Box::pin(task.renew(turn.fence, &until_ms));
+    let mut renewing = Box::pin(task.renew(turn.fence, &until));
     let mut causes = Causes::default();
     loop {
         tokio::select! {
             status = guard.command_status() => {
                 // The guard may have killed it while this process stood still.
-                causes.lost_turn |= time::since_boot_ms() >= guard.until_ms();
+                causes.lost_turn |= BootTime::now() >= guard.until();
                 // A shell ends at the signal, while the program that it started still shuts down.
                 if causes.was_signalled || causes.lost_turn {
                     guard.await_descendants().await;
@@ -158,15 +159,15 @@ async fn run(
             // Timers stand while the machine sleeps, and the lease does not.
             () = sleep(TASK_POLL / 2) => {}
         }
-        let now_ms = time::since_boot_ms();
+        let now = BootTime::now();
         if !causes.lost_turn {
-            let is_guarded = now_ms < guard.until_ms() && guard.extend(until_ms.get()).await.is_ok();
-            if !is_guarded || is_fenced.get() || now_ms + grace_ms >= until_ms.get() {
+            let is_guarded = now < guard.until() && guard.extend(until.get()).await.is_ok();
+            if !is_guarded || is_fenced.get() || now + grace >= until.get() {
                 causes.lost_turn = true;
                 guard.signal_all(Signal::TERM).await;
             }
         }
-        if now_ms >= guard.until_ms() {
+        if now >= guard.until() {
             guard.abort().await;
         }
     }
@@ -183,8 +184,8 @@ struct TaskClient<'a> {
 
 impl TaskClient<'_> {
     /// The time between SIGTERM and the end of the lease.
-    fn grace_ms(&self) -> u64 {
-        self.life.patience_ms / 5
+    fn grace(&self) -> Duration {
+        Duration::from_millis(self.life.patience_ms / 5)
     }
 
     fn say(&mut self, message: &str) {
@@ -200,7 +201,7 @@ impl TaskClient<'_> {
     }
 
     async fn post(&mut self, rest: &str, document: Option<Value>) -> Result<Option<Turn>, Failure> {
-        let sent_ms = time::since_boot_ms();
+        let sent = BootTime::now();
         let request = async {
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
@@ -212,7 +213,7 @@ impl TaskClient<'_> {
             let answer = connection.send(Method::POST, &path, &[], full(body)).await?.json().await?;
             self.connection = Some(connection);
             let lease: Option<LeaseView> = read(&answer)?;
-            Ok(lease.map(|it| Turn { fence: it.fence, until_ms: sent_ms + it.good_for_ms }))
+            Ok(lease.map(|it| Turn { fence: it.fence, until: sent + Duration::from_millis(it.good_for_ms) }))
         };
         let answered = timeout(REQUEST_TIMEOUT, Box::pin(request)).await;
         answered.unwrap_or_else(|_late| Err(Failure::new(Exit::Unavailable, "Ringfort does not answer")))
@@ -231,7 +232,7 @@ impl TaskClient<'_> {
                 return Ok(None);
             }
             match answer {
-                Ok(Some(turn)) if time::since_boot_ms() + 2 * self.grace_ms() < turn.until_ms => return Ok(Some(turn)),
+                Ok(Some(turn)) if BootTime::now() + 2 * self.grace() < turn.until => return Ok(Some(turn)),
                 Ok(Some(turn)) => self.report(turn, Outcome::Failed, "not started: its turn reached it too late").await,
                 Ok(None) => self.say("waiting: the command runs elsewhere, or the task is paused"),
                 // A task that was removed a moment ago is made again by the next request.
@@ -245,13 +246,13 @@ impl TaskClient<'_> {
     }
 
     /// Moves the end of the lease until the node refuses.
-    async fn renew(&mut self, fence: u64, until_ms: &Cell<u64>) {
+    async fn renew(&mut self, fence: u64, until: &Cell<BootTime>) {
         // At least once a second, so that a pause takes effect soon.
         let every = Duration::from_millis((self.life.patience_ms / 10).min(1000));
         loop {
             match self.post("beat", Some(json!(TaskBeat { fence }))).await {
                 Ok(turn) => {
-                    until_ms.set(until_ms.get().max(turn.map_or(0, |turn| turn.until_ms)));
+                    until.set(until.get().max(turn.map_or(BootTime::ZERO, |turn| turn.until)));
                     sleep(every).await;
                 }
                 Err(failure) if is_temporary(&failure) => sleep(TASK_POLL).await,

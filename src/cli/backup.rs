@@ -21,7 +21,8 @@ use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_base::{time, units, user_file};
+use ringfort_base::time::WallTime;
+use ringfort_base::{units, user_file};
 use ringfort_diagnostics::status::Status;
 use ringfort_proto::kv::backup;
 
@@ -68,7 +69,7 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     }
     let file = match arguments.to.as_path() {
         to if to.is_dir() && !user_file::is_stdout(to) => {
-            let name = backup::name_of(&client.get::<Status>("/v1/status").await?.name, time::wall_ms());
+            let name = backup::name_of(&client.get::<Status>("/v1/status").await?.name, WallTime::now().as_millis());
             to.join(if is_encrypted { name + backup::ENCRYPTED } else { name })
         }
         to => to.to_owned(),

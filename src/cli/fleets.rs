@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use hyper::Method;
 use ringfort_base::file::Privacy;
+use ringfort_base::time::WallTime;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
@@ -14,7 +15,7 @@ use crate::{output, prompt, secret};
 use ringfort_api::fleets::{BlockedDevices, DeviceIds, Fleets};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
-use ringfort_base::{size, time, units, user_file};
+use ringfort_base::{size, units, user_file};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
@@ -211,7 +212,7 @@ fn keygen(private: &Path, public: &Path) -> Done {
 
 fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, as_json: bool) -> Done {
     let factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
-    let expires_ms = ttl_ms.map(|ms| time::wall_ms().saturating_add(ms));
+    let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_one = devices.id.len() == 1;
     for id in devices.read()? {
         let token = factory.token(&devices.name, &id, expires_ms).map_err(|why| bad(&id, &why))?;

@@ -13,9 +13,10 @@ use crate::output::{Done, Failure};
 use ringfort_admin::access::certificate;
 use ringfort_admin::access::certificate::Files;
 use ringfort_base::exit::Exit;
+use ringfort_base::file;
 use ringfort_base::file::Privacy;
 use ringfort_base::limits::JOIN_TOKEN_CHARS_MAX;
-use ringfort_base::{file, time};
+use ringfort_base::time::WallTime;
 use ringfort_config::{Config, ConfigError, DEFAULT_FILE, Row, lenient};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_runtime::settings::Reloaded;
@@ -168,7 +169,7 @@ fn check(config: &Config) -> Done {
     let mut warnings = config.warnings.clone();
     if let Some((certificate, key)) = config.tls_files().map_err(|error| bad(&error))? {
         let shown = certificate::customers(&Files { certificate, key }).map_err(|error| bad(&error))?;
-        warnings.extend(shown.view.warning(time::wall_ms()));
+        warnings.extend(shown.view.warning(WallTime::now().as_millis()));
     }
     warnings.iter().for_each(output::note);
     if warnings.is_empty() {

@@ -14,8 +14,9 @@ use ringfort_api::cluster::Members;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::id::NodeId;
 use ringfort_base::listen::EVERYWHERE;
+use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::lasting;
-use ringfort_base::{release, time, units};
+use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, state_for_people};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
@@ -118,7 +119,7 @@ fn show_rest(status: &Status) {
 }
 
 fn ago(since: &str) -> String {
-    lasting(time::wall_ms().saturating_sub(time::parse_rfc3339(since).unwrap_or_default()))
+    lasting(WallTime::now().as_millis().saturating_sub(time::parse_rfc3339(since).unwrap_or_default()))
 }
 
 /// The release of the service on this machine. After an update it is not that of the installed program.
@@ -149,13 +150,15 @@ pub async fn version(as_json: bool) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use ringfort_base::time::WallTime;
 
-    use ringfort_base::time;
+    use std::time::Duration;
+
+    use serde_json::json;
 
     /// The column STATE, as machine 1 shows itself and a second machine.
     fn states(second: &str) -> Vec<String> {
-        let since = time::rfc3339(time::wall_ms() - 59_000);
+        let since = (WallTime::now() - Duration::from_secs(59)).rfc3339();
         let machine = |id: u64, state: &str| {
             let machine = json!({ "id": id, "state": state, "serving": "yes", "since": since, "name": "", "zone": "",
                 "weight": 1, "part": "member", "link": "good", "release": "", "reason": "", "addresses": [], "voter": true });

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use ringfort_base::id::PartitionId;
+use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::purge::sweep::Lane;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
 /// A restart of a peer causes failures for less than a minute.
-const ALARM_AFTER_MS: u64 = 5 * 60_000;
+const ALARM_AFTER: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Job {
@@ -22,11 +24,11 @@ pub(crate) enum Job {
 
 /// The times of each job's first and last failure since its last success, on the steady clock.
 #[derive(Default)]
-pub(crate) struct Failures(Mutex<BTreeMap<Job, Range<u64>>>);
+pub(crate) struct Failures(Mutex<BTreeMap<Job, Range<SteadyTime>>>);
 
 impl Failures {
-    pub fn record(&self, job: Job, now_ms: u64) {
-        self.0.lock().entry(job).or_insert(now_ms..now_ms).end = now_ms;
+    pub fn record(&self, job: Job, now: SteadyTime) {
+        self.0.lock().entry(job).or_insert(now..now).end = now;
     }
 
     /// The job has succeeded, or this node no longer runs it.
@@ -35,7 +37,7 @@ impl Failures {
     }
 
     pub fn finding(&self, me: Subject) -> Option<Finding> {
-        let job = *self.0.lock().iter().find(|(_, failed)| failed.end - failed.start >= ALARM_AFTER_MS)?.0;
+        let job = *self.0.lock().iter().find(|(_, failed)| failed.end.since(failed.start) >= ALARM_AFTER)?.0;
 
         let check_here = "Check the disk. The machine's log has the details.";
         let (cause, to_do) = match job {
@@ -62,16 +64,16 @@ mod tests {
         let is_raised = || failures.finding(Subject::Node(NodeId(1))).is_some();
         let [first, second] = [1, 2].map(|partition| Job::Purge(PartitionId(partition), Lane::Deleted));
 
-        failures.record(first, 0);
-        failures.record(second, ALARM_AFTER_MS);
+        failures.record(first, SteadyTime::ZERO);
+        failures.record(second, SteadyTime::ZERO + ALARM_AFTER);
         failures.clear(second);
         assert!(!is_raised());
 
-        failures.record(first, ALARM_AFTER_MS);
+        failures.record(first, SteadyTime::ZERO + ALARM_AFTER);
         assert!(is_raised());
 
         failures.clear(first);
-        failures.record(first, 2 * ALARM_AFTER_MS);
+        failures.record(first, SteadyTime::ZERO + 2 * ALARM_AFTER);
         assert!(!is_raised());
     }
 }

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::{rng, tick, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{rng, tick};
 use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
@@ -34,7 +35,7 @@ use ringfort_proto::control::members::Change;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View, draw};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -120,8 +121,8 @@ impl Durability {
             control: control.doubt.unwrap_or(opened.control),
             ..opened
         };
-        let patient_until_ms = now_ms() + time::millis(DOUBT_TIMEOUT);
-        let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until_ms);
+        let patient_until = SteadyTime::now() + DOUBT_TIMEOUT;
+        let doubt = |own: Own, opened| Doubt::new(reach(own, opened, opened), patient_until.as_millis());
         cluster.set_whole(!asks_data && loss.is_none());
         Ok(Self {
             cluster: runtime.cluster.clone(),
@@ -325,7 +326,7 @@ impl Checker {
         let durability = &self.durability;
         let ask = async |to: NodeId| {
             let left_ms = time::millis(DOUBT_ASK);
-            let steady_ms = time::steady_ms().0;
+            let steady_ms = SteadyTime::now().as_millis();
             let stamp = durability.cluster.stamp();
             let question =
                 RequestFrame { epoch: 0, view: 0, steady_ms, left_ms, floor: 0, stamp, request: Request::Remember };
@@ -361,14 +362,24 @@ impl Checker {
         let mut others = view.state.layout.shares_with(self.durability.cluster.who.node);
         // Do not wait for a removed node: an operator decided to go on without it.
         others.retain(|node| view.state.member(*node).is_some());
-        let verdict = self.durability.doubts.lock().data.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
+        let verdict = self
+            .durability
+            .doubts
+            .lock()
+            .data
+            .as_ref()
+            .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
         match verdict {
             None | Some(Verdict::Wait) => {}
             Some(Verdict::Whole) => {
                 self.durability.change_memory(|known| known.data.doubt = None).await?;
                 let mut doubts = self.durability.doubts.lock();
                 // A peer may have reported a gap in the meantime.
-                if doubts.data.as_ref().is_some_and(|doubt| doubt.verdict(&others, now_ms()) != Verdict::Whole) {
+                if doubts
+                    .data
+                    .as_ref()
+                    .is_some_and(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole)
+                {
                     return Ok(());
                 }
                 doubts.data = None;
@@ -393,13 +404,23 @@ impl Checker {
         let me = self.durability.cluster.who.node;
         let group = &self.durability.control.group;
         let others: BTreeSet<NodeId> = group.voters().into_iter().filter(|node| *node != me).collect();
-        let verdict = self.durability.doubts.lock().control.as_ref().map(|doubt| doubt.verdict(&others, now_ms()));
+        let verdict = self
+            .durability
+            .doubts
+            .lock()
+            .control
+            .as_ref()
+            .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
         match verdict {
             None | Some(Verdict::Wait) => {}
             Some(Verdict::Whole) => {
                 self.durability.change_memory(|known| known.control.doubt = None).await?;
                 let mut doubts = self.durability.doubts.lock();
-                if doubts.control.as_ref().is_some_and(|doubt| doubt.verdict(&others, now_ms()) != Verdict::Whole) {
+                if doubts
+                    .control
+                    .as_ref()
+                    .is_some_and(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()) != Verdict::Whole)
+                {
                     return Ok(());
                 }
                 doubts.control = None;
@@ -507,7 +528,7 @@ impl Checker {
 
     async fn audit_partial_refill(&self) -> Result<(), NodeError> {
         let name = self.durability.cluster.who.name.clone();
-        let by = By { name, via: Via::Local, from: None, at_ms: time::wall_ms() };
+        let by = By { name, via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
         let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
         let entry =
             Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), self.durability.control.state().level());

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringfort_base::tick;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use tokio::task::JoinHandle;
 
 use crate::cleanup::{Failures, Job};
@@ -15,7 +16,6 @@ use crate::durability::Durability;
 use crate::handoff::pull::{Pulling, Transfer, Turns};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::REPORT_AGAIN;
-use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
@@ -29,7 +29,7 @@ use ringfort_proto::kv::object::Stamp;
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -173,12 +173,12 @@ impl Handoff {
     /// The pause in force, if any. Each node decides by its own clock whether it has expired.
     #[must_use]
     pub fn pause(&self) -> Option<Pause> {
-        self.control.state().pause.clone().filter(|pause| pause.until_ms > time::wall_ms())
+        self.control.state().pause.clone().filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
 
     /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than [`HANDOFF_PAUSE_MAX`].
     pub async fn set_pause(&self, caller: &Caller, pause: Option<(String, Duration)>) -> Result<(), NodeError> {
-        let since_ms = time::wall_ms();
+        let since = WallTime::now();
         let pause = pause.map(|(reason, lasts)| {
             if lasts > HANDOFF_PAUSE_MAX {
                 let hours = HANDOFF_PAUSE_MAX.as_secs() / 3600;
@@ -190,7 +190,7 @@ impl Handoff {
                     range,
                 }));
             }
-            Ok(Pause { reason, since_ms, until_ms: since_ms.saturating_add(time::millis(lasts)) })
+            Ok(Pause { reason, since_ms: since.as_millis(), until_ms: (since + lasts).as_millis() })
         });
         let pause = pause.transpose().map_err(NodeError::Control)?;
         self.control.order(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
@@ -397,7 +397,7 @@ impl Mover {
                         Some((version, unsynced))
                     }
                     Err(error) => {
-                        handoff.cleanup_failures.record(Job::MovedKeys, now_ms());
+                        handoff.cleanup_failures.record(Job::MovedKeys, SteadyTime::now());
                         tracing::warn!(%error, "what others own now could not be given up");
                         let mut moved = handoff.control.moved();
                         let passes = async {

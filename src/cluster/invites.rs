@@ -5,7 +5,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
-use ringfort_base::{schema, time};
+use ringfort_base::schema;
+use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::Via;
@@ -46,7 +47,7 @@ impl<'g> Invites<'g> {
     pub async fn list(&self) -> Result<Vec<InviteView>, NodeError> {
         self.group.catch_up().await?;
         let state = self.group.state();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
 
         let view = |(id, invite): (&u64, &Invite)| {
             let maker = Maker::of_invite(&state, invite)?;
@@ -102,7 +103,7 @@ impl<'g> Invites<'g> {
         self.group.catch_up().await?;
         let state = self.group.state();
         let invite = state.invites.values().find(|invite| invite.hash == *hash);
-        let valid = invite.is_some_and(|invite| !maker::is_revoked(&state, invite, time::wall_ms()));
+        let valid = invite.is_some_and(|invite| !maker::is_revoked(&state, invite, WallTime::now().as_millis()));
         if valid { Ok(()) } else { Err(NodeError::Control(Refused::NotInvited)) }
     }
 
@@ -110,7 +111,7 @@ impl<'g> Invites<'g> {
     /// refuse them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.group.state();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         for (&id, invite) in state.invites.iter() {
             if now_ms >= invite.expires_ms || !maker::is_revoked(&state, invite, now_ms) {
                 continue;

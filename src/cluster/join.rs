@@ -16,7 +16,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{NODE_ADDRESSES_MAX, PEER_DIAL_TIMEOUT};
 use ringfort_base::listen::Listen;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, listen, program, release, rng, schema, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec, listen, program, release, rng, schema};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::guest;
 use ringfort_proto::access::audit::{By, Via};
@@ -297,7 +298,7 @@ impl Joins {
         }
         let no_entropy = |source| NodeError::Io { doing: "asking for randomness", source };
         let secret = Redacted::new(rng::array::<32>().map_err(no_entropy)?);
-        let made_ms = time::wall_ms();
+        let made_ms = WallTime::now().as_millis();
         let expires_ms = made_ms.saturating_add(time::millis(ttl));
         let invite = Invite { hash: invite::secret_hash(&secret), made_ms, expires_ms, replaces, used_by: None };
         let id = self.invites().add(caller, invite).await?;
@@ -336,7 +337,7 @@ impl Joins {
             addresses,
             url,
             release,
-            at_ms: time::wall_ms(),
+            at_ms: WallTime::now().as_millis(),
         };
         let id = match self.propose(from, admission).await {
             Ok(Applied::Admitted(id) | Applied::AdmittedBefore(id)) => id,
@@ -375,8 +376,12 @@ impl Joins {
     async fn propose(&self, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
         self.invites().check(&admission.secret_hash).await?;
-        let by =
-            By { name: "an invite".to_owned(), via: Via::Anonymous, from: Some(from.ip()), at_ms: time::wall_ms() };
+        let by = By {
+            name: "an invite".to_owned(),
+            via: Via::Anonymous,
+            from: Some(from.ip()),
+            at_ms: WallTime::now().as_millis(),
+        };
         let command = Command::Cluster(Change::Admit(Box::new(admission)));
         let what = command.in_words();
         let state = self.control.state();

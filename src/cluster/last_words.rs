@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use ringfort_base::flight::cut;
 use ringfort_base::id::NodeId;
-use ringfort_base::{sort, time};
+use ringfort_base::sort;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_observe::crash;
 use ringfort_observe::crash::Report;
 use ringfort_proto::cluster::member::view::{PeerState, Reason, Status};
@@ -18,7 +19,6 @@ use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_proto::message::Notice;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 
 /// How long an exiting process waits for its message to go out.
@@ -61,9 +61,9 @@ pub fn last_words(reason: &str) {
 #[derive(Debug, Clone, Default)]
 struct End {
     /// On this node's steady clock. Later gossip belongs to another run.
-    until_ms: u64,
+    until: SteadyTime,
     /// When this node learned of the exit, on the same clock.
-    heard_ms: u64,
+    heard_at: SteadyTime,
     /// The time of the exit from a crash report, by that machine's wall clock. `None` for last words.
     reported_ms: Option<u64>,
     text: String,
@@ -119,7 +119,7 @@ impl Ends {
         let began_ago_ms = report.id.made_ms().saturating_sub(since_ms);
         let is_of_that_run = |end: &&End| match end.reported_ms {
             Some(at_ms) => at_ms > since_ms,
-            None => now_ms().saturating_sub(end.heard_ms) < began_ago_ms,
+            None => end.heard_at.elapsed() < Duration::from_millis(began_ago_ms),
         };
         self.known.lock().get(&report.node).filter(is_of_that_run).cloned()
     }
@@ -137,7 +137,7 @@ impl Ends {
     fn end_of(&self, node: NodeId, seen: &PeerState) -> Option<End> {
         // `Leaving` counts too: a node that announced a restart and then failed does not come back by itself.
         let said_ms = seen.said_ms.filter(|_| matches!(seen.status, Status::Down | Status::Leaving))?;
-        self.known.lock().get(&node).filter(|end| end.until_ms >= said_ms).cloned()
+        self.known.lock().get(&node).filter(|end| end.until >= SteadyTime::from_millis(said_ms)).cloned()
     }
 
     /// Why a node is down, as a phrase to follow its name.
@@ -146,15 +146,15 @@ impl Ends {
             return end;
         }
         let heard = seen.said_ms.filter(|_| seen.status == Status::Down).map(|said_ms| {
-            let ago_ms = now_ms().saturating_sub(said_ms);
-            time::rfc3339(time::wall_ms().saturating_sub(ago_ms))
+            let ago = SteadyTime::from_millis(said_ms).elapsed();
+            (WallTime::now() - ago).rfc3339()
         });
         down_in_words(seen.reason, heard.as_deref())
     }
 
     fn note(&self, node: NodeId, slack_ms: u64, end: End) {
-        let heard_ms = now_ms();
-        self.known.lock().insert(node, End { until_ms: heard_ms + slack_ms, heard_ms, ..end });
+        let heard_at = SteadyTime::now();
+        self.known.lock().insert(node, End { until: heard_at + Duration::from_millis(slack_ms), heard_at, ..end });
     }
 
     /// The peers that keep this node's black box, in order of preference: owners first, among them those in other

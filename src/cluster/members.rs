@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringfort_base::tick::Ticks;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -19,7 +20,7 @@ use crate::peers::{GossipMessage, Way};
 use crate::repair::nodes::digest_of_members;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{FLAPS_WINDOW, MEMBERS_TICK};
-use ringfort_base::{listen, release, schema, time};
+use ringfort_base::{listen, release, schema};
 use ringfort_net::peer::Peers;
 use ringfort_net::peer::twins::DuplicateNode;
 use ringfort_net::wire::Lane;
@@ -33,7 +34,6 @@ use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::{LoadReport, PeerStatuses, drain_of};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::drill::spare;
 use ringfort_runtime::stopping::Stopping;
@@ -155,7 +155,7 @@ impl Membership {
             seed: ringfort_runtime::cluster::view::draw(),
         };
         let gossiper = Gossiper {
-            detector: Detector::new(setup, now_ms()),
+            detector: Detector::new(setup, SteadyTime::now().as_millis()),
             news: News::default(),
             membership: self,
             peers,
@@ -175,15 +175,15 @@ impl Membership {
             .map(|turn| PastView {
                 state: status_in_words(turn.status),
                 reason: turn.reason.in_words(),
-                since: time::rfc3339(turn.at_ms),
+                since: turn.at.rfc3339(),
             })
             .collect()
     }
 
     /// How often a node was suspected within [`FLAPS_WINDOW`].
     pub fn doubts(&self, node: NodeId) -> usize {
-        let since_ms = time::wall_ms().saturating_sub(time::millis(FLAPS_WINDOW));
-        let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at_ms >= since_ms;
+        let since = WallTime::now() - FLAPS_WINDOW;
+        let is_doubt = |turn: &&Turn| turn.status == Status::Suspect && turn.at >= since;
         self.past.lock().get(&node).into_iter().flatten().filter(is_doubt).count()
     }
 
@@ -201,11 +201,13 @@ impl Membership {
         let me = id == self.cluster.who.node;
         let news = seen.and_then(|seen| seen.news.clone());
         let figures = if me { Some(self.cluster.own_load()) } else { news.as_ref().map(LoadReport::of) };
-        let wall = |since_ms: u64| time::rfc3339(time::wall_ms().saturating_sub(now_ms().saturating_sub(since_ms)));
+        let wall = |since_ms| (WallTime::now() - SteadyTime::from_millis(since_ms).elapsed()).rfc3339();
         let (state, since, reason) = match seen {
-            _ if me => {
-                ("up", time::rfc3339(time::wall_ms().saturating_sub(self.uptime_ms())), "it answers you".to_owned())
-            }
+            _ if me => (
+                "up",
+                (WallTime::now() - Duration::from_millis(self.uptime_ms())).rfc3339(),
+                "it answers you".to_owned(),
+            ),
             Some(seen) => (status_in_words(seen.status), wall(seen.since_ms), self.ends.why_down(id, seen)),
             None => ("down", time::rfc3339(member.admitted_ms), "it was not heard yet".to_owned()),
         };
@@ -297,7 +299,7 @@ pub struct Turn {
     status: Status,
     reason: Reason,
     /// Wall clock time.
-    at_ms: u64,
+    at: WallTime,
 }
 
 fn status_in_words(status: Status) -> &'static str {
@@ -357,27 +359,24 @@ impl Gossiper {
         self.follow();
         loop {
             self.send();
-            let timer = self
-                .detector
-                .poll_timeout()
-                .map_or(MEMBERS_TICK, |at| Duration::from_millis(at.saturating_sub(now_ms())));
+            let timer = self.detector.poll_timeout().map_or(MEMBERS_TICK, |at| SteadyTime::from_millis(at).remaining());
             tokio::select! {
                 biased;
                 () = self.membership.stopping.begun(), if !self.stopping => {
                     self.stopping = true;
-                    self.detector.leave(Goodbye::Restart, now_ms());
+                    self.detector.leave(Goodbye::Restart, SteadyTime::now().as_millis());
                 }
                 Some((from, bytes)) = gossip.recv() => {
                     let (stamp, bytes) = message::stamped(&bytes);
                     self.membership.cluster.hear_stamp(stamp);
-                    if let Err(ignored) = self.detector.handle_message(from, bytes, now_ms()) {
+                    if let Err(ignored) = self.detector.handle_message(from, bytes, SteadyTime::now().as_millis()) {
                         tracing::debug!(%from, ?ignored, "gossip was not taken");
                     }
                     if let Some(durable_positions) = self.detector.news_of(from).and_then(|news| news.durable_positions) {
                         self.membership.cluster.note_durable_positions(from, durable_positions);
                     }
                 }
-                () = tokio::time::sleep(timer) => self.detector.handle_timeout(now_ms()),
+                () = tokio::time::sleep(timer) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
                 Ok(()) = moved.changed() => self.follow(),
                 Ok(()) = changes.changed() => self.look_at_links(),
                 lag = tick.tick() => self.every_tick(lag),
@@ -406,7 +405,7 @@ impl Gossiper {
             .collect();
         for (id, member) in &there {
             self.peers.know(*id, member.addresses.clone());
-            self.detector.know(*id, now_ms());
+            self.detector.know(*id, SteadyTime::now().as_millis());
         }
         self.let_go();
         self.look_at_links();
@@ -416,7 +415,7 @@ impl Gossiper {
     fn let_go(&mut self) {
         let state = self.membership.control.view().state.clone();
         for gone in self.peers.known().into_iter().filter(|id| state.is_gone(*id)) {
-            self.detector.forget(gone, now_ms());
+            self.detector.forget(gone, SteadyTime::now().as_millis());
             // While it votes, it may be the node that delivers the new set of voters.
             if !self.membership.control.group.votes(gone) {
                 self.peers.forget(gone);
@@ -430,7 +429,7 @@ impl Gossiper {
         for link in self.peers.links() {
             let now = self.membership.reach.note(&link);
             if self.links.insert(link.node, now) != Some(now) {
-                self.detector.link(link.node, now, now_ms());
+                self.detector.link(link.node, now, SteadyTime::now().as_millis());
             }
         }
     }
@@ -439,7 +438,7 @@ impl Gossiper {
         // A change of voters does not trigger `follow`.
         self.let_go();
         self.peers.left(self.membership.left());
-        self.detector.health(time::millis(lag), now_ms());
+        self.detector.health(time::millis(lag), SteadyTime::now().as_millis());
         self.membership.lateness.lock().look(time::millis(MEMBERS_TICK), time::millis(lag));
         let view = self.membership.control.view();
         let figures = self.membership.cluster.own_load();
@@ -464,7 +463,8 @@ impl Gossiper {
         if news != self.news {
             // Send a fresh time: peers extrapolate the clock from the message's arrival, and the figures may be seconds
             // old.
-            self.detector.tell(News { wall_ms: time::wall_ms(), ..news.clone() }, now_ms());
+            self.detector
+                .tell(News { wall_ms: WallTime::now().as_millis(), ..news.clone() }, SteadyTime::now().as_millis());
             self.news = news;
         }
         self.do_chores();
@@ -513,7 +513,7 @@ impl Gossiper {
             if turns.len() >= TURNS_KEPT {
                 turns.pop_front();
             }
-            turns.push_back(Turn { status: seen.status, reason: seen.reason, at_ms: time::wall_ms() });
+            turns.push_back(Turn { status: seen.status, reason: seen.reason, at: WallTime::now() });
         }
     }
 }

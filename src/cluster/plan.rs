@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::ring::Ring;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{GONE_AFTER, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::cluster::ring::layout::{Assignment, Candidate};
 use ringfort_proto::cluster::ring::survives::Survives;
@@ -20,7 +20,6 @@ use ringfort_proto::control::members::{Change, LayoutCommit, MemberState};
 use ringfort_proto::control::part::{Drain, Part};
 use ringfort_proto::control::{Command, Refused, State};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// How long a node must be down before it can be replaced without confirmation. A restart takes less.
@@ -235,7 +234,7 @@ impl Ring {
             return Some(MayReturn::IsUp);
         }
         let not_looked = Some(MayReturn::TooEarly { watched_ms: 0 });
-        self.cluster.peer_status().get(&node).map_or(not_looked, |seen| seen.may_return(now_ms()))
+        self.cluster.peer_status().get(&node).map_or(not_looked, |seen| seen.may_return(SteadyTime::now().as_millis()))
     }
 
     /// Removal is permanent, so it must not hit a machine that is only restarting.
@@ -255,7 +254,7 @@ impl Ring {
     async fn is_long_silent(&self, node: NodeId) -> bool {
         let newest = (self.last_logged)(node).await;
         // RFC 3339 strings of the same zone and length sort by time.
-        newest.is_some_and(|newest| newest < time::rfc3339(time::wall_ms().saturating_sub(time::millis(GONE_AFTER))))
+        newest.is_some_and(|newest| newest < (WallTime::now() - GONE_AFTER).rfc3339())
     }
 
     /// Refuses a node that is restarting or was up recently, because it would return only to be emptied. A node that is
@@ -290,8 +289,8 @@ impl Ring {
             let index = self.control.view().index;
             match self.control.order(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
                 Err(NodeError::Control(Refused::Outrun)) => {
-                    let until_ms = now_ms().saturating_add(time::millis(DEPARTURE_TIMEOUT));
-                    let _judged_by_what_is_here = self.control.reach(index.saturating_add(1), until_ms).await;
+                    let until = SteadyTime::now() + DEPARTURE_TIMEOUT;
+                    let _judged_by_what_is_here = self.control.reach(index.saturating_add(1), until).await;
                 }
                 ended => return ended.and_then(|_applied| self.part_of(node)),
             }
@@ -307,7 +306,7 @@ impl Ring {
         drain: Option<(String, Option<Duration>)>,
     ) -> Result<MemberChange, NodeError> {
         let node = self.control.node_named(which)?;
-        let until = |lasts: Duration| time::wall_ms().saturating_add(time::millis(lasts));
+        let until = |lasts: Duration| (WallTime::now() + lasts).as_millis();
         let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
         self.control.order(caller, Command::Cluster(Change::Drain { node, drain })).await?;
         self.part_of(node)

@@ -21,7 +21,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{
     ANSWER_BUDGET, COMPARISONS_AT_ONCE, COMPARISONS_AT_WORK, PARTITIONS, REPAIR_OVERLAY_BYTES, ROOTS_EVERY,
 };
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
 use ringfort_proto::cluster::exchange::ledger::Ledger;
@@ -31,7 +31,7 @@ use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Lane, View, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::stopping::Stopping;
@@ -87,7 +87,7 @@ pub struct Repair {
     pub scrubber: Arc<Scrubber>,
     ledger: Mutex<Ledger>,
     /// For each live peer that shares partitions, since when no round has brought a root of it.
-    uncompared_since_ms: Mutex<BTreeMap<NodeId, u64>>,
+    uncompared_since: Mutex<BTreeMap<NodeId, SteadyTime>>,
     /// The time of the next round, on the steady clock.
     next_round_ms: AtomicU64,
     /// Cached digests of the control state.
@@ -109,7 +109,7 @@ impl Repair {
             budget: runtime.budget.clone(),
             scrubber: Arc::new(Scrubber::new(runtime)),
             ledger: Mutex::default(),
-            uncompared_since_ms: Mutex::default(),
+            uncompared_since: Mutex::default(),
             next_round_ms: AtomicU64::default(),
             digested: Mutex::default(),
             counts: Counts::default(),
@@ -147,9 +147,9 @@ impl Repair {
 
     fn expect_roots(&self, peers: impl Iterator<Item = NodeId>) {
         let live = self.cluster.live();
-        let mut since_ms = self.uncompared_since_ms.lock();
-        let with_time = |peer| (peer, since_ms.get(&peer).copied().unwrap_or_else(now_ms));
-        *since_ms = peers.filter(|peer| live.contains(peer)).map(with_time).collect();
+        let mut since = self.uncompared_since.lock();
+        let with_time = |peer| (peer, since.get(&peer).copied().unwrap_or_else(SteadyTime::now));
+        *since = peers.filter(|peer| live.contains(peer)).map(with_time).collect();
     }
 
     /// Compares partitions with their other owners until the node stops.
@@ -160,7 +160,7 @@ impl Repair {
             turns: Arc::new(Semaphore::new(COMPARISONS_AT_WORK)),
         };
         loop {
-            self.next_round_ms.store(now_ms() + time::millis(ROOTS_EVERY), Ordering::Relaxed);
+            self.next_round_ms.store((SteadyTime::now() + ROOTS_EVERY).as_millis(), Ordering::Relaxed);
             tokio::select! {
                 () = self.stopping.begun() => return,
                 () = tokio::time::sleep(ROOTS_EVERY) => {}
@@ -203,12 +203,12 @@ impl Rounds {
         let asked = there.map(|(other, partitions)| ask_roots(repair, &view, other, partitions));
         for (other, roots) in join_all(asked).await {
             if !roots.is_empty() {
-                repair.uncompared_since_ms.lock().remove(&other);
+                repair.uncompared_since.lock().remove(&other);
             }
             self.compare(repair, &view, other, roots);
         }
 
-        let lasting = repair.ledger.lock().differing_for(SCRUB_AFTER_MS, now_ms());
+        let lasting = repair.ledger.lock().differing_for(SCRUB_AFTER_MS, SteadyTime::now().as_millis());
         let lasting: BTreeSet<_> = lasting.into_iter().map(|(partition, _)| partition).collect();
         lasting.difference(&self.scrubbed).for_each(|partition| repair.scrubber.request(*partition));
         self.scrubbed = lasting;
@@ -227,9 +227,12 @@ impl Rounds {
 
         for (partition, roots) in roots.into_iter().filter(|(_, (_, theirs))| is_current || theirs.settled) {
             count(&repair.counts.compared, 1);
-            let Some(mode) = repair.ledger.lock().roots(me, other, partition, roots, now_ms()) else { continue };
+            let Some(mode) = repair.ledger.lock().roots(me, other, partition, roots, SteadyTime::now().as_millis())
+            else {
+                continue;
+            };
             if self.under_way.len() >= COMPARISONS_AT_ONCE {
-                repair.ledger.lock().ended(other, partition, None, 0, now_ms());
+                repair.ledger.lock().ended(other, partition, None, 0, SteadyTime::now().as_millis());
             } else {
                 let comparing = Comparing::new(repair, view, other, partition, Arc::clone(&self.turns));
                 self.under_way.push(worker::spawn("comparing a partition", comparing.run(mode)));
@@ -249,7 +252,7 @@ async fn ask_roots(
     let question = RequestFrame {
         epoch: view.state.layout.version,
         view: view.index,
-        steady_ms: now_ms(),
+        steady_ms: SteadyTime::now().as_millis(),
         left_ms: time::millis(ANSWER_BUDGET),
         floor: 0,
         stamp: repair.cluster.stamp(),
@@ -274,7 +277,7 @@ async fn ask_roots(
 
 /// Records the end of a comparison.
 fn note(repair: &Repair, other: NodeId, partition: PartitionId, ended: Option<Ended>, pages: u32) {
-    repair.ledger.lock().ended(other, partition, ended, pages, now_ms());
+    repair.ledger.lock().ended(other, partition, ended, pages, SteadyTime::now().as_millis());
     let Some(ended) = ended.filter(|ended| ended.differing > 0) else { return };
     count(&repair.counts.differing, ended.differing);
     tracing::info!(

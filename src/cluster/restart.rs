@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::State;
 use ringfort_proto::control::rejection::Reason;
@@ -181,7 +181,7 @@ impl Restarts {
 fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Result<(), NodeError> {
     let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
     let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
-    match last.filter(|entry| time::wall_ms().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)) {
+    match last.filter(|entry| WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)) {
         Some(_) => Err(refused("another machine is restarting; try again when it is back")),
         None => Ok(()),
     }

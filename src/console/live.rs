@@ -20,7 +20,7 @@ use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::settings::updates;
 use crate::{activity, crashes, logs, members, overview, ring, sinks, sources, tasks};
 use ringfort_base::limits::LIVE_STREAMS_MAX;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_diagnostics::series::Range;
 use ringfort_http as http;
 use ringfort_http::problem::Problem;
@@ -296,7 +296,7 @@ impl Live {
         if let Some((name, drawn)) = pieces.view.as_ref().filter(|_| pieces.view != self.sent.view) {
             write_event(events, id, name, drawn);
         }
-        write_event(events, id, "beat", &time::rfc3339(time::wall_ms()));
+        write_event(events, id, "beat", &WallTime::now().rfc3339());
         self.sent = pieces;
     }
 

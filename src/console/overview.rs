@@ -14,7 +14,8 @@ use crate::overview::charts::Slots;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
-use ringfort_base::{sort, time, units};
+use ringfort_base::time::WallTime;
+use ringfort_base::{sort, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::Copies;
 use ringfort_diagnostics::activity::Activity;
@@ -174,7 +175,7 @@ async fn view(node: &Node, range: Range) -> View {
     let alarms = alarms::of(&alarms, &names);
     let changes = node.trends.headlines().await;
     let verdict = verdict(node, &alarms, &changes);
-    let slots = Slots::of(&activity, range, time::wall_ms());
+    let slots = Slots::of(&activity, range, WallTime::now().as_millis());
     let survives = node.ring.survives();
     let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
     let mut tiles: Vec<Tile> =
@@ -183,7 +184,7 @@ async fn view(node: &Node, range: Range) -> View {
     sort::by_key(&mut tiles, |tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
     View {
-        at: time::rfc3339(time::wall_ms()),
+        at: WallTime::now().rfc3339(),
         verdict,
         changes,
         alarms,

@@ -7,7 +7,7 @@ use std::fmt;
 use askama::filters::{Html, HtmlSafe, Safe, escape};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{count, duration};
 use ringfort_observe::logline::text;
 
@@ -37,7 +37,7 @@ pub fn clock(at: &str) -> &str {
 #[must_use]
 pub fn ago(at: &str) -> String {
     match time::parse_rfc3339(at) {
-        Some(at_ms) => age(at_ms, time::wall_ms()),
+        Some(at_ms) => age(at_ms, WallTime::now().as_millis()),
         None => at.to_owned(),
     }
 }
@@ -46,7 +46,7 @@ pub fn ago(at: &str) -> String {
 #[must_use]
 pub fn lasts(at: &str) -> String {
     time::parse_rfc3339(at)
-        .map_or_else(|| at.to_owned(), |at_ms| duration(time::wall_ms().saturating_sub(at_ms) / 1000))
+        .map_or_else(|| at.to_owned(), |at_ms| duration(WallTime::from_millis(at_ms).elapsed().as_secs()))
 }
 
 fn age(at_ms: u64, now_ms: u64) -> String {

@@ -11,7 +11,8 @@ use crate::chart::{Chart, Unit};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
-use ringfort_base::{time, units};
+use ringfort_base::time::WallTime;
+use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_http::path::Param;
@@ -170,7 +171,7 @@ impl Detail {
         let to = query.text("to")?.unwrap_or_default();
         let why = |problem: Problem| show::sentence(&problem.detail);
         let hours = async {
-            let (from_ms, to_ms) = span(given(from), given(to), time::wall_ms())?;
+            let (from_ms, to_ms) = span(given(from), given(to), WallTime::now().as_millis())?;
             Ok(node.sinks.balance(name, from_ms, to_ms).await?.into_iter().rev().collect())
         };
         let hours = hours.await.map_err(why);
@@ -314,7 +315,7 @@ async fn carry_out(
         "retry" => order(Order::Retry, parked()).await,
         "drop" => order(Order::Drop, parked()).await,
         "resend" => {
-            let (from_ms, to_ms) = span(Some(form.text("from")), given(form.text("to")), time::wall_ms())?;
+            let (from_ms, to_ms) = span(Some(form.text("from")), given(form.text("to")), WallTime::now().as_millis())?;
             order(Order::Resend, Selection::Between { from_ms, to_ms }).await
         }
         _ => Err(Problem::new(StatusCode::NOT_FOUND, "no_such_action", "a sink has no such action")),

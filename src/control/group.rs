@@ -26,7 +26,8 @@ use crate::types::{Ballot, Id, Members, Types};
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_LEASE};
-use ringfort_base::{exit, rng, tasks, time};
+use ringfort_base::time::{self, Uptime};
+use ringfort_base::{exit, rng, tasks};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control::election::ElectionTimer;
 use ringfort_store::journal::writer::OnPoison;
@@ -138,11 +139,7 @@ fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T>
 
 fn draw() -> u64 {
     // Without entropy the clock is enough to make nodes differ.
-    rng::nonzero_u64().unwrap_or_else(|_no_entropy| time::steady_ms().1)
-}
-
-fn now_ms() -> u64 {
-    time::steady_ms().1
+    rng::nonzero_u64().unwrap_or_else(|_no_entropy| Uptime::now().as_millis())
 }
 
 fn config() -> Config {
@@ -203,7 +200,8 @@ impl Group {
         {
             raft.initialize(BTreeMap::from([(me.0, EmptyNode {})])).await.map_err(ended)?;
         }
-        let campaign = Mutex::new(ElectionTimer::new(me, time::millis(CONTROL_LEASE), now_ms(), draw()));
+        let campaign =
+            Mutex::new(ElectionTimer::new(me, time::millis(CONTROL_LEASE), Uptime::now().as_millis(), draw()));
         let inner = Arc::new(Inner {
             me,
             raft,

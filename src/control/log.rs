@@ -24,7 +24,7 @@ use crate::log::record::{Base, Record};
 use crate::match_index::Matched;
 use crate::types::{Ballot, Id, Members, Types};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
-use ringfort_base::time;
+use ringfort_base::time::Uptime;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
@@ -67,7 +67,7 @@ pub struct Log {
     journal: Arc<Journal<FsDisk>>,
     kept: Arc<Mutex<LogCache>>,
     matched: Arc<Matched>,
-    /// When the current write began, as [`time::steady_ms`] plus one, or 0 if there is none.
+    /// When the current write began, as [`Uptime`] plus one, or 0 if there is none.
     writing_since: Arc<AtomicU64>,
     pub(crate) level_mark: LevelMark,
 }
@@ -154,14 +154,14 @@ impl Log {
     pub fn stalled(&self) -> Duration {
         match self.writing_since.load(Ordering::Relaxed) {
             0 => Duration::ZERO,
-            since => Duration::from_millis((time::steady_ms().1 + 1).saturating_sub(since)),
+            since => Uptime::from_millis(since - 1).elapsed(),
         }
     }
 
     /// Pretends that the current write began `for_ms` ago.
     #[cfg(test)]
     pub fn pretend_stalled(&self, for_ms: u64) {
-        self.writing_since.store((time::steady_ms().1 + 1).saturating_sub(for_ms).max(1), Ordering::Relaxed);
+        self.writing_since.store((Uptime::now().as_millis() + 1).saturating_sub(for_ms).max(1), Ordering::Relaxed);
     }
 
     /// Makes room for a command of `len` bytes and returns whether that succeeded, or `None` if the journal is closed.
@@ -178,7 +178,7 @@ impl Log {
 
     /// Writes records in order and waits until they are durable.
     async fn write(&self, records: Vec<Vec<u8>>) -> Result<Vec<Sequence>, Failed> {
-        self.writing_since.store(time::steady_ms().1 + 1, Ordering::Relaxed);
+        self.writing_since.store(Uptime::now().as_millis() + 1, Ordering::Relaxed);
         lock(&self.kept).logged += records.iter().map(|record| record.len() as u64).sum::<u64>();
         let written = self.write_all(records).await;
         self.writing_since.store(0, Ordering::Relaxed);

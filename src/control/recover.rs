@@ -21,7 +21,8 @@ use crate::snapshot::Snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry, Types};
 use ringfort_base::codec::DecodeError;
 use ringfort_base::id::NodeId;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::WallTime;
 use ringfort_proto::control;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::{Command, State};
@@ -233,7 +234,7 @@ fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::Birt
         return Ok(known.clone());
     }
     let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
-    Ok(control::Birth { cluster: birth.cluster, node: birth.node, at_ms: time::wall_ms(), context_secret })
+    Ok(control::Birth { cluster: birth.cluster, node: birth.node, at_ms: WallTime::now().as_millis(), context_secret })
 }
 
 struct NewGroup<'a> {

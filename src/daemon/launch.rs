@@ -15,7 +15,8 @@ use tokio::process::{Child, Command};
 
 use ringfort_admin::update::machine::INSTALLED;
 use ringfort_base::exit::Exit;
-use ringfort_base::{release, time};
+use ringfort_base::release;
+use ringfort_base::time::{self, WallTime};
 use ringfort_cli::client::{Client, Target};
 use ringfort_cli::output::Failure;
 use ringfort_config::Config;
@@ -222,7 +223,7 @@ impl Launcher {
     /// allowed.
     async fn after_crash(&mut self, status: ExitStatus, uptime: Duration, reason: &str) -> Outcome {
         tracing::error!(reason, "the release ended together with its supervisor");
-        match self.crash_history.ended(uptime, time::wall_ms()) {
+        match self.crash_history.ended(uptime, WallTime::now().as_millis()) {
             Next::Again(pause) => tokio::time::sleep(pause).await,
             Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
                 self.crash_history = Lives::default()

@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 
 use ringfort_admin::access::certificate;
 use ringfort_admin::access::certificate::{CertificateOptions, Files, ServerCertificate};
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_cli::place::RunArguments;
 use ringfort_config::Config;
 use ringfort_http::tls::Tls;
@@ -246,7 +246,7 @@ impl Reloader {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let expiry_warning = self.certificate.as_ref().and_then(|view| view.warning(time::wall_ms()));
+        let expiry_warning = self.certificate.as_ref().and_then(|view| view.warning(WallTime::now().as_millis()));
         self.read.warnings.iter().cloned().chain(expiry_warning).collect()
     }
 

@@ -11,7 +11,7 @@ use crate::series::{Range, Sample, Sampler, kept};
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::event::Kind;
 use ringfort_proto::diagnostics::diagnosis::{ActivityFound, DiagnosisRequest, DiagnosisResponse};
@@ -141,7 +141,7 @@ impl Activities {
     }
 
     async fn changes_since(&self, span: Duration) -> Vec<Change> {
-        let entries = self.timeline.local_entries(time::wall_ms().saturating_sub(time::millis(span))).await;
+        let entries = self.timeline.local_entries((WallTime::now() - span).as_millis()).await;
         let marked =
             entries.into_iter().filter(|entry| Kind::named(&entry.kind).is_some_and(|kind| MARKED.contains(&kind)));
         marked.map(|entry| Change { at_ms: entry.at_ms(), text: entry.text }).collect()

@@ -19,8 +19,7 @@ use ringfort_admin::access::refusals::table::RefusalView;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CLOCK_BELIEVED_AFTER, CLOCK_SKEW_MAX, LATE_PERCENT, OVERLAY_BYTES_MAX};
-use ringfort_base::time;
-use ringfort_base::time::millis;
+use ringfort_base::time::{self, SteadyTime, WallTime, millis};
 use ringfort_base::units::lasting;
 use ringfort_cluster::durability::{Durability, LossView};
 use ringfort_cluster::handoff::Handoff;
@@ -40,7 +39,6 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::is_synced;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::settings::Configuration;
@@ -196,7 +194,7 @@ impl Alarms {
     /// The alarms that this node detects itself.
     pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
         let found = self.findings();
-        let now = Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() };
+        let now = Moment { steady_ms: SteadyTime::now().as_millis(), wall_ms: WallTime::now().as_millis() };
         let mut board = self.board.lock();
         board.update(found, now);
         let raised = board.alarms();
@@ -338,9 +336,9 @@ impl Alarms {
 
     fn slow_disk(&self) -> Option<String> {
         let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
-        let hangs_ms = time::steady_ms().0.saturating_sub(began_ms);
-        if began_ms > 0 && hangs_ms > millis(SYNC_HUNG_AFTER) {
-            return Some(format!("The disk has not finished writing for {} s.", hangs_ms / 1000));
+        let hangs = SteadyTime::from_millis(began_ms).elapsed();
+        if began_ms > 0 && hangs > SYNC_HUNG_AFTER {
+            return Some(format!("The disk has not finished writing for {} s.", hangs.as_secs()));
         }
         let p99_ms = self.sampler.slow_sync_ms()?;
         let (late_percent, _) = self.membership.lateness();
@@ -431,7 +429,7 @@ impl Alarms {
         }
 
         if let Some((cause, to_do)) =
-            self.configuration.now().certificate.as_ref().and_then(|view| view.expiry(time::wall_ms()))
+            self.configuration.now().certificate.as_ref().and_then(|view| view.expiry(WallTime::now().as_millis()))
         {
             let cause = format!("{cause}.");
             found.push(Finding::new(Code::CertificateEnds, me, cause, as_sentence(to_do)));
@@ -470,7 +468,7 @@ impl Alarms {
     fn stuck_transfer(&self) -> Option<Finding> {
         let progress = self.handoff.progress();
         let left = if self.handoff.pause().is_some() { 0 } else { progress.partitions };
-        let still_ms = self.still.lock().look(left, progress.bytes, time::steady_ms().0);
+        let still_ms = self.still.lock().look(left, progress.bytes, SteadyTime::now().as_millis());
         if still_ms < millis(TRANSFER_STUCK) {
             return None;
         }
@@ -517,15 +515,15 @@ impl Alarms {
                 }
 
                 let why = self.membership.reach.why(*node);
-                found.extend(links::broken_link(*node, member, seen, &own_label, &why));
-                found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
-                let heard = seen.is_heard(now_ms()) || self.cluster.hears(*node);
-                let trouble = self.membership.reach.trouble(*node);
-                let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
-                found.extend(members::down_findings(*node, member, seen, evidence));
-                let breaks = self.membership.reach.breaks(*node);
-                found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
-                suspicions.insert(*node, self.membership.doubts(*node));
+ found.extend(links::broken_link(*node, member, seen, &own_label, &why));
+found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
+let heard = seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
+let trouble = self.membership.reach.trouble(*node);
+let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
+found.extend(members::down_findings(*node, member, seen, evidence));
+let breaks = self.membership.reach.breaks(*node);
+found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
+suspicions.insert(*node, self.membership.doubts(*node));
             }
         }
 
@@ -536,8 +534,8 @@ impl Alarms {
 
     fn clock_findings(&self) -> Vec<Finding> {
         let me = self.cluster.who.node;
-        let steady_ms = time::steady_ms().0;
-        let wall_ms = time::wall_ms();
+        let steady_ms = SteadyTime::now().as_millis();
+        let wall_ms = WallTime::now().as_millis();
         let ahead = |(node, seen): (&NodeId, &PeerState)| {
             let its_ms = seen.wall_ms(steady_ms).filter(|_| seen.status == Status::Up)?;
             let ahead = i64::try_from(its_ms).ok()?.saturating_sub(i64::try_from(wall_ms).ok()?);

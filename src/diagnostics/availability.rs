@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::{schema, tick, time};
+use ringfort_base::time::{self, BootTime};
+use ringfort_base::{schema, tick};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -115,13 +116,15 @@ impl Availability {
     }
 
     pub async fn run(self: Arc<Self>) {
-        let mut looked_ms = None;
+        let mut looked_at = None;
         let mut saved = time::mono();
         loop {
-            let boot_ms = time::since_boot_ms();
+            let boot_time = BootTime::now();
             let now_ms = self.cluster.time_ms();
             let cause = self.outage_cause();
-            let was_watching = looked_ms.replace(boot_ms).is_some_and(|before| boot_ms - before <= AWAY_MS);
+            let was_watching = looked_at
+                .replace(boot_time)
+                .is_some_and(|before| boot_time.since(before) <= Duration::from_millis(AWAY_MS));
             self.is_up.store(cause.is_none(), Ordering::Relaxed);
             let since = if was_watching { Since::Watching } else { Since::Away };
             let is_new = !dates::is_too_early(now_ms) && self.record.lock().look(now_ms, since, cause);

@@ -37,7 +37,8 @@ use crate::status::StatusReporter;
 use crate::timeline::{Filter, Timeline};
 use crate::trends::Trends;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
-use ringfort_base::{release, schema, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{release, schema};
 use ringfort_cluster::members::Membership;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::State;
@@ -267,7 +268,7 @@ impl Bundles {
     }
 
     async fn bundle_parts(self: &Arc<Self>, options: BundleOptions) -> Vec<Part> {
-        let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
+        let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
         let lines = if options.small { BUNDLE_LOG_LINES / 10 } else { BUNDLE_LOG_LINES };
         let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
@@ -317,7 +318,7 @@ impl Bundles {
     async fn figures_of_all(self: &Arc<Self>) -> Result<Value, String> {
         let ranges = [Range::Fine, Range::Day, Range::Week].map(|range| self.activities.clone().look_at_all(range));
         let ranges = join_all(ranges).await;
-        let since_ms = time::wall_ms().saturating_sub(time::millis(BUNDLE_SPAN));
+        let since_ms = (WallTime::now() - BUNDLE_SPAN).as_millis();
         let machines = self.control.node_names().into_iter().map(|(node, name)| {
             // A coarser range fills in only the time before the finer one.
             let mut samples: Vec<&Sample> = Vec::new();
@@ -394,7 +395,7 @@ fn pack(
     vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let fields = Fields::declared();
-    let now_ms = time::wall_ms();
+    let now_ms = WallTime::now().as_millis();
     let mut documents = BTreeMap::new();
     let mut origins = BTreeMap::new();
     for Part { name, source, said, took_ms } in parts {

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::{cgroup, flight, time};
+use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::{cgroup, flight};
 use tokio::sync::mpsc;
 
 use crate::crashes::crash_sender::PeerList;
@@ -308,7 +309,7 @@ impl CrashReports {
             }
             Ok(_) | Err(_) => Response::Refused(Why::NotOwner),
         };
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         ResponseFrame {
             view: self.control.view().index,
             steady_ms,

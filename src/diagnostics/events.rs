@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::timeline::Timeline;
+use ringfort_base::flight;
 use ringfort_base::id::NodeId;
-use ringfort_base::{flight, time};
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::event::{Event, Kind, NumberedEvent};
 use ringfort_proto::access::audit::record::AuditAction;
 
@@ -78,7 +79,7 @@ impl Timeline {
         if events.is_empty() {
             return;
         }
-        let now = time::rfc3339(time::wall_ms());
+        let now = WallTime::now().rfc3339();
         events.iter().for_each(|event| flight::note_event(format!("{now} {}", event.text).as_bytes()));
         self.append_to_timeline(events);
     }

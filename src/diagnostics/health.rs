@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringfort_base::tick::Ticks;
+use ringfort_base::time::SteadyTime;
 
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::INDEX_STALL_EXIT;
@@ -132,17 +133,18 @@ impl DiskMonitor {
 
     fn publish_fitness(&self) {
         /// A write that takes longer has stalled.
-        const STALL_MS: u64 = 1_500;
+        const STALL: Duration = Duration::from_millis(1500);
         /// Keeps work from moving back between two slow writes.
-        const STALL_REMEMBERED_MS: u64 = 10_000;
+        const STALL_REMEMBERED: Duration = Duration::from_secs(10);
 
-        let now_ms = ringfort_base::time::steady_ms().0;
+        let now = SteadyTime::now();
         let began_ms = self.store.journal().stats().began_ms.load(Ordering::Relaxed);
-        if began_ms > 0 && now_ms > began_ms + STALL_MS {
-            self.stalled_until_ms.store(now_ms + STALL_REMEMBERED_MS, Ordering::Relaxed);
+        if began_ms > 0 && now > SteadyTime::from_millis(began_ms) + STALL {
+            self.stalled_until_ms.store((now + STALL_REMEMBERED).as_millis(), Ordering::Relaxed);
         }
 
-        let is_stalled = now_ms < self.stalled_until_ms.load(Ordering::Relaxed) || self.disk.health().index_slow;
+        let is_stalled = now < SteadyTime::from_millis(self.stalled_until_ms.load(Ordering::Relaxed))
+            || self.disk.health().index_slow;
         self.cluster.set_impaired(Impairment::Disk, is_stalled || self.disk.check_space().is_err());
     }
 

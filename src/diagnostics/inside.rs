@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use ringfort_base::{cgroup, open_files, release, schema, sort, tasks, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{cgroup, open_files, release, schema, sort, tasks};
 
 pub mod peers;
 
@@ -254,7 +255,7 @@ impl Introspection {
             node: who.node.0,
             name: who.name.clone(),
             release: release::own().to_owned(),
-            at: time::rfc3339(time::wall_ms()),
+            at: WallTime::now().rfc3339(),
             process: process(self.cluster.started, self.membership.lateness().0),
             window_s: window.as_secs(),
             threads: threads(),
@@ -366,8 +367,8 @@ fn task(looked: &TaskStats, busy_percent: f64) -> TaskView {
         begun: looked.begun,
         failed: looked.failed,
         begun_again: looked.begun_again,
-        since: (looked.since_ms > 0).then(|| time::rfc3339(looked.since_ms)),
-        failed_at: failure.map(|failure| time::rfc3339(failure.at_ms)),
+        since: (looked.since > WallTime::ZERO).then(|| looked.since.rfc3339()),
+        failed_at: failure.map(|failure| failure.at.rfc3339()),
         failure: failure.map(|failure| failure.why.clone()),
         busy_ms: time::millis(looked.busy),
         busy_percent: (busy_percent * 100.0).round() / 100.0,

@@ -21,7 +21,8 @@ use crate::logs::stderr::StderrWriter;
 use ringfort_base::flight::supervisor_log;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_SEGMENT_BYTES, LOG_TARGET_BYTES_MAX};
-use ringfort_base::{flight, module_name, time};
+use ringfort_base::time::{self, Uptime, WallTime};
+use ringfort_base::{flight, module_name};
 use ringfort_observe::flood::{Flood, Verdict};
 use ringfort_observe::logline;
 use ringfort_observe::logline::{Record, text};
@@ -199,7 +200,7 @@ pub fn reader(dir: PathBuf) -> Reader {
 /// begins there. `box_end` is the last stamp in the black box of another node, whose clock may have been ahead until it
 /// ended.
 pub(super) fn open_end(since_ms: u64, box_end: Option<Stamp>) -> u64 {
-    let latest_ms = dates::latest_ms(time::wall_ms().max(box_end.map_or(0, Stamp::ms)));
+    let latest_ms = dates::latest_ms(WallTime::now().as_millis().max(box_end.map_or(0, Stamp::ms)));
     latest_ms.filter(|latest_ms| since_ms <= *latest_ms).map_or(u64::MAX, |latest_ms| Stamp::end_of_ms(latest_ms).0)
 }
 
@@ -249,7 +250,8 @@ impl Logs {
     /// Changes the level of a target for a time.
     pub fn raise(&self, target: &str, level: Level, for_ms: u64) -> Result<Raised, LevelError> {
         check_level(target, for_ms)?;
-        let raised = Raised { target: target.to_owned(), level, until_ms: time::wall_ms().saturating_add(for_ms) };
+        let until = WallTime::now() + Duration::from_millis(for_ms);
+        let raised = Raised { target: target.to_owned(), level, until_ms: until.as_millis() };
         let mut filtering = self.0.filter.lock();
         filtering.raised.retain(|before| before.target != target);
         if filtering.raised.len() >= LOG_LEVELS_MAX {
@@ -267,12 +269,14 @@ impl Logs {
 
     /// Ends the temporary levels that have expired.
     fn end_raised(&self) {
-        let now_ms = time::wall_ms();
+        let now = WallTime::now();
         // An end beyond this was set by a clock that was ahead.
-        let to_come = now_ms + 1..=now_ms + time::millis(LOG_LEVEL_FOR_MAX) + dates::AHEAD_MS_MAX;
+        let to_come =
+            now + Duration::from_millis(1)..=now + LOG_LEVEL_FOR_MAX + Duration::from_millis(dates::AHEAD_MS_MAX);
         let mut filtering = self.0.filter.lock();
-        let (ended, lasting) =
-            std::mem::take(&mut filtering.raised).into_iter().partition(|raised| !to_come.contains(&raised.until_ms));
+        let (ended, lasting) = std::mem::take(&mut filtering.raised)
+            .into_iter()
+            .partition(|raised| !to_come.contains(&WallTime::from_millis(raised.until_ms)));
         filtering.raised = lasting;
         let ended: Vec<Raised> = ended;
         if !ended.is_empty() {
@@ -287,7 +291,7 @@ impl Logs {
     /// The stamp for a line that is logged now.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let next = |last| Stamp(last).unless_ahead_of(wall_ms).next(wall_ms);
         let before = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| Some(next(last).0));
         next(before.unwrap_or_else(|last| last))
@@ -295,7 +299,7 @@ impl Logs {
 
     /// Takes in a stamp from another node, so that later local stamps are higher.
     pub fn hear(&self, stamp: Stamp) {
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let _same = self.0.last.fetch_update(Ordering::AcqRel, Ordering::Acquire, |last| {
             let heard = Stamp(last).hear(stamp, wall_ms);
             (heard.0 != last).then_some(heard.0)
@@ -353,7 +357,7 @@ impl Logs {
 
     /// Whether a line of this call site is accepted, and how many were dropped before it.
     fn admit(&self, metadata: &'static Metadata<'static>) -> Verdict {
-        self.0.flood.lock().handle_line(Site(metadata), time::steady_ms().1)
+        self.0.flood.lock().handle_line(Site(metadata), Uptime::now().as_millis())
     }
 
     /// Takes the queued lines of a process without a log file, to pass them to one that has a file.
@@ -386,7 +390,7 @@ impl Logs {
     }
 
     fn show(&self, level: Level, words: &str) {
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         // The crash buffer gives the supervisor the last lines, however this process ends and whether or not they
         // reached the disk.
         flight::note_line(show(wall_ms, level, words, Style::Plain).as_bytes());
@@ -549,7 +553,7 @@ impl Appender {
 
     /// Periodic work: reports dropped lines, ends expired levels and syncs the log.
     fn look_around(&mut self) {
-        let quiet = self.logs.0.flood.lock().handle_timeout(time::steady_ms().1);
+        let quiet = self.logs.0.flood.lock().handle_timeout(Uptime::now().as_millis());
         for (place, dropped) in quiet {
             self.logs.tell_dropped(place.0.name(), dropped);
         }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use lettre::message::header::{ContentTransferEncoding, ContentType};
 use lettre::message::{Attachment, Body, MultiPart, SinglePart};
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::Subject;
 use ringfort_proto::control::difference::private;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -19,7 +20,6 @@ use crate::mail::digests::Digests;
 use crate::mail::ledger::Ledger;
 use crate::mail::outbox::Outbox;
 use crate::mail::relay::Relay;
-use ringfort_base::time;
 use ringfort_observe::alarm::{Alarm, Key};
 use ringfort_observe::crash::Short;
 use ringfort_runtime::app_alarms::AppAlarms;
@@ -163,7 +163,7 @@ impl Mailer {
             digests: Digests::load(&ledger),
             ledger,
             crashes_due: time::mono(),
-            week: week_of(time::wall_ms()),
+            week: week_of(WallTime::now().as_millis()),
         };
         while !self.stopping.has_begun() {
             let options = settings.borrow_and_update().mail.clone();
@@ -218,7 +218,7 @@ impl Mailer {
         if *ledger != before {
             self.keep_ledger(ledger.clone()).await;
         }
-        let last_week = std::mem::replace(week, week_of(time::wall_ms()));
+        let last_week = std::mem::replace(week, week_of(WallTime::now().as_millis()));
         // A longer step is a jump of the clock, not a Monday.
         if last_week + 1 == *week
             && options.is_weekly
@@ -244,7 +244,7 @@ impl Mailer {
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
         if !self.writes_mail() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
-            let old_ms = time::wall_ms().saturating_sub(time::millis(MAIL_HANDOVER));
+            let old_ms = (WallTime::now() - MAIL_HANDOVER).as_millis();
             told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
             return Ok(());
         }
@@ -276,7 +276,8 @@ impl Mailer {
     async fn mail_crashes(&self, options: &MailOptions, ledger: &mut Ledger) -> Result<(), NodeError> {
         let mut crashes = crashes::list(self.disk.dir()).await?.reports;
         crashes.retain(|crash| crash.node == self.cluster.who.node);
-        for Short { id, name, at, reason, fingerprint, .. } in ledger.new_crashes(crashes, time::wall_ms()) {
+        for Short { id, name, at, reason, fingerprint, .. } in ledger.new_crashes(crashes, WallTime::now().as_millis())
+        {
             let subject = format!("Ringfort: {name} has a new crash report");
             let text = format!(
                 "{name} at {at}: {reason}\n`ringfort crashes` has report {}. The same cause brings no further mail.\n",
@@ -298,7 +299,7 @@ impl Mailer {
         subject: &str,
         text: String,
     ) -> Result<bool, NodeError> {
-        let last = match ledger.left(time::wall_ms()) {
+        let last = match ledger.left(WallTime::now().as_millis()) {
             0 => return Ok(false),
             1 => "\nThis is the last mail of this hour. `ringfort status` has all alarms.\n",
             _ => "",

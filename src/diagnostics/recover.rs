@@ -15,7 +15,8 @@ use crate::blackbox::holders;
 use crate::doctor::offline;
 use crate::doctor::offline::OfflineError;
 use ringfort_base::id::NodeId;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::peers::Lanes;
 use ringfort_control::recover;
 use ringfort_control::recover::Known;
@@ -119,7 +120,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     if !accept_loss {
         return Ok(Outcome::Surveyed(survey));
     }
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
+    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
     let recovery = Recovery { generation: known.state.generation.saturating_add(1), lost, by };
     let aside = offline::free_name(&dir.sub("control"));
     renumber_control_journal(&dir).map_err(failed)?;

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 use crate::history::HistoryFile;
 use ringfort_base::busy::Busy;
 use ringfort_base::limits::SAMPLE_EVERY;
-use ringfort_base::{tasks, time};
+use ringfort_base::tasks;
+use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
 use ringfort_observe::alarm::judge::Syncs;
@@ -498,7 +499,7 @@ impl Sampler {
     fn counters(&self) -> Counters {
         let stats = self.store.journal().stats();
         Counters {
-            at_ms: time::wall_ms(),
+            at_ms: WallTime::now().as_millis(),
             mono_ms: time::millis(time::mono().saturating_duration_since(self.cluster.started)),
             operations: self.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::Refusals;
-use ringfort_base::{release, schema, time};
+use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::{release, schema};
 use ringfort_cluster::handoff::{Handoff, Progress};
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
@@ -254,8 +255,7 @@ impl StatusReporter {
             self.permits.shares.gauge(),
         ]);
         gauges.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.gauges()));
-        let (steady_ms, lived_ms) = time::steady_ms();
-        let process = procfs::prometheus((steady_ms - lived_ms) / 1000);
+        let process = procfs::prometheus(SteadyTime::origin().as_millis() / 1000);
         [self.telemetry.prometheus(&gauges), self.refusals.prometheus(), by_code(&status.alarms), process].concat()
     }
 }

@@ -11,7 +11,8 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use ringfort_base::{allocator, flight, program, release, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{allocator, flight, program, release};
 use rustix::process::{Pid, Signal};
 use tokio::process::{Child, Command};
 use tokio::signal::unix;
@@ -150,7 +151,7 @@ impl Supervisor<'_> {
     }
 
     fn next(&mut self, watched: &WatchedWorker) -> Next {
-        match self.lives.ended(watched.lived(), time::wall_ms()) {
+        match self.lives.ended(watched.lived(), WallTime::now().as_millis()) {
             // Another process holds the directory and its addresses.
             Next::Rescue if !watched.holds() && self.is_in_use() => Next::Again(rescue_rules::pause(self.lives.ends())),
             next @ (Next::Again(_) | Next::Rescue) => next,

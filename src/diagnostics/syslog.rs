@@ -14,7 +14,8 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::alarms::Alarms;
-use ringfort_base::{codec, tick, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{codec, tick};
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
 use ringfort_proto::access::audit::{Anchor, EntryDocument, Log};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
@@ -63,7 +64,7 @@ pub(crate) async fn test(server: &SyslogServer, machine: &str) -> Result<String,
     let mut pace = Pace::WITH_MARKS;
     let mut connection = Connection::open(server, machine, &mut pace).await?;
     connection
-        .write(&[transport::message(DAEMON + NOTICE, time::wall_ms(), machine, "test", &text)])
+        .write(&[transport::message(DAEMON + NOTICE, WallTime::now().as_millis(), machine, "test", &text)])
         .await
         .map_err(failed)?;
     connection.confirm().await.map_err(failed)?;
@@ -124,7 +125,7 @@ impl Syslog {
             "since": time::rfc3339(alarm.since_ms),
             "text": alarm.text,
         });
-        transport::message(DAEMON + severity, time::wall_ms(), &self.machine, "alarm", &document)
+        transport::message(DAEMON + severity, WallTime::now().as_millis(), &self.machine, "alarm", &document)
     }
 
     /// Returns when the settings name another server, after a last batch that tells this one who changed them.
@@ -215,7 +216,13 @@ impl Syslog {
 
         if after < audit.anchor().seq && limit > 0 {
             let gap = json!({ "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
-            messages.push(transport::message(LOG_AUDIT + WARNING, time::wall_ms(), &self.machine, "gap", &gap));
+            messages.push(transport::message(
+                LOG_AUDIT + WARNING,
+                WallTime::now().as_millis(),
+                &self.machine,
+                "gap",
+                &gap,
+            ));
         }
         for (before, entry) in audit.after(after).take(limit) {
             let document = EntryDocument::new(before, entry);

@@ -21,7 +21,8 @@ use crate::{crashes, logs};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_CAUSE_MS, TIMELINE_PAGE_MAX, WATCH_TICK};
-use ringfort_base::{schema, sort, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{schema, sort};
 use ringfort_observe::crash::{Short, UNNOTED};
 use ringfort_observe::event::{Event, Kind, NumberedEvent, RecentEvents};
 use ringfort_observe::logline::Record;
@@ -118,7 +119,7 @@ pub struct TimelineView {
 impl Filter {
     /// Reads a time as users type it, or a time ago such as `2h`.
     pub fn period(text: &str) -> Result<Period, String> {
-        Period::parse_or_ago(text, time::wall_ms()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
+        Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(|| format!("not {FORMS_OR_AGO}"))
     }
 
     /// The beginning of a [`Self::period`].
@@ -235,7 +236,7 @@ impl Timeline {
         let mut recent = self.recent.lock();
         for event in events {
             let seq = recent.last() + 1;
-            let at_ms = time::wall_ms();
+            let at_ms = WallTime::now().as_millis();
             let mut numbered = NumberedEvent { seq, at_ms, stamp: Stamp::of_ms(at_ms), lost_before: 0, event };
             if numbered.event.kind.is_kept() {
                 let clock = self.cluster.stamp().max(numbered.stamp.0);
@@ -286,7 +287,7 @@ impl Timeline {
         let reports = crashes::list(self.disk.dir()).await.map(|listing| listing.reports).unwrap_or_default();
         let at_ms = |at: &str| time::parse_rfc3339(at).unwrap_or_default();
         let mut own_reports = reports.into_iter().rev().filter(|report| report.node == me && report.fatal);
-        let since = since_ms..=dates::latest_ms(time::wall_ms().max(since_ms)).unwrap_or(u64::MAX);
+        let since = since_ms..=dates::latest_ms(WallTime::now().as_millis().max(since_ms)).unwrap_or(u64::MAX);
         own_reports.find(|report| since.contains(&at_ms(&report.at)))
     }
 

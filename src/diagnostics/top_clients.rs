@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::limits::ASKERS_WINDOW;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_observe::top_clients::{Client, ClientCounts, TopClients};
 use ringfort_runtime::caller::Caller;
 
@@ -48,13 +48,13 @@ impl ClientCounter {
         }
 
         let client = Client { from: caller.from.map(|from| from.to_canonical()), name: caller.name.clone() };
-        self.counts.lock().note(client, time::steady_ms().0);
+        self.counts.lock().note(client, SteadyTime::now().as_millis());
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
     pub(crate) fn askers(&self) -> Vec<ClientView> {
         let mut counts = self.counts.lock();
-        let TopClients { all, most } = counts.lately(CLIENTS_SHOWN, time::steady_ms().0);
+        let TopClients { all, most } = counts.lately(CLIENTS_SHOWN, SteadyTime::now().as_millis());
         if all.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
             return Vec::new();
         }

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 
 use crate::history::{HistoryFile, Stored};
 use crate::timeline::Timeline;
-use ringfort_base::{sort, tick, time};
+use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::{sort, tick};
 use ringfort_observe::outcomes::history::{History, PARTS, STEP_S};
 use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -91,7 +92,7 @@ impl Trends {
             }
 
             // Round relative to the first tick, so that a late tick still gets its own step.
-            let now_ms = time::steady_ms().0;
+            let now_ms = SteadyTime::now().as_millis();
             let step = (now_ms - *phase_ms.get_or_insert(now_ms % STEP_MS) + STEP_MS / 2) / STEP_MS;
 
             let sums = Vec::from_iter(self.outcomes.take());

@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use ringfort_base::checksum::HmacKey;
 use ringfort_base::codec::Blob;
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
@@ -178,14 +178,17 @@ impl Cache {
             Ok::<_, NodeError>(parts)
         });
         let sources = try_join_all(reads).await?.concat();
-        Ok(State::of(sources.iter().map(|(index_key, object)| (index_key, object.as_deref())), time::wall_ms()))
+        Ok(State::of(
+            sources.iter().map(|(index_key, object)| (index_key, object.as_deref())),
+            WallTime::now().as_millis(),
+        ))
     }
 
     /// The hit, or else the basis for a computation.
     async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
         let (state, stored) = Box::pin(try_join(self.state(question), self.keys.read_key(&question.key, None))).await?;
         let stored = stored.unwrap_or_default();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
             let (marked, body) = sibling.live(now_ms)?;
             let found = Found {

@@ -15,7 +15,8 @@ use serde_json::json;
 use crate::files::Files;
 use crate::fleets::manage::FleetView;
 use crate::presence::Presence;
-use ringfort_base::{checksum, time};
+use ringfort_base::checksum;
+use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
 use ringfort_observe::shared;
 use ringfort_proto::access::audit::Via;
@@ -109,7 +110,7 @@ impl Fleets {
                 checked
             }
         };
-        state.check_device(&checked.device, time::wall_ms()).map_err(|lapse| match lapse {
+        state.check_device(&checked.device, WallTime::now().as_millis()).map_err(|lapse| match lapse {
             Lapse::Blocked => ShutOut::Blocked,
             Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
             Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
@@ -135,7 +136,7 @@ impl Fleets {
         let checked = self.remembered(hash)?;
         Some((
             Arc::clone(&checked.caller.name),
-            self.control.state().check_device(&checked.device, time::wall_ms()).err(),
+            self.control.state().check_device(&checked.device, WallTime::now().as_millis()).err(),
         ))
     }
 }

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use crate::watch::Watches;
+use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::{checksum, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
@@ -70,8 +70,8 @@ struct Tracked {
     /// Held while this node reads and writes its row of an id.
     stripes: Vec<tokio::sync::Mutex<()>>,
     /// When each node was last heard. It also covers nodes that have left the cluster.
-    heard_ms: Mutex<BTreeMap<NodeId, u64>>,
-    began_ms: u64,
+    heard_at: Mutex<BTreeMap<NodeId, SteadyTime>>,
+    began: SteadyTime,
     sweeps_from_ms: AtomicU64,
 }
 
@@ -131,8 +131,8 @@ impl Presence {
             roster: Mutex::default(),
             departures: Mutex::default(),
             stripes: std::iter::repeat_with(Default::default).take(STRIPES).collect(),
-            heard_ms: Mutex::default(),
-            began_ms: now_ms(),
+            heard_at: Mutex::default(),
+            began: SteadyTime::now(),
             sweeps_from_ms: AtomicU64::new(u64::MAX),
         });
         buckets.insert(bucket, Arc::clone(&tracked));
@@ -182,9 +182,9 @@ impl Presence {
         if !tracked.table.lock().has(id) {
             tracked.check_room(id, caller.share.as_deref())?;
         }
-        let row = Row { node: self.cluster.who.node, ttl_ms, since_ms: time::wall_ms(), value };
+        let row = Row { node: self.cluster.who.node, ttl_ms, since_ms: WallTime::now().as_millis(), value };
         self.renewals.fetch_add(1, Ordering::Relaxed);
-        if tracked.table.lock().renew(id, &row, now_ms()) {
+        if tracked.table.lock().renew(id, &row, SteadyTime::now().as_millis()) {
             return Ok(false);
         }
         if let Some(share) = &caller.share {
@@ -192,7 +192,7 @@ impl Presence {
         }
         let _turn = tracked.lock(id).await;
         // Again, because the entry may have ended during a long wait for the lock.
-        tracked.table.lock().renew(id, &row, now_ms());
+        tracked.table.lock().renew(id, &row, SteadyTime::now().as_millis());
         tracked.table.lock().begin_check(id);
         let replaced = Box::pin(self.fulfil(&tracked, id, Intent::Hold(row.clone()))).await?;
         tracked.table.lock().stored(id, &row);
@@ -215,13 +215,13 @@ impl Presence {
     /// Records a departure through this node or another.
     pub fn signed_off(&self, bucket: BucketId, id: &str) {
         let tracked = self.buckets.lock().get(&bucket).cloned();
-        tracked.inspect(|tracked| tracked.table.lock().signed_off(id, now_ms()));
+        tracked.inspect(|tracked| tracked.table.lock().signed_off(id, SteadyTime::now().as_millis()));
     }
 
     /// How long a node has been silent; none while it is up.
     fn away_ms(&self, tracked: &Tracked, node: NodeId) -> Option<u64> {
-        let heard_ms = || tracked.heard_ms.lock().get(&node).copied().unwrap_or(tracked.began_ms);
-        (!self.cluster.is_up(node)).then(|| now_ms().saturating_sub(heard_ms()))
+        let heard_at = || tracked.heard_at.lock().get(&node).copied().unwrap_or(tracked.began);
+        (!self.cluster.is_up(node)).then(|| time::millis(heard_at().elapsed()))
     }
 
     /// Reads the rows of an id and writes them if needed. After a write it returns the previous rows.

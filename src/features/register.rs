@@ -14,7 +14,7 @@ use crate::tasks::TaskService;
 use programs::Programs;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -33,7 +33,7 @@ use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
@@ -62,7 +62,7 @@ pub struct Counts {
     /// Refused states that were evicted by newer ones of their id.
     pub dropped: u64,
     /// The register of the last refused save, and its time by the steady clock.
-    pub last_refused: Option<(String, u64)>,
+    pub last_refused: Option<(String, SteadyTime)>,
 }
 
 #[derive(Debug)]
@@ -129,8 +129,8 @@ fn put_json(value: &impl serde::Serialize) -> Action {
 }
 
 /// Ends the retries of a request whose row keeps changing.
-fn check_time(began_ms: u64) -> Result<(), NodeError> {
-    if now_ms() < began_ms + time::millis(OPERATION_BUDGET) { Ok(()) } else { Err(NodeError::Busy) }
+fn check_time(began: SteadyTime) -> Result<(), NodeError> {
+    if SteadyTime::now() < began + OPERATION_BUDGET { Ok(()) } else { Err(NodeError::Busy) }
 }
 
 impl Registers {
@@ -179,7 +179,7 @@ impl Registers {
     /// Gives an id to a `Life`, unless another that is still running holds it. Safe to retry: the holder gets the same
     /// fence.
     pub async fn take(&self, caller: &Caller, name: &str, id: &Key, life: &Life) -> Result<Take, NodeError> {
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         let own = life.to_string();
         if !caller.may(Need::Data) {
             Box::pin(self.programs.check_is_known(life, &own)).await?;
@@ -210,7 +210,7 @@ impl Registers {
                 );
                 return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
             }
-            check_time(began_ms)?;
+            check_time(began)?;
         }
     }
 
@@ -225,7 +225,7 @@ impl Registers {
         if_match: &[String],
         state: Stored,
     ) -> Result<Save, NodeError> {
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         loop {
             let mut found = self.find(name, id).await?;
             let Some(etag) = found.etag.clone().filter(|_| found.row.may_save(fence, found.floor)) else {
@@ -233,7 +233,7 @@ impl Registers {
                 let kept = Box::pin(self.keep(&found.key, caller.name.to_string(), fence, &state)).await?;
                 let mut counts = self.counts.lock();
                 counts.refused += 1;
-                counts.last_refused = Some((name.to_owned(), now_ms()));
+                counts.last_refused = Some((name.to_owned(), SteadyTime::now()));
                 return Ok(Save::Fenced { fence: found.row.fence, kept });
             };
             if !if_match.iter().any(|named| named == "*" || *named == etag) {
@@ -245,13 +245,13 @@ impl Registers {
                 self.counts.lock().saves += 1;
                 return Ok(Save::Saved { etag });
             }
-            check_time(began_ms)?;
+            check_time(began)?;
         }
     }
 
     /// Safe to retry.
     pub async fn let_go(&self, name: &str, id: &Key, fence: u64, drops_state: bool) -> Result<Release, NodeError> {
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         loop {
             let mut found = self.find(name, id).await?;
             let row = &mut found.row;
@@ -266,14 +266,14 @@ impl Registers {
             if self.replace(name, &found).await?.is_some() {
                 return Ok(Release::Done);
             }
-            check_time(began_ms)?;
+            check_time(began)?;
         }
     }
 
     /// Takes an id from its holder.
     pub async fn free(&self, caller: &Caller, name: &str, id: &Key) -> Result<(), NodeError> {
         self.audit(caller, "frees an id", name, id).await?;
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         loop {
             let mut found = self.find(name, id).await?;
             if found.row.holder(found.floor).is_none() {
@@ -283,7 +283,7 @@ impl Registers {
             if self.replace(name, &found).await?.is_some() {
                 return Ok(());
             }
-            check_time(began_ms)?;
+            check_time(began)?;
         }
     }
 

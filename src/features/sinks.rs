@@ -32,6 +32,7 @@ pub use self::pull::Pull;
 use self::view::Defined;
 use ringfort_base::id::{BucketId, NodeId};
 use ringfort_base::rng;
+use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::access::scope::Need;
@@ -47,7 +48,6 @@ use ringfort_proto::message::{Request, Response};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
@@ -81,7 +81,7 @@ pub struct SinkService {
     /// Whether the backlog has all that the disk holds.
     is_loaded: AtomicBool,
     /// When the last save began. One runs at a time, so that each replaces the one before.
-    saving: tokio::sync::Mutex<u64>,
+    saving: tokio::sync::Mutex<SteadyTime>,
     /// One lease at a time, so that two consumers get different entries.
     leasing: tokio::sync::Mutex<()>,
     /// Why the last request of each push sink failed.
@@ -326,7 +326,7 @@ impl SinkService {
                 SinkResponse::Done
             }
             SinkRequest::Release { sink, lease } => {
-                self.backlog().end_lease(&sink, lease, now_ms());
+                self.backlog().end_lease(&sink, lease, SteadyTime::now().as_millis());
                 SinkResponse::Done
             }
         }

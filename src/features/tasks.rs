@@ -14,7 +14,7 @@ use crate::tasks::dispatcher::Dispatcher;
 use crate::tasks::saved::SavedTask;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_TICK, CONTROL_TIMEOUT};
-use ringfort_base::time;
+use ringfort_base::time::{self, BootTime, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::control::{Applied, Command};
@@ -265,7 +265,7 @@ impl TaskService {
     async fn ask_scheduler(&self, dispatcher: &Dispatcher, request: TaskRequest) -> Result<TaskResponse, NodeError> {
         let began = time::mono();
         while began.elapsed() < CONTROL_TIMEOUT {
-            let asked_ms = time::since_boot_ms();
+            let asked_at = BootTime::now();
             let other = self
                 .control
                 .group
@@ -279,7 +279,7 @@ impl TaskService {
                 return Err(error.into());
             }
             if let TaskResponse::Lease(lease) = &mut response {
-                lease.good_for_ms = lease.good_for_ms.saturating_sub(time::since_boot_ms() - asked_ms);
+                lease.good_for_ms = lease.good_for_ms.saturating_sub(time::millis(asked_at.elapsed()));
             }
             if response != TaskResponse::NotReady {
                 return Ok(response);
@@ -291,7 +291,7 @@ impl TaskService {
 
     async fn ask_leader(&self, leader: NodeId, request: TaskRequest) -> TaskResponse {
         let within = CONTROL_TIMEOUT + CONTROL_COMMIT_WAIT;
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(within);
         let request = Request::Task(Box::new(request));
         let body =

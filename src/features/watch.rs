@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use ringfort_base::id::BucketId;
+use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_observe::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::control::Bucket;
@@ -19,7 +21,7 @@ use ringfort_proto::watch::audience::Audience;
 use ringfort_runtime::admission::share::{Part, Pool, Share};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{draw, now_ms};
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
@@ -62,7 +64,7 @@ struct Clients {
     /// The driver's last read of each key that requests wait for.
     waiters: BTreeMap<Vec<u8>, watch::Sender<Option<Arc<Object>>>>,
     /// When the last of those requests ended.
-    waited_ms: u64,
+    waited_at: SteadyTime,
 }
 
 impl Watches {
@@ -114,12 +116,12 @@ impl Watches {
     /// Ends the watch of a bucket that is gone, or that nobody has watched for a while.
     fn try_to_end(&self, watched: &Watched, is_gone: bool) -> bool {
         let mut buckets = self.buckets.lock();
-        let now_ms = now_ms();
+        let now = SteadyTime::now();
         let mut clients = watched.clients.lock();
-        clients.audience.tick(now_ms);
+        clients.audience.tick(now.as_millis());
         let is_idle = clients.audience.is_empty()
             && clients.waiters.is_empty()
-            && now_ms >= clients.waited_ms + ringfort_proto::watch::audience::LINGER_MS;
+            && now >= clients.waited_at + Duration::from_millis(ringfort_proto::watch::audience::LINGER_MS);
         if is_gone || is_idle {
             buckets.remove(&watched.bucket);
             // This closes every signal, which notifies the clients.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::problem::Problem;
 use crate::sse;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
 use ringfort_runtime::admission::WaitPlace;
@@ -82,7 +82,7 @@ impl<S: Source> Stream<S> {
         let piece = tokio::select! {
             biased;
             _ = node.watches.dismissed(caller) => None,
-            _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": time::rfc3339(time::wall_ms()) }))),
+            _ = beats.tick() => Some(format!("event: beat\ndata: {}\n\n", json!({ "at": WallTime::now().rfc3339() }))),
             piece = source.next() => Some(piece),
         };
         // Check again, because a token can also expire.

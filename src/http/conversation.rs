@@ -21,7 +21,8 @@ use crate::peer::Peer;
 use crate::problem::Problem;
 use crate::served::Served;
 use crate::{answer, cors, tls};
-use ringfort_base::{pulse, time};
+use ringfort_base::pulse;
+use ringfort_base::time::WallTime;
 use ringfort_runtime::worker;
 
 /// The latest time that `Date` can express with a four-digit year.
@@ -77,7 +78,7 @@ fn date() -> HeaderValue {
     thread_local! {
         static LAST: RefCell<(u64, HeaderValue)> = const { RefCell::new((0, HeaderValue::from_static(""))) };
     }
-    let second = time::wall_ms().min(DATE_MS_MAX) / 1000;
+    let second = WallTime::now().as_millis().min(DATE_MS_MAX) / 1000;
     LAST.with_borrow_mut(|(of, date)| {
         if *of != second {
             let text = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));

@@ -91,12 +91,17 @@ mod tests {
     use ringfort_admin::access::session::Session;
     use ringfort_base::id::ClusterId;
     use ringfort_base::redact::Redacted;
+    use ringfort_base::time::WallTime;
 
     const CLUSTER: ClusterId = ClusterId(7);
 
     #[test]
     fn a_cookie_is_kept_to_its_host_and_away_from_scripts_and_other_sites() {
-        let session = Session { secret: Redacted::new("s-3_x".to_owned()), user: "ann".to_owned(), expires_ms: 1 };
+        let session = Session {
+            secret: Redacted::new("s-3_x".to_owned()),
+            user: "ann".to_owned(),
+            expires: WallTime::from_millis(1),
+        };
         let secure = set(&session, true, CLUSTER);
         let expected = "__Host-ringfort=s-3_x; Max-Age=43200; Path=/; HttpOnly; SameSite=Strict; Secure";
         assert_eq!(secure.to_str().unwrap(), expected);

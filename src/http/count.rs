@@ -22,7 +22,7 @@ use crate::peer::{self, Peer};
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Route, Row, is_for_devices};
 use ringfort_admin::access::refusals::table::Shown;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OK, Series};
@@ -281,7 +281,7 @@ impl<'r> RequestCount<'r> {
 
         let admission_us = us(self.admission_time.min(took));
         self.node.outcomes.extremes.note_slow(us(took), is_same_series, || SlowRequest {
-            at: time::rfc3339(time::wall_ms()),
+            at: WallTime::now().rfc3339(),
             machine: self.node.cluster.who.name.clone(),
             series: outcome.series(),
             time_us: us(took),

@@ -4,7 +4,7 @@ use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_LINES, LOG_PAGE_LINES_MAX};
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_diagnostics::logs::merged::LogQuery;
 use ringfort_node::Node;
 use ringfort_proto::diagnostics::search::{Key, Level, LineSearch};
@@ -68,11 +68,11 @@ pub fn named(node: &Node, named: Option<&str>) -> Result<Option<NodeId>, Problem
 pub fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let bad = || Problem::bad_request("bad_parameter", format!("`{name}` is {FORMS_OR_AGO}"));
     let given = query.text(name)?.filter(|text| !text.is_empty());
-    given.map(|text| Period::parse_or_ago(text, time::wall_ms()).ok_or_else(bad)).transpose()
+    given.map(|text| Period::parse_or_ago(text, WallTime::now().as_millis()).ok_or_else(bad)).transpose()
 }
 
 /// The cursor before all lines logged from now on, where following the log starts.
 #[must_use]
 pub fn now() -> Key {
-    Key::at(Stamp::of_ms(time::wall_ms()))
+    Key::at(Stamp::of_ms(WallTime::now().as_millis()))
 }

@@ -3,13 +3,13 @@
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Stamp, Update};
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::message::{Ended, Failure};
-use ringfort_runtime::cluster::view::{View, now_ms, rule};
+use ringfort_runtime::cluster::view::{View, rule};
 use ringfort_runtime::error::NodeError;
 
 pub mod absorb;
@@ -28,7 +28,7 @@ pub struct WriteRequest {
     /// `?w=`, already validated.
     pub w: Option<u8>,
     /// On the steady clock.
-    pub deadline_ms: u64,
+    pub deadline: SteadyTime,
     /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
     pub(crate) may_repeat: bool,
 }
@@ -36,7 +36,7 @@ pub struct WriteRequest {
 impl WriteRequest {
     /// A request whose deadline is the full [`OPERATION_BUDGET`].
     pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
-        Self { key, update, w, deadline_ms: now_ms() + time::millis(OPERATION_BUDGET), may_repeat: true }
+        Self { key, update, w, deadline: SteadyTime::now() + OPERATION_BUDGET, may_repeat: true }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::coordinator::WriteRequest;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
@@ -19,7 +19,7 @@ use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibl
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::{Addressees, EntryId, Segment};
 use ringfort_proto::log::progress::Progress;
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// How long progress records, and so the balance of a sink, are kept.
@@ -108,7 +108,7 @@ impl Keys {
             condition: Condition::None,
             op: self.0.ops.next(),
             keyed: false,
-            op_until_ms: Some(now_ms() + time::millis(OPERATION_BUDGET)),
+            op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         };
         let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(key, update, None) };
         self.write(&self.view(), wanted).await.map(drop)

@@ -3,6 +3,7 @@
 //! [`walk`] merges the scans of a quorum.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::Keys;
 use crate::list::joined::Joined;
@@ -11,11 +12,10 @@ use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET};
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::{Depth, Entry, Way, key_before};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 pub mod here;
@@ -26,7 +26,7 @@ pub mod walk;
 const SHORT_BYTES_MAX: usize = 4096;
 
 /// A page that has skipped deleted and expired keys for so long ends early, before common clients give up.
-const SKIPPING_MS_MAX: u64 = 3000;
+const SKIPPING_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// A page with values ends with the one that takes it past this size.
 pub const PAGE_VALUE_BYTES: u64 = 4 * 1024 * 1024;
@@ -151,7 +151,7 @@ impl Keys {
                 Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}
                 Ready::Entry(_) | Ready::End => return Ok(()),
                 Ready::Wanting => {
-                    walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?;
+                    walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?;
                     walk.widen();
                 }
             }
@@ -168,7 +168,7 @@ impl Keys {
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let mut keys = Vec::new();
         let mut values = Vec::new();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let take = |entry: Entry, listed| {
             if keys.len() == limit {
                 return Taken::Full;
@@ -247,10 +247,10 @@ impl Keys {
         mut take: impl FnMut(Entry, Listed) -> Taken,
     ) -> Result<Option<Vec<u8>>, NodeError> {
         let turn = Arc::new(self.0.permits.list_turn().await?);
-        let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
-        let skip_until_ms = now_ms() + SKIPPING_MS_MAX;
+        let until = SteadyTime::now() + OPERATION_BUDGET;
+        let skip_until = SteadyTime::now() + SKIPPING_TIME_MAX;
         let way = range.way;
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let mut has_skipped = false;
         let mut passed = None;
         let mut taken = None;
@@ -271,12 +271,14 @@ impl Keys {
                     passed = Some(key);
                 }
                 Ready::Entry(_) | Ready::End => return Ok(None),
-                Ready::Wanting if has_skipped && now_ms() >= skip_until_ms => return Ok(passed.as_ref().map(user_key)),
+                Ready::Wanting if has_skipped && SteadyTime::now() >= skip_until => {
+                    return Ok(passed.as_ref().map(user_key));
+                }
                 Ready::Wanting => {
                     if has_skipped {
                         walk.widen();
                     }
-                    match walk.fill(until_ms).await {
+                    match walk.fill(until).await {
                         // The page is complete up to that key.
                         Err(NodeError::TooSlow { .. }) if passed.is_some() => return Ok(passed.as_ref().map(user_key)),
                         filled => filled?,

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot, token};
@@ -19,11 +20,11 @@ use ringfort_proto::kv::object::{Action, Object};
 use super::Keys;
 use super::coordinator::read::Level;
 use super::requests::{ReadOptions, Receipt, Value, WriteOptions};
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// How long a read waits for a quorum that it does not strictly need.
-pub(super) const OPTIONAL_QUORUM_MS: u64 = 500;
+pub(super) const OPTIONAL_QUORUM_BUDGET: Duration = Duration::from_millis(500);
 
 fn unfit(why: String) -> NodeError {
     NodeError::BadPatch(why)
@@ -146,12 +147,12 @@ impl Keys {
     /// what it writes.
     pub(super) async fn read_weak_record(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, NodeError> {
         if !self.lacks_read_quorum(key) {
-            match self.read_object(key, Level::default(), now_ms() + OPTIONAL_QUORUM_MS).await {
+            match self.read_object(key, Level::default(), SteadyTime::now() + OPTIONAL_QUORUM_BUDGET).await {
                 Err(NodeError::TooFewOwners { .. } | NodeError::NotSettled) => {}
                 found => return found,
             }
         }
-        self.read_one(key, now_ms() + time::millis(OPERATION_BUDGET)).await
+        self.read_one(key, SteadyTime::now() + OPERATION_BUDGET).await
     }
 
     /// Sees every acknowledged write, even in a bucket whose normal reads may miss one. It asks all live owners if the
@@ -166,7 +167,7 @@ impl Keys {
         let overlapping = (owners + 1).saturating_sub(bucket.definition.w.into());
         let read = |owners_min: usize| {
             let level = Level { r: u8::try_from(overlapping.max(owners_min).min(owners)).ok(), ..Level::default() };
-            self.read_object(key, level, now_ms() + time::millis(OPERATION_BUDGET))
+            self.read_object(key, level, SteadyTime::now() + OPERATION_BUDGET)
         };
         let found = read(0).await?;
         if writes.iter().all(|dot| found.as_ref().is_some_and(|object| object.context.covers(*dot))) {

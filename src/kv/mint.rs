@@ -8,7 +8,8 @@ use crate::entries::Logged;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, Incarnation};
 use ringfort_base::limits::MEMORY_GRACE;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
@@ -52,7 +53,12 @@ impl Version {
     fn change(&self, index_key: &IndexKey, update: &Update) -> Change {
         if update.kind == Kind::Map {
             let key = Blob(index_key.user_key().to_vec().into());
-            return Change::of_record(key, (self.stamp, self.dot), Cause::Write(update.op), time::wall_ms());
+            return Change::of_record(
+                key,
+                (self.stamp, self.dot),
+                Cause::Write(update.op),
+                WallTime::now().as_millis(),
+            );
         }
         let stored = self.object.siblings.iter().find(|sibling| sibling.dot == self.dot).cloned();
         Change {
@@ -60,7 +66,7 @@ impl Version {
             version: stored.unwrap_or_else(|| apply::written(update, self.dot, self.stamp, self.stamp.0 >> 16)),
             replaces: self.replaces.clone(),
             cause: Cause::Write(update.op),
-            logged_ms: time::wall_ms(),
+            logged_ms: WallTime::now().as_millis(),
         }
     }
 }
@@ -191,7 +197,7 @@ impl Keys {
     pub(super) fn mint_restored(&self, key: &IndexKey, kind: Kind, values: &[Action]) -> Result<Object, NodeError> {
         let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
         let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let floor = self.view().state.stamp_floor(key.bucket());
         let stamp = Stamp::after(now_ms, self.0.store.purged(key.partition()).max(floor));
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
@@ -200,12 +206,12 @@ impl Keys {
     fn next_version(&self, bucket: BucketId, action: &Action, Next { counter, above }: Next) -> NewVersion {
         let actor = self.0.store.actor().in_bucket(bucket);
         let behind_ms = action.ttl_ms().map_or(0, |_| self.0.cluster.own_clock_behind_ms());
-        NewVersion { actor, counter, now_ms: time::wall_ms(), behind_ms, above, memory: memory() }
+        NewVersion { actor, counter, now_ms: WallTime::now().as_millis(), behind_ms, above, memory: memory() }
     }
 }
 
 /// The time by which stored operation ids expire, and whether this process has only just started.
 pub fn memory() -> Memory {
-    let (now_ms, lived_ms) = time::steady_ms();
-    Memory { now_ms, just_begun: lived_ms < time::millis(MEMORY_GRACE) }
+    let now = SteadyTime::now();
+    Memory { now_ms: now.as_millis(), just_begun: now.since(SteadyTime::origin()) < MEMORY_GRACE }
 }

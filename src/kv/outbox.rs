@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::Keys;
 use crate::strong::Written;
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Content, Sibling};
 use ringfort_proto::kv::strong::operation::Operation;
@@ -66,7 +66,8 @@ impl Keys {
         let trim =
             Trim { logged: versions.iter().map(|version| version.dot).collect(), sink: to.map(|(_, sink)| sink) };
         if let Some((log, sink)) = to {
-            let changes = versions.into_iter().map(|it| Change::of_strong(key.user_key(), it, time::wall_ms()));
+            let changes =
+                versions.into_iter().map(|it| Change::of_strong(key.user_key(), it, WallTime::now().as_millis()));
             try_join_all(changes.map(|change| self.log_for((log, Addressees::UpTo(sink)), key.bucket(), change)))
                 .await?;
         }

@@ -1,7 +1,7 @@
 //! Removes a bucket. Each node then deletes its data in the background (`cluster::handoff::removal`).
 
 use crate::Keys;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
@@ -26,7 +26,7 @@ impl Keys {
                 .order_as(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)
                 .await?;
         }
-        tracing::info!(bucket = name, at = time::rfc3339(time::wall_ms()), "bucket removed");
+        tracing::info!(bucket = name, at = WallTime::now().rfc3339(), "bucket removed");
         Ok(())
     }
 }

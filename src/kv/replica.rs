@@ -7,14 +7,15 @@ use crate::coordinator::WriteRequest;
 use crate::{Keys, coordinator};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
-use ringfort_base::{pulse, time};
+use ringfort_base::pulse;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Update;
 use ringfort_proto::message::{Forwarded, Holding, Merge, Merged, Notice, Response, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Known, View, now_ms};
+use ringfort_runtime::cluster::view::{Known, View};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::peer_error::PeerError;
 use ringfort_runtime::{Runtime, worker};
@@ -50,7 +51,7 @@ impl Replica {
             Ok(None) => return Holding::Nothing,
             Err(_damaged) => return Holding::Damaged,
         };
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let bodies = object.live(now_ms).filter_map(|sibling| sibling.live(now_ms));
         let (values, size) = bodies.fold((0, 0), |(values, size), (_, body)| (values + 1, size + body.0.len() as u64));
         Holding::Object { digest: object.fingerprint(), size, values }
@@ -89,7 +90,7 @@ impl Replica {
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.
     pub async fn merge(&self, view: &View, merges: Vec<Merge>, sent_ms: u64) -> Vec<Merged> {
-        let clocks = (sent_ms, now_ms());
+        let clocks = (sent_ms, SteadyTime::now());
         let start = |merge| self.start_merge(view, &merge, clocks);
         let mut all: Vec<_> = self.store.journal().together(|| merges.into_iter().map(start).collect());
         // The newest record goes first, so that the task wakes once.
@@ -113,14 +114,14 @@ impl Replica {
         all.into_iter().map(outcome).collect()
     }
 
-    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now_ms): (u64, u64)) -> Result<Started, Merged> {
+    fn start_merge(&self, view: &View, merge: &Merge, (sent_ms, now): (u64, SteadyTime)) -> Result<Started, Merged> {
         let key = merge.key.get().ok_or(Merged::Refused)?;
         if view.assignment(key.partition()).is_over(merge.epoch) {
             return Err(Merged::Stale);
         }
         let Known { kind, .. } = view.bucket(key.bucket()).ok_or(Merged::Refused)?;
         let mut object = merge.object.open(&key).map_err(|_damaged| Merged::Refused)?;
-        object.rebase(sent_ms, now_ms);
+        object.rebase(sent_ms, now.as_millis());
         // The rebase changes only remembered operations.
         let sealed = object.ops.is_empty().then_some(&merge.object);
         match self.store.merge_sealed(&key, &object, sealed, kind, merge.floor) {
@@ -134,7 +135,7 @@ impl Replica {
     }
 
     /// Coordinates a write that another node forwarded. Only an owner may, and it never forwards the write again.
-    pub fn take_forward(&self, from: NodeId, view: &View, forwarded: Forwarded, deadline_ms: u64) -> Response {
+    pub fn take_forward(&self, from: NodeId, view: &View, forwarded: Forwarded, deadline: SteadyTime) -> Response {
         // The request may have waited while this process was paused, and its sender has then tried another owner.
         if pulse::just_stood_still() {
             return Response::Refused(Why::NotYet);
@@ -146,9 +147,9 @@ impl Replica {
             return Response::Refused(Why::NotOwner);
         }
         let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
-        let op_until_ms = Some(now_ms() + time::millis(kept));
+        let op_until_ms = Some((SteadyTime::now() + kept).as_millis());
         let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
-        let wanted = WriteRequest { key, update, w, deadline_ms, may_repeat: true };
+        let wanted = WriteRequest { key, update, w, deadline, may_repeat: true };
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
         worker::spawn_for_request("forwarded write", async move {

@@ -20,7 +20,8 @@ use crate::strong::Written;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{NodeId, OpId, PartitionId};
 use ringfort_base::limits::{KEYED_OP_TTL, OPERATION_BUDGET};
-use ringfort_base::{checksum, rng, schema, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{checksum, rng, schema};
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::{Kind, NO_TTL};
@@ -30,7 +31,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::kv::strong::operation::{self, Operation};
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// Generates unique operation ids from a random start and a counter.
@@ -182,10 +183,10 @@ impl Keys {
             (done, stores.then_some(etag), None)
         } else {
             let wanted = WriteRequest { may_repeat: false, ..WriteRequest::new(index_key.clone(), update, w) };
-            let deadline_ms = wanted.deadline_ms;
+            let deadline = wanted.deadline;
             let counts = bucket.definition.kind == Kind::Siblings;
             let done = self.write(view, wanted).await?;
-            (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline_ms)).await } else { None })
+            (done, None, if counts { Box::pin(self.count_siblings(&index_key, deadline)).await } else { None })
         };
         Ok(Receipt {
             outcome: "ok".into(),
@@ -265,7 +266,7 @@ impl Keys {
     pub async fn get_internal(&self, bucket: &str, key: &Key) -> Result<Option<Blob>, NodeError> {
         let Some(id) = self.view().state.buckets.get(bucket).map(|bucket| bucket.id) else { return Ok(None) };
         let object = self.read_key(&IndexKey::new(id, key), None).await?;
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         Ok(object.and_then(|object| Some(object.live(wall_ms).next()?.live(wall_ms)?.1.clone())))
     }
 
@@ -278,14 +279,14 @@ impl Keys {
         if self.is_alone(self.view().assignment(key.partition())) {
             return Ok(self.0.store.read(key)?);
         }
-        self.read_object(key, Level { including, ..Level::default() }, now_ms() + time::millis(OPERATION_BUDGET)).await
+        self.read_object(key, Level { including, ..Level::default() }, SteadyTime::now() + OPERATION_BUDGET).await
     }
 
     /// The number of siblings on the nearest owner, if there are several.
-    async fn count_siblings(&self, key: &IndexKey, deadline_ms: u64) -> Option<usize> {
+    async fn count_siblings(&self, key: &IndexKey, deadline: SteadyTime) -> Option<usize> {
         // The write is done, so the count is not worth a long wait.
-        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline_ms)).await.ok()?.ok()??;
-        Some(object.live(time::wall_ms()).count()).filter(|count| *count > 1)
+        let object = timeout(COUNT_BUDGET, self.read_one(key, deadline)).await.ok()?.ok()??;
+        Some(object.live(WallTime::now().as_millis()).count()).filter(|count| *count > 1)
     }
 
     /// Writes locally, coordinates the write, or forwards it to an owner.
@@ -404,7 +405,7 @@ impl Keys {
             }
             None => (self.0.ops.next(), false, OPERATION_BUDGET),
         };
-        let op_until_ms = Some(time::steady_ms().0.saturating_add(time::millis(lives)));
+        let op_until_ms = Some((SteadyTime::now() + lives).as_millis());
         let basis = read.map_or(Basis::Current, |read| Basis::Read(Some(read)));
         Ok(Update { kind: bucket.definition.kind, action, basis, condition, op, keyed, op_until_ms })
     }
@@ -449,10 +450,10 @@ impl Keys {
             Box::pin(self.read_weak_record(&index_key)).await?
         } else {
             let level = Level { r: options.r, all: options.consistency == Consistency::All, including: None };
-            let deadline_ms = now_ms() + time::millis(OPERATION_BUDGET);
+            let deadline = SteadyTime::now() + OPERATION_BUDGET;
             match options.consistency {
-                Consistency::Local => self.read_one(&index_key, deadline_ms).await?,
-                Consistency::Quorum | Consistency::All => self.read_object(&index_key, level, deadline_ms).await?,
+                Consistency::Local => self.read_one(&index_key, deadline).await?,
+                Consistency::Quorum | Consistency::All => self.read_object(&index_key, level, deadline).await?,
             }
         };
         Ok(object.map(|object| self.value_of(&index_key, object)))
@@ -478,7 +479,7 @@ impl Keys {
         } else {
             (encode(&object.context), Vec::new())
         };
-        Value { object, context, now_ms: time::wall_ms(), unavailable }
+        Value { object, context, now_ms: WallTime::now().as_millis(), unavailable }
     }
 
     pub fn key_owners(&self, bucket: &str, key: &Key) -> Result<KeyOwners, NodeError> {

@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use ringfort_base::codec::Blob;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::map::patch::Patch;
 use tokio::sync::oneshot;
@@ -14,14 +15,12 @@ use crate::coordinator::absorb::Foreign;
 use crate::coordinator::write::PendingWrite;
 use crate::mint::{Minted, Rule};
 use ringfort_base::limits::{IMPORT_BYTES_IN_FLIGHT, OPERATION_BUDGET};
-use ringfort_base::time;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::{Action, Basis, Condition, Content, Object, Sibling, Update};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
@@ -56,7 +55,7 @@ struct Comparison {
 
 impl Comparison {
     fn of(old: Option<&Object>, row: &Action, existing: ExistingRow) -> Self {
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let live: Vec<&Sibling> = old.into_iter().flat_map(|old| old.live(now_ms)).collect();
         let has_content = |sibling: &&&Sibling| match (&sibling.content, row) {
             (Content::Value { content_type: old_type, body: old_body }, Action::Put { content_type, body, .. }) => {
@@ -195,7 +194,7 @@ impl Keys {
             condition: Condition::None,
             op: self.0.ops.next(),
             keyed: false,
-            op_until_ms: Some(now_ms().saturating_add(time::millis(OPERATION_BUDGET))),
+            op_until_ms: Some((SteadyTime::now() + OPERATION_BUDGET).as_millis()),
         }
     }
 
@@ -252,7 +251,10 @@ impl Keys {
         in_task(async move {
             let strong = values.first_mut().map_or(Ok(None), |first| kv.take_strong_fields(&index_key, first))?;
             let is_kept = existing == ExistingRow::Keep
-                && kv.read_key(&index_key, None).await?.is_some_and(|old| old.live(time::wall_ms()).next().is_some());
+                && kv
+                    .read_key(&index_key, None)
+                    .await?
+                    .is_some_and(|old| old.live(WallTime::now().as_millis()).next().is_some());
             if !is_kept {
                 kv.merge_row(index_key.clone(), kv.mint_restored(&index_key, kind, &values)?).await?;
             }
@@ -261,14 +263,14 @@ impl Keys {
     }
 
     async fn merge_row(&self, key: IndexKey, object: Object) -> Result<(), NodeError> {
-        let until_ms = now_ms() + time::millis(MERGED_ROW_BUDGET);
+        let until = SteadyTime::now() + MERGED_ROW_BUDGET;
         let mut row = [Foreign { key, object, floor: 0 }];
         loop {
             self.0.disk.check_space()?;
             row[0].floor = self.0.store.floor(row[0].key.partition());
             match self.absorb(&self.view(), &row).await.pop() {
                 Some(Ok(true)) => return Ok(()),
-                _ if now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
+                _ if SteadyTime::now() < until => tokio::time::sleep(ROW_PAUSE).await,
                 Some(Err(error)) => return Err(error),
                 Some(Ok(false)) | None => return Err(NodeError::Busy),
             }
@@ -320,11 +322,11 @@ impl Keys {
             }
         };
         // The budget starts here, because the importer may reach a failed row late. The operation id stays the same.
-        let until_ms = now_ms() + time::millis(OPERATION_BUDGET);
-        let update = Update { op_until_ms: Some(until_ms), ..wanted.update.clone() };
+        let until = SteadyTime::now() + OPERATION_BUDGET;
+        let update = Update { op_until_ms: Some(until.as_millis()), ..wanted.update.clone() };
         loop {
             match self.write(&self.view(), WriteRequest::new(wanted.key.clone(), update.clone(), None)).await {
-                Err(error) if is_transient(&error) && now_ms() < until_ms => tokio::time::sleep(ROW_PAUSE).await,
+                Err(error) if is_transient(&error) && SteadyTime::now() < until => tokio::time::sleep(ROW_PAUSE).await,
                 Err(NodeError::Refused(Refusal::ConditionFailed)) => return Ok(Effect::Unchanged),
                 written => return written.map(|_done| effect),
             }

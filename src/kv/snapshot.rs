@@ -18,11 +18,12 @@ use tokio::time::{sleep, timeout};
 use crate::Keys;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{ANSWER_BUDGET, OPERATION_BUDGET};
-use ringfort_base::{pulse, time};
+use ringfort_base::pulse;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::control::State;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::message::{Request, Response, SnapshotRequest, Why};
-use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View, draw};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
@@ -88,7 +89,7 @@ impl Keys {
 
         // Another node may already have acted on a change that this one has not seen.
         let newest = frozen.iter().map(|(_, view)| *view).max().unwrap_or(0);
-        let has_caught_up = self.0.control.reach(newest, now_ms() + time::millis(ANSWER_BUDGET)).await;
+        let has_caught_up = self.0.control.reach(newest, SteadyTime::now() + ANSWER_BUDGET).await;
         let view = self.view();
         if !has_caught_up || !is_same_setup(&before.state, &view.state) {
             return Err(NodeError::Busy);

@@ -25,7 +25,8 @@ use queue::{Ending, Mail, Push, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::limits::REPLICAS_MAX;
-use ringfort_base::{pulse, time};
+use ringfort_base::pulse;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
@@ -39,7 +40,7 @@ use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::{self, Response, Why, WireKey};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms, rule};
+use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, rule};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::Subsystem;
@@ -47,18 +48,18 @@ use ringfort_runtime::telemetry::Gauge;
 use ringfort_store::partition::open::DiskStore;
 
 /// How long a request waits for an unreachable majority.
-const NO_MAJORITY_MS: u64 = 1500;
+const NO_MAJORITY_WAIT: Duration = Duration::from_millis(1500);
 /// How long a request waits for a slow majority. A node that has handed the request over waits a little longer.
-const SLOW_MAJORITY_MS: u64 = (OPERATION_BUDGET.as_secs() - 1) * 1000;
+const SLOW_MAJORITY_WAIT: Duration = Duration::from_secs(OPERATION_BUDGET.as_secs() - 1);
 /// Bytes of large values that a node proposes at a time. With more, the rounds of all of them would time out together.
 const LARGE_BYTES_AT_ONCE: usize = 4 * 1024 * 1024;
 const LARGE_BYTES_MIN: usize = 16 * 1024;
 /// How long a node hands over a key's requests immediately, after it has met a competing proposer.
-const CONTENDED_MS: u64 = 1000;
+const CONTENDED_FOR: Duration = Duration::from_secs(1);
 /// A node that has sent nothing for this long is unreachable. Connections ping twice as often.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 /// How often a waiting request checks that the nodes it waits for are reachable.
-const CHECK_EVERY_MS: u64 = 250;
+const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// A doubtful read usually means a write in progress. The read waits this long, because a proposal would preempt it.
 const DOUBT_PAUSE: Duration = Duration::from_millis(2);
 
@@ -70,7 +71,7 @@ pub struct Strong {
     batcher: VoteBatcher,
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
     /// Until when the requests of a key are handed over.
-    contended: Mutex<HashMap<IndexKey, u64>>,
+    contended: Mutex<HashMap<IndexKey, SteadyTime>>,
     /// The last dot that a proposal of this process has reserved.
     dots: AtomicU64,
     large: Semaphore,
@@ -128,7 +129,7 @@ impl Strong {
     }
 
     pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         let mut verdict = self.fast_read(key).await?;
         if verdict == Verdict::Doubt && !self.is_contended(key) {
             sleep(DOUBT_PAUSE).await;
@@ -137,21 +138,21 @@ impl Strong {
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
-        match Box::pin(self.decide(key, Operation::Read, began_ms)).await? {
+        match Box::pin(self.decide(key, Operation::Read, began)).await? {
             (Outcome::Found(value), _) => Ok(value),
             _ => Err(NodeError::Unknown),
         }
     }
 
     pub async fn write(self: &Arc<Self>, key: &IndexKey, operation: Operation) -> Result<Written, NodeError> {
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         let _room = match &operation {
             Operation::Write { action: Action::Put { body, .. }, .. } if body.0.len() >= LARGE_BYTES_MIN => {
-                Some(Box::pin(self.room(key, body.0.len(), began_ms)).await?)
+                Some(Box::pin(self.room(key, body.0.len(), began)).await?)
             }
             Operation::Write { .. } | Operation::Read | Operation::Trim(_) | Operation::Queue(_) => None,
         };
-        match self.decide(key, operation, began_ms).await? {
+        match self.decide(key, operation, began).await? {
             (Outcome::Written { dot, stamp }, accepted_by) => Ok(Written { dot, stamp, accepted_by }),
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
             (Outcome::OutboxFull, _) => Err(NodeError::OutboxFull),
@@ -161,7 +162,7 @@ impl Strong {
 
     /// Takes a step of a queue.
     pub async fn step(self: &Arc<Self>, key: &IndexKey, step: step::Step) -> Result<step::Reply, NodeError> {
-        match self.decide(key, Operation::Queue(Box::new(step)), now_ms()).await? {
+        match self.decide(key, Operation::Queue(Box::new(step)), SteadyTime::now()).await? {
             (Outcome::Stepped { reply, .. }, _) => Ok(*reply),
             _ => Err(NodeError::Unknown),
         }
@@ -176,22 +177,24 @@ impl Strong {
     }
 
     pub(crate) async fn trim(self: &Arc<Self>, key: &IndexKey, trim: Trim) -> Result<Vec<Sibling>, NodeError> {
-        match self.decide(key, Operation::Trim(trim), now_ms()).await? {
+        match self.decide(key, Operation::Trim(trim), SteadyTime::now()).await? {
             (Outcome::Outbox(versions), _) => Ok(versions),
             _ => Err(NodeError::Unknown),
         }
     }
 
     /// Queues behind other large values, but leaves a third of the request's time for the proposal.
-    async fn room(&self, key: &IndexKey, bytes: usize, began_ms: u64) -> Result<SemaphorePermit<'_>, NodeError> {
+    async fn room(&self, key: &IndexKey, bytes: usize, began: SteadyTime) -> Result<SemaphorePermit<'_>, NodeError> {
         let mut turn = pin!(self.large.acquire_many(u32::try_from(bytes.min(LARGE_BYTES_AT_ONCE)).unwrap_or(0)));
         loop {
-            if let Ok(permit) = timeout(Duration::from_millis(CHECK_EVERY_MS), &mut turn).await {
+            if let Ok(permit) = timeout(CHECK_EVERY, &mut turn).await {
                 return permit.map_err(|_closed| NodeError::Stopping);
             }
-            match now_ms() - began_ms {
-                waited_ms if waited_ms >= SLOW_MAJORITY_MS / 3 * 2 => return Err(NodeError::Busy),
-                NO_MAJORITY_MS.. if !self.reaches_majority(key, &[]) => return Err(self.why_failed(key)),
+            match began.elapsed() {
+                waited if waited >= SLOW_MAJORITY_WAIT / 3 * 2 => return Err(NodeError::Busy),
+                waited if waited >= NO_MAJORITY_WAIT && !self.reaches_majority(key, &[]) => {
+                    return Err(self.why_failed(key));
+                }
                 _ => {}
             }
         }
@@ -202,16 +205,16 @@ impl Strong {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
-        let mut core = FastRead::new(rules, now_ms());
+        let mut core = FastRead::new(rules, SteadyTime::now().as_millis());
         let mut known = None;
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(key, epoch) {
                 Ok(own) => {
                     known = own.clone().filter(|own| cell::settled(Some(own)).is_some());
-                    core.holds(me, own, now_ms())
+                    core.holds(me, own, SteadyTime::now().as_millis())
                 }
                 Err(damaged @ NodeError::Corrupt { .. }) if owners.len() == 1 => return Err(damaged),
-                Err(_) => core.fails(me, now_ms()),
+                Err(_) => core.fails(me, SteadyTime::now().as_millis()),
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
@@ -223,12 +226,12 @@ impl Strong {
         let (back, mut replies) = mpsc::channel(2 * usize::from(REPLICAS_MAX));
         self.batcher.send(Letter { to, question, ballot: Ballot::ZERO, known, back });
         while let Ok(Some(Mail::Reply(Reply { from, heard, .. }))) =
-            timeout(Duration::from_millis(core.until_ms().saturating_sub(now_ms())), replies.recv()).await
+            timeout(SteadyTime::from_millis(core.until_ms()).remaining(), replies.recv()).await
         {
             let verdict = if let Heard::Holds(object) = heard {
-                core.holds(from, object, now_ms())
+                core.holds(from, object, SteadyTime::now().as_millis())
             } else {
-                core.fails(from, now_ms())
+                core.fails(from, SteadyTime::now().as_millis())
             };
             if let Some(verdict) = verdict {
                 return Ok(verdict);
@@ -242,14 +245,14 @@ impl Strong {
         self: &Arc<Self>,
         key: &IndexKey,
         operation: Operation,
-        began_ms: u64,
+        began: SteadyTime,
     ) -> Result<(Outcome, Vec<NodeId>), NodeError> {
-        let mut ending = self.enqueue(key, operation.into(), began_ms, false).await;
+        let mut ending = self.enqueue(key, operation.into(), began, false).await;
         if let Some(Ending::HandOver(to, request)) = ending {
             ending = match Box::pin(self.hand_over(to, key, &request)).await {
                 Ok(decided) => Some(Ending::Decided(decided)),
                 Err(NotAnswered::Silent) if request.operation != Operation::Read => None,
-                Err(_) => self.enqueue(key, *request, began_ms, true).await,
+                Err(_) => self.enqueue(key, *request, began, true).await,
             };
         }
         let error = match ending {
@@ -276,9 +279,15 @@ impl Strong {
     }
 
     /// None if the queue has ended without an answer.
-    async fn enqueue(self: &Arc<Self>, key: &IndexKey, request: Request, began_ms: u64, stays: bool) -> Option<Ending> {
+    async fn enqueue(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        request: Request,
+        began: SteadyTime,
+        stays: bool,
+    ) -> Option<Ending> {
         let (tell, told) = oneshot::channel();
-        let ticket = Ticket { tell, began_ms, writes: request.operation != Operation::Read };
+        let ticket = Ticket { tell, began, writes: request.operation != Operation::Read };
         queue::push(self, key, Push { ticket, request, stays });
         told.await.ok()
     }
@@ -286,10 +295,11 @@ impl Strong {
     async fn hand_over(&self, to: NodeId, key: &IndexKey, request: &Request) -> Result<Decided, NotAnswered> {
         count(&self.counts.hand_overs);
         let request = message::Request::HandOver { key: WireKey::from(key), request: Box::new(request.clone()) };
-        let body = self.cluster.question_at(&self.control.view(), key.partition(), 0, CHECK_EVERY_MS, request);
+        let body =
+            self.cluster.question_at(&self.control.view(), key.partition(), 0, time::millis(CHECK_EVERY), request);
         let mut answer = self.cluster.ask(to, Lane::Requests, body, OPERATION_BUDGET);
         let frame = loop {
-            match timeout(Duration::from_millis(CHECK_EVERY_MS), &mut answer).await {
+            match timeout(CHECK_EVERY, &mut answer).await {
                 Ok(frame) => break frame?,
                 // A further proposal of this node would hide whether an earlier try of the request took effect.
                 Err(_) if self.reaches(to) => self.note_rival(key),
@@ -310,7 +320,7 @@ impl Strong {
         let Some(key) = key.get().filter(|_| !pulse::just_stood_still() && !lacks_time) else {
             return Response::Refused(Why::NotYet);
         };
-        let decided = match self.enqueue(&key, request, now_ms(), true).await {
+        let decided = match self.enqueue(&key, request, SteadyTime::now(), true).await {
             Some(Ending::Decided(decided)) => decided,
             Some(Ending::HandOver(..)) | None => {
                 Decided { end: End::Unknown, accepted_by: Vec::new(), was_crowded: false }
@@ -323,7 +333,7 @@ impl Strong {
     pub async fn answer(&self, mut questions: Vec<Question>, sent_ms: u64) -> Response {
         for question in &mut questions {
             if let Step::Accept(proposal) = &mut question.step {
-                proposal.rebase(sent_ms, now_ms());
+                proposal.rebase(sent_ms, SteadyTime::now().as_millis());
             }
         }
         Response::Votes(self.acceptor.answer(questions).await)
@@ -365,16 +375,16 @@ impl Strong {
     }
 
     fn is_contended(&self, key: &IndexKey) -> bool {
-        self.contended.lock().get(key).is_some_and(|until_ms| *until_ms > now_ms())
+        self.contended.lock().get(key).is_some_and(|until| *until > SteadyTime::now())
     }
 
     fn note_rival(&self, key: &IndexKey) {
         let mut contended = self.contended.lock();
-        let now_ms = time::steady_ms().0;
+        let now = SteadyTime::now();
         if contended.len() == contended.capacity() {
-            contended.retain(|_, until_ms| *until_ms > now_ms);
+            contended.retain(|_, until| *until > now);
         }
-        contended.insert(key.clone(), now_ms + CONTENDED_MS);
+        contended.insert(key.clone(), now + CONTENDED_FOR);
     }
 }
 

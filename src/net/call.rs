@@ -23,7 +23,8 @@ use crate::client::{Connection, Response, Stream};
 use crate::{client, resolve};
 use ringfort_base::limits::TASK_TEXT_BYTES_MAX;
 use ringfort_base::proxy::Proxy;
-use ringfort_base::{release, time};
+use ringfort_base::release;
+use ringfort_base::time::WallTime;
 
 /// The longest `Retry-After` that is honoured. A wrong header must not stop a sender for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -36,7 +37,7 @@ pub fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let wait = if let Ok(seconds) = text(header::RETRY_AFTER)?.parse() {
         Duration::from_secs(seconds)
     } else {
-        let now = date(header::DATE).unwrap_or(UNIX_EPOCH + Duration::from_millis(time::wall_ms()));
+        let now = date(header::DATE).unwrap_or(UNIX_EPOCH + Duration::from_millis(WallTime::now().as_millis()));
         date(header::RETRY_AFTER)?.duration_since(now).ok()?
     };
     Some(wait.min(RETRY_AFTER_MAX))

@@ -1,13 +1,14 @@
 //! Passes each message of another node to the subsystem that handles it.
 
+use std::time::Duration;
+
 use crate::Node;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
 use ringfort_proto::message::{Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_runtime::cluster::questions::answer;
-use ringfort_runtime::cluster::view::now_ms;
 
 pub(crate) mod inbox;
 
@@ -63,7 +64,7 @@ impl Node {
             }
         };
         let view = self.control.view().index;
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let durable_positions = self.durability.durable_positions();
         let purged = partition.and_then(|partition| self.store.purged(partition));
         ResponseFrame { view, steady_ms, durable_positions, floor, purged, stamp: self.cluster.stamp(), response }
@@ -106,11 +107,11 @@ impl Node {
         if partition.is_none() && !spans_partitions(&question.request) {
             return Response::Refused(Why::NotYet);
         }
-        let until_ms = now_ms() + question.left_ms.min(time::millis(OPERATION_BUDGET));
+        let until = SteadyTime::now() + Duration::from_millis(question.left_ms).min(OPERATION_BUDGET);
         let may_answer = self.cluster.is_serving()
             || (is_for_handoff(&question.request) && question.view <= self.control.view().index);
         // A request from a newer view waits until this node has that view.
-        if !may_answer || !self.control.reach(question.view, until_ms).await {
+        if !may_answer || !self.control.reach(question.view, until).await {
             if let Request::Merges(merges) = question.request {
                 return Response::Merged(vec![Merged::Refused; merges.len()]);
             }
@@ -135,7 +136,7 @@ impl Node {
                 Response::Contexts(keys.iter().map(|(key, epoch)| self.replica.context(&view, key, *epoch)).collect())
             }
             Request::Object { key } => self.replica.object(&key).map_or_else(Response::Refused, Response::Object),
-            Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until_ms),
+            Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until),
             Request::PageOfObjects { partition, after } => {
                 Box::pin(self.handoff.page(&view, from, partition, after, true)).await
             }

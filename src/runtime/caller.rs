@@ -6,7 +6,8 @@ use std::sync::Arc;
 use crate::admission::share::Share;
 use crate::control::revoked;
 use crate::error::NodeError;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{By, Via};
 use ringfort_proto::access::credential::Credential;
 use ringfort_proto::access::fleet::{Device, Target};
@@ -72,7 +73,7 @@ impl Caller {
 
     /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
     pub fn as_maker(&self, state: &State) -> Result<Maker, NodeError> {
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let valid = self.credential().is_none_or(|credential| credential.is_valid(state, now_ms));
         Maker::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(revoked)
     }
@@ -165,7 +166,7 @@ impl Caller {
 
     /// This caller as recorded in the audit, with the current time.
     pub fn by(&self) -> By {
-        By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: time::wall_ms() }
+        By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: WallTime::now().as_millis() }
     }
 }
 

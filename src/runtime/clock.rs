@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringfort_base::tick;
+use ringfort_base::time::{self, BootTime, WallTime};
 
 use crate::cluster::Cluster;
 use crate::cluster::questions::ASK_WITHIN;
 use crate::error::NodeError;
 use crate::stopping::Stopping;
 use crate::{procfs, worker};
-use ringfort_base::{checksum, time};
+use ringfort_base::checksum;
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_store as store;
@@ -122,5 +123,5 @@ impl WallClock {
 }
 
 fn read(boot: u64) -> Reading {
-    Reading { boot, steady_ms: time::since_boot_ms(), wall_ms: time::wall_ms() }
+    Reading { boot, steady_ms: BootTime::now().as_millis(), wall_ms: WallTime::now().as_millis() }
 }

@@ -18,7 +18,8 @@ use crate::stopping::Stopping;
 use crate::worker;
 use ringfort_base::id::{ClusterId, NodeId, PartitionId};
 use ringfort_base::limits::{HEARD_LATELY, REPLICAS_MAX};
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_proto::cluster::durability::DurablePositions;
 use ringfort_proto::cluster::member::view::Status;
@@ -186,8 +187,16 @@ impl Cluster {
     ) -> Vec<u8> {
         let epoch = view.assignment(partition).epoch;
         let stamp = self.stamp();
-        RequestFrame { epoch, view: view.needed, steady_ms: time::steady_ms().0, left_ms, floor, stamp, request }
-            .encode()
+        RequestFrame {
+            epoch,
+            view: view.needed,
+            steady_ms: SteadyTime::now().as_millis(),
+            left_ms,
+            floor,
+            stamp,
+            request,
+        }
+        .encode()
     }
 
     pub fn ask(
@@ -226,7 +235,7 @@ impl Cluster {
     /// The frame of a request that concerns no single partition.
     pub fn frame(&self, request: Request, within: Duration) -> RequestFrame {
         let view = self.control.view().needed;
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(within);
         RequestFrame { epoch: 0, view, steady_ms, left_ms, floor: 0, stamp: self.stamp(), request }
     }

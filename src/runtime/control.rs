@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use crate::caller::Caller;
 use crate::cluster::status::PeerStatuses;
-use crate::cluster::view::{View, now_ms};
+use crate::cluster::view::View;
 use crate::control::catch_ups::CatchUps;
 use crate::error::NodeError;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::access::audit::record::AuditRecord;
@@ -128,12 +128,12 @@ impl Control {
     }
 
     /// Waits until this node's view reaches `index`. Returns false at the deadline.
-    pub async fn reach(&self, index: u64, until_ms: u64) -> bool {
+    pub async fn reach(&self, index: u64, until: SteadyTime) -> bool {
         if self.view().index >= index {
             return true;
         }
         let mut moved = self.moved();
-        let left = Duration::from_millis(until_ms.saturating_sub(now_ms()));
+        let left = until.remaining();
         tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
     }
 
@@ -247,7 +247,7 @@ impl Control {
     /// [`Self::recheck`] for a credential alone.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
-        if credential.is_valid(&self.state(), time::wall_ms()) { Ok(()) } else { Err(revoked()) }
+        if credential.is_valid(&self.state(), WallTime::now().as_millis()) { Ok(()) } else { Err(revoked()) }
     }
 
     /// Fails if this node is no longer a member. It would never learn that a token or user was removed, so it must

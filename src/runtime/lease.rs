@@ -1,27 +1,29 @@
 //! The lease that lets this node run one attempt of a task, as seen by a thread that writes data. The store checks no
 //! fencing tokens, so the thread checks the lease before each write.
 
+use std::time::Duration;
+
 use futures_util::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::error::NodeError;
-use ringfort_base::time;
+use ringfort_base::time::BootTime;
 
 /// The task runner's side of the lease. Dropping it ends the attempt.
-pub struct LeaseRenewer(watch::Sender<u64>);
+pub struct LeaseRenewer(watch::Sender<BootTime>);
 
 /// The writer's side of the lease. It holds the expiry time, by a clock that keeps running while the machine sleeps.
 #[derive(Clone)]
-pub struct LeaseWatch(watch::Receiver<u64>);
+pub struct LeaseWatch(watch::Receiver<BootTime>);
 
 impl LeaseRenewer {
     pub fn new(good_for_ms: u64) -> Self {
-        Self(watch::Sender::new(time::since_boot_ms() + good_for_ms))
+        Self(watch::Sender::new(BootTime::now() + Duration::from_millis(good_for_ms)))
     }
 
     pub fn renew(&self, good_for_ms: u64) {
-        self.0.send_replace(time::since_boot_ms() + good_for_ms);
+        self.0.send_replace(BootTime::now() + Duration::from_millis(good_for_ms));
     }
 
     pub fn watch(&self) -> LeaseWatch {
@@ -34,7 +36,7 @@ impl LeaseWatch {
     /// Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is dropped.
     pub async fn check(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
-            if time::since_boot_ms() < *self.0.borrow_and_update() {
+            if BootTime::now() < *self.0.borrow_and_update() {
                 return Ok(());
             }
             let _renewed_or_over = self.0.changed().await;

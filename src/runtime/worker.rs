@@ -15,7 +15,8 @@ use tokio::task::JoinHandle;
 use crate::error::NodeError;
 use ringfort_base::exit::Exit;
 use ringfort_base::tasks::{Caught, Kind, Metered};
-use ringfort_base::{exit, tasks, time};
+use ringfort_base::time::Uptime;
+use ringfort_base::{exit, tasks};
 use ringfort_observe::restarts::{Restarts, Verdict};
 
 tokio::task_local! {
@@ -83,7 +84,7 @@ where
         while let Err(panic) = Caught::new(begin()).await {
             let why = tasks::panic_message(panic.as_ref());
             noted.failed(&why);
-            match restarts.failed(time::steady_ms().1) {
+            match restarts.failed(Uptime::now().as_millis()) {
                 Verdict::Again(pause) => {
                     tracing::error!(task = name, why, "a task failed and is begun again");
                     tokio::time::sleep(pause).await;

@@ -11,7 +11,7 @@ use std::{fs, io};
 use crate::data_dir;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_BYTES_PER_NODE_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 
 /// Reports per node that each machine keeps: enough for a bad week.
@@ -166,7 +166,7 @@ impl Crashes {
             let id = name.to_str().and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'));
             names.extend(id.and_then(CrashId::parse));
         }
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         names.sort_by_cached_key(|id| id.rank(now_ms));
         Ok(names)
     }

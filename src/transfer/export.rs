@@ -14,7 +14,7 @@ use crate::export::table::CsvStyle;
 use crate::import::exported;
 use crate::import::exported::{Origin, Spacing};
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_kv::list::Range;
 use ringfort_kv::list::joined::Joined;
@@ -26,7 +26,6 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Object, Sibling, Stamp};
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_runtime::admission::{Permit, Permits};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
@@ -125,7 +124,7 @@ impl Exports {
                     match walk.ready() {
                         Ready::Entry(entry) => {
                             let key = Key::new(entry.key().to_vec())?;
-                            let now_ms = time::wall_ms();
+                            let now_ms = WallTime::now().as_millis();
                             if let Some(body) = only_value(&key, &entry.object, now_ms)? {
                                 columns.add_fields(&key, body)?;
                             }
@@ -140,7 +139,7 @@ impl Exports {
             let next_step;
             (next_step, walk, columns) = scanned.await?;
             match next_step {
-                NextStep::Fetch => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                NextStep::Fetch => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
                 NextStep::Yield => {}
                 NextStep::Done => return Ok(columns.in_order(&bucket.columns)),
             }
@@ -242,7 +241,7 @@ impl Job {
     async fn fill(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
-            match self.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await {
+            match self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await {
                 Err(error) if self.retries_pages => retries.after(error).await?,
                 filled => return filled,
             }
@@ -261,7 +260,7 @@ impl Job {
             match self.walk.ready() {
                 Ready::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
-                    let now_ms = self.at_ms.unwrap_or_else(time::wall_ms);
+                    let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
                     self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
                     self.line(&key, &entry.object, now_ms, chunk)?;
                 }

@@ -18,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::import::rows::{Entry, Format, Row, Rows, Shape};
 use crate::import::storing::{Progress, Storing};
-use ringfort_base::{compressed, rng, time};
+use ringfort_base::time::WallTime;
+use ringfort_base::{compressed, rng};
 use ringfort_kv::Keys;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::access::audit::record::AuditAction;
@@ -349,7 +350,7 @@ fn unreadable(error: &io::Error) -> NodeError {
 
 fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
-    Rows::open(compressed::gunzipped(file)?, shape, time::wall_ms())
+    Rows::open(compressed::gunzipped(file)?, shape, WallTime::now().as_millis())
 }
 
 /// The result of the first pass.

@@ -17,10 +17,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
 
+use ringfort_base::file;
 use ringfort_base::file::{FileError, Privacy};
 use ringfort_base::limits::{PEM_BYTES_MAX, SERVER_CERTIFICATE_VALID};
 use ringfort_base::listen::Listen;
-use ringfort_base::{file, time};
+use ringfort_base::time::{self, WallTime};
 use ringfort_net::interfaces;
 use ringfort_proto::access::certificate;
 use ringfort_proto::access::certificate::Facts;
@@ -99,7 +100,7 @@ impl Certificates {
     fn own(&self, wanted: &CertificateOptions) -> Result<ServerCertificate, CertificateError> {
         let dir = self.disk.dir().join("identity");
         let names = self.names(wanted);
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         if let Some(shown) = self.issued(&server::read(&dir)?.unwrap_or_default(), now_ms) {
             let same_names = shown.certified.end_entity_cert().is_ok_and(|der| server::is_for(der, &names));
             let left_ms = shown.view.not_after_ms.saturating_sub(now_ms);
@@ -141,7 +142,7 @@ impl Certificates {
     #[must_use]
     pub fn last_issued(&self) -> Option<ServerCertificate> {
         let pem = server::read(&self.disk.dir().join("identity")).ok()??;
-        self.issued(&pem, time::wall_ms())
+        self.issued(&pem, WallTime::now().as_millis())
     }
 
     fn issued(&self, pem: &[u8], now_ms: u64) -> Option<ServerCertificate> {
@@ -176,7 +177,7 @@ fn canonical(name: &str) -> String {
 /// The customer's certificate, if it is valid now.
 pub fn customers(files: &Files) -> Result<ServerCertificate, CertificateError> {
     let shown = customers_of_any_date(files)?;
-    let now_ms = time::wall_ms();
+    let now_ms = WallTime::now().as_millis();
     let unfit = |reason| Err(CertificateError::Unfit { path: files.certificate.clone(), reason });
     if now_ms > shown.view.not_after_ms {
         return unfit(format!("is out of date since {}; get a new one", time::rfc3339(shown.view.not_after_ms)));

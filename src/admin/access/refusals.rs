@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use ringfort_base::time::SteadyTime;
 use ringfort_observe::refusals::{Group, Table, TokenState};
 use serde_json::json;
 
-use ringfort_base::time;
 use ringfort_features::fleets::Fleets;
 use ringfort_observe::alarm::judge::{ManyRefused, RefusedTokens, TokenRefusal};
 use ringfort_observe::alarm::rejections::{ManyRejected, Rejection, Rejections};
@@ -69,17 +69,17 @@ impl Refusals {
     /// Counts a refused token.
     pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
-        tokens.note(why, from, time::steady_ms().0);
+        tokens.note(why, from, SteadyTime::now().as_millis());
     }
 
     /// The rejections of the last minute, if they are a large share of the requests.
     pub fn many_rejected(&self, requests_total: u64) -> Option<ManyRejected> {
-        self.rejections.lock().many(requests_total, time::steady_ms().0)
+        self.rejections.lock().many(requests_total, SteadyTime::now().as_millis())
     }
 
     /// The refused tokens of the last minute, if there are many.
     pub fn many_refused_tokens(&self) -> Option<ManyRefused> {
-        self.tokens.lock().many(time::steady_ms().0)
+        self.tokens.lock().many(SteadyTime::now().as_millis())
     }
 
     /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed TLS handshake, is
@@ -92,7 +92,7 @@ impl Refusals {
                 Last { from: rejection.from, route: None, reason: Some(rejection.text.to_owned().into()) },
             );
         }
-        self.rejections.lock().note(rejection, self.telemetry.data_requests_total(), time::steady_ms().0);
+        self.rejections.lock().note(rejection, self.telemetry.data_requests_total(), SteadyTime::now().as_millis());
     }
 }
 

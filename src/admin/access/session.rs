@@ -7,7 +7,8 @@ use std::net::IpAddr;
 use crate::access::{Access, BadToken};
 use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::time::WallTime;
+use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::control;
@@ -27,7 +28,7 @@ pub struct Session {
     pub secret: Redacted<String>,
     pub user: String,
     /// Wall clock time.
-    pub expires_ms: u64,
+    pub expires: WallTime,
 }
 
 /// No variant reveals whether an account exists.
@@ -142,7 +143,7 @@ impl Access {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();
         let session = state.sessions.get(&key).ok_or(BadToken::Unknown)?;
-        if time::wall_ms() >= session.expires_ms {
+        if WallTime::now().as_millis() >= session.expires_ms {
             return Err(BadToken::Expired);
         }
         let user = state.users.get(&session.user).ok_or(BadToken::Unknown)?;
@@ -163,7 +164,7 @@ impl Access {
         // Streams are not filtered by a token's limits.
         !caller.is_limited()
             && self.control.check_membership().is_ok()
-            && credential.scopes(&state, time::wall_ms()).is_some_and(|scopes| need.met_by(scopes))
+            && credential.scopes(&state, WallTime::now().as_millis()).is_some_and(|scopes| need.met_by(scopes))
     }
 
     /// Returns the user's hash if the password matches. A wrong password or an unknown name counts as a failure.
@@ -221,11 +222,11 @@ impl Access {
 /// Returns the session for the browser, the hash of its secret, and the record to store.
 fn new_session(user: &str) -> Result<(Session, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
-    let made_ms = time::wall_ms();
-    let expires_ms = made_ms.saturating_add(time::millis(SESSION_TTL));
+    let made = WallTime::now();
+    let expires = made + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
-    let kept = control::Session { user: user.to_owned(), made_ms, expires_ms };
-    Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires_ms }, key, kept))
+    let kept = control::Session { user: user.to_owned(), made_ms: made.as_millis(), expires_ms: expires.as_millis() };
+    Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires }, key, kept))
 }
 
 /// The caller that the audit log records for a sign-in.

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{schema, time};
+use ringfort_base::schema;
+use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::password;
 use ringfort_proto::access::scope::Scope;
@@ -63,7 +64,7 @@ impl Access {
         let command = if self.control.state().users.contains_key(name) {
             Command::SetScopes { name: name.to_owned(), scopes }
         } else {
-            let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: time::wall_ms() };
+            let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: WallTime::now().as_millis() };
             Command::PutUser { name: name.to_owned(), user }
         };
         let applied = self.control.order(caller, command).await?;
@@ -89,7 +90,7 @@ impl Access {
     #[must_use]
     pub fn users(&self) -> Vec<UserView> {
         let state = self.control.state();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let mut sessions = BTreeMap::<&str, usize>::new();
         for session in state.sessions.values().filter(|session| session.expires_ms > now_ms) {
             *sessions.entry(&session.user).or_default() += 1;
@@ -117,7 +118,7 @@ impl Access {
         scopes: Vec<Scope>,
     ) -> Result<User, NodeError> {
         let password_hash = self.hash_new(name, password).await?;
-        Ok(User { password_hash, scopes, made_ms: time::wall_ms() })
+        Ok(User { password_hash, scopes, made_ms: WallTime::now().as_millis() })
     }
 
     /// Checks that the password is strong enough, and hashes it.

@@ -14,7 +14,8 @@ use tokio::process;
 use crate::update::{Updates, about, io_error};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::{release, time};
+use ringfort_base::release;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::MemberState;
@@ -93,7 +94,7 @@ impl Updates {
     /// Does this machine's part of updates until the node stops.
     pub async fn run(self: Arc<Self>) {
         let data = self.disk.dir().to_owned();
-        let began_ms = time::wall_ms();
+        let began_ms = WallTime::now().as_millis();
         let mut moved = self.control.moved();
         let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
@@ -188,7 +189,7 @@ impl Updates {
                 let memory = procfs::memory(std::process::id(), None).resident.unwrap_or_default();
                 let trial = Trial { release: rollout.release.clone(), starts: 0, memory };
                 self.decide(|slots| {
-                    (slots.trial, slots.refused, slots.stopped_ms) = (Some(trial), None, time::wall_ms())
+                    (slots.trial, slots.refused, slots.stopped_ms) = (Some(trial), None, WallTime::now().as_millis())
                 })
                 .await?;
                 tracing::info!(release = rollout.release, "this machine restarts with another release");
@@ -230,9 +231,12 @@ impl Updates {
 
     /// Finishes the update when the rollback window expires. The first member does this.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
-        let is_over =
-            age(rollout.begun_ms, self.clock.time_to_remove(), time::wall_ms(), self.cluster.started.elapsed())
-                > ROLLBACK_OPEN;
+        let is_over = age(
+            rollout.begun_ms,
+            self.clock.time_to_remove(),
+            WallTime::now().as_millis(),
+            self.cluster.started.elapsed(),
+        ) > ROLLBACK_OPEN;
         let state = self.control.state();
         let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         let is_first = there.next().is_some_and(|(node, _)| *node == self.cluster.who.node);

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::log::{Entry, Log};
 use crate::servers::Servers;
 use crate::version::Version;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_proto::app::Switch;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcomes;
@@ -48,7 +48,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn without_node() -> Self {
         Self {
-            time_ms: Box::new(time::wall_ms),
+            time_ms: Box::new(|| WallTime::now().as_millis()),
             has_closed_buckets: Box::new(|| false),
             servers: None,
             api: RwLock::default(),

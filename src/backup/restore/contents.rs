@@ -11,7 +11,7 @@ use crate::format::{Access, BucketHead, FORMAT, Head, Line, Part, Position, Read
 use crate::progress::{Job, Step};
 use crate::{app, encryption, refused};
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage::SavedFleet;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::register::floor_after_restore;
@@ -139,7 +139,7 @@ impl Contents {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
                     if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS) {
-                        exported::read(text, time::wall_ms())
+                        exported::read(text, WallTime::now().as_millis())
                             .map_err(|(_, reason)| refused(format!("line {number}: {reason}")))?;
                     }
                     contents.extend_last_bucket(reader.position());

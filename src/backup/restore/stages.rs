@@ -14,7 +14,8 @@ use crate::format::{Line, Part, Position, Reader};
 use crate::plan::ROW_WEIGHT;
 use crate::progress::Job;
 use crate::{Backups, refused};
-use ringfort_base::{sort, time};
+use ringfort_base::sort;
+use ringfort_base::time::WallTime;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Action;
@@ -169,7 +170,7 @@ impl<'f> Cursor<'f> {
 }
 
 fn store_value(storing: &mut Storing, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {
-    let mut entry = match exported::read(text, time::wall_ms()) {
+    let mut entry = match exported::read(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
         Err((column, reason)) => return storing.rejected(RowError { line, column, reason }, &String::new),
     };

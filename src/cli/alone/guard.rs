@@ -24,7 +24,8 @@ use tokio::time::timeout;
 use super::tail::Tail;
 use crate::alone::descendants;
 use ringfort_base::limits::TASK_POLL;
-use ringfort_base::{program, time};
+use ringfort_base::program;
+use ringfort_base::time::BootTime;
 
 pub(super) mod process;
 
@@ -82,7 +83,7 @@ pub(super) struct Guard {
     /// Leads the command's process group. Not waited for before that is killed, so its id cannot go to another process.
     process: Child,
     channel: Channel,
-    until_ms: u64,
+    until: BootTime,
     /// False if `alone` inherited children, as after `logger & exec ringfort alone`. It must not kill those.
     is_only_child: bool,
 }
@@ -100,23 +101,23 @@ impl Guard {
         let process = Command::from(guard).arg("(guard)").process_group(0).stdin(OwnedFd::from(theirs)).spawn()?;
         let mut channel = Channel::new(ours)?;
         channel.receive::<Event>().await.ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok((Self { process, channel, until_ms: 0, is_only_child }, tail))
+        Ok((Self { process, channel, until: BootTime::ZERO, is_only_child }, tail))
     }
 
     /// When the guard kills its descendants.
-    pub(super) fn until_ms(&self) -> u64 {
-        self.until_ms
+    pub(super) fn until(&self) -> BootTime {
+        self.until
     }
 
-    pub(super) async fn start(&mut self, command: Vec<OsString>, fence: u64, until_ms: u64) -> io::Result<()> {
-        self.until_ms = until_ms;
-        self.channel.send(&Order::Start { command, fence, until_ms }).await
+    pub(super) async fn start(&mut self, command: Vec<OsString>, fence: u64, until: BootTime) -> io::Result<()> {
+        self.until = until;
+        self.channel.send(&Order::Start { command, fence, until_ms: until.as_millis() }).await
     }
 
-    pub(super) async fn extend(&mut self, until_ms: u64) -> io::Result<()> {
-        if until_ms > self.until_ms {
-            self.order(Order::Extend { until_ms }).await?;
-            self.until_ms = until_ms;
+    pub(super) async fn extend(&mut self, until: BootTime) -> io::Result<()> {
+        if until > self.until {
+            self.order(Order::Extend { until_ms: until.as_millis() }).await?;
+            self.until = until;
         }
         Ok(())
     }
@@ -145,9 +146,7 @@ impl Guard {
 
     /// After the end of the command, waits until its descendants have ended too or the lease is over.
     pub(super) async fn await_descendants(&mut self) {
-        while time::since_boot_ms() < self.until_ms
-            && timeout(TASK_POLL / 2, self.channel.receive::<Event>()).await.is_err()
-        {}
+        while BootTime::now() < self.until && timeout(TASK_POLL / 2, self.channel.receive::<Event>()).await.is_err() {}
     }
 
     /// Makes the guard kill its descendants now, even if somebody has stopped it.

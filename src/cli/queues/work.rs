@@ -26,7 +26,8 @@ use crate::output::{self, Done, Failure};
 use ringfort_api::queues::{JobDone, JobExtension, JobFailure, JobRelease};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
-use ringfort_base::{time, units};
+use ringfort_base::time::BootTime;
+use ringfort_base::units;
 use ringfort_features::queues::view::JobView;
 use ringfort_net::client::full;
 
@@ -111,7 +112,7 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
     let mut failures = 0;
     while stop_signals.wait_for(1).now_or_never().is_none() {
         // The boot clock keeps running while the machine is suspended, as do the job's lease and TTL.
-        let sent_ms = time::since_boot_ms();
+        let sent = BootTime::now();
         let taken = tokio::select! {
             biased;
             taken = worker.take() => taken,
@@ -120,7 +121,7 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
 
         failures = if taken.is_ok() { 0 } else { failures + 1 };
         match taken {
-            Ok(Some(job)) => Box::pin(worker.work(&job, sent_ms, &mut stop_signals)).await?,
+            Ok(Some(job)) => Box::pin(worker.work(&job, sent, &mut stop_signals)).await?,
             result if options.until_empty && (result.is_ok() || failures > 5) => return result.map(drop),
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
@@ -334,11 +335,12 @@ impl Worker<'_> {
 
     /// Runs the command for one job, and reports the outcome. `sent_ms` is when the job was requested, by the boot
     /// clock.
-    async fn work(&self, job: &JobView, sent_ms: u64, stop_signals: &mut StopSignals) -> Done {
+    async fn work(&self, job: &JobView, sent: BootTime, stop_signals: &mut StopSignals) -> Done {
         let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
-        let is_in_time = job.start_within_ms.is_none_or(|within_ms| time::since_boot_ms() < sent_ms + within_ms);
+        let is_in_time =
+            job.start_within_ms.is_none_or(|within_ms| BootTime::now() < sent + Duration::from_millis(within_ms));
         let child = is_in_time.then(|| self.start(job)).transpose();
         let mut child =
             child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use hyper::Method;
@@ -15,7 +16,7 @@ use crate::output::{Done, Failure, read};
 use crate::table::print_table;
 use ringfort_api::sinks::SinkBalance;
 use ringfort_base::exit::Exit;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{HourView, IdsView};
 use ringfort_proto::log::entry;
 
@@ -41,7 +42,7 @@ pub(super) async fn balance(client: &Client, arguments: &BalanceArguments, as_js
     let BalanceArguments { sink, from, to, have } = arguments;
     let file = have.as_deref().map(IdFile::read).transpose()?;
     let have = file.as_ref().map(IdFile::ids).transpose()?;
-    let oldest = have.is_some().then(|| time::rfc3339(time::wall_ms().saturating_sub(KEPT_MS)));
+    let oldest = have.is_some().then(|| (WallTime::now() - Duration::from_millis(KEPT_MS)).rfc3339());
     let ends = [("from", from.as_deref().or(oldest.as_deref())), ("to", to.as_deref())];
     let ends = ends.into_iter().filter_map(|(name, time)| Some(format!("{name}={}", escape(time?.as_bytes()))));
     let answer =

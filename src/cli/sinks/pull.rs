@@ -17,7 +17,8 @@ use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_api::sinks::SinkConfirmation;
 use ringfort_base::exit::Exit;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::{self, WallTime};
 use ringfort_features::sinks::view::{BatchView, SinkView};
 use ringfort_net::client::full;
 use ringfort_proto::log::pace::{Load, Pace};
@@ -183,7 +184,7 @@ fn make_directory(directory: &Path) -> io::Result<()> {
 
 /// Readers of `*.ndjson` never see half a file. The random part keeps the names of several processes apart.
 fn write_durably(directory: &Path, sink: &str, lines: &str) -> io::Result<()> {
-    let now = time::rfc3339(time::wall_ms()).replace(['-', ':', '.'], "");
+    let now = WallTime::now().rfc3339().replace(['-', ':', '.'], "");
     let name = format!("{sink}-{now}-{:016x}", rng::nonzero_u64()?);
     let temporary = directory.join(format!(".{name}.tmp"));
     let mut file = File::create_new(&temporary)?;

@@ -8,7 +8,7 @@ use crate::handoff::pull::{Slot, Transfer, limit_rate};
 use crate::handoff::{FORGET_AGAIN, Handoff};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::HANDOFF_BUSY_PAUSE;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::handoff::RETRY_MS;
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::bucket::Kind;
@@ -16,7 +16,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::object::merge::merge;
 use ringfort_proto::message::{Request, Response, ResponseFrame, WireKey};
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
@@ -144,7 +144,7 @@ impl Transfer {
             for (key, sealed) in &objects {
                 let key = key.get()?;
                 let mut object = sealed.open(&key).ok()?;
-                object.rebase(steady_ms, now_ms());
+                object.rebase(steady_ms, SteadyTime::now().as_millis());
                 copies.merged.entry(key).and_modify(|other| *other = merge(other, &object, kind)).or_insert(object);
             }
             copies.floor = copies.floor.min(floor);

@@ -11,12 +11,12 @@ use tokio::task::JoinHandle;
 use crate::handoff::Handoff;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_BYTES_PER_SECOND, HANDOFFS_AT_ONCE};
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::handoff::{Effect, Here, PAGE_MS, Pull};
 use ringfort_proto::cluster::ring::sources::Sources;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Sealed, WireKey};
-use ringfort_runtime::cluster::view::{Lane, View, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Pending, StoreError};
@@ -160,11 +160,14 @@ impl Transfer {
             }
 
             // Only after the wait, so that the request's timeout starts here.
-            pull.handle_timeout(now_ms());
+            pull.handle_timeout(SteadyTime::now().as_millis());
             match pull.poll_effect() {
                 Some(effect) => self.perform(&mut pull, effect, &slot.until).await,
                 None => {
-                    slot.sleep(Duration::from_millis(pull.poll_timeout().saturating_sub(now_ms()).min(PAGE_MS))).await
+                    slot.sleep(
+                        SteadyTime::from_millis(pull.poll_timeout()).remaining().min(Duration::from_millis(PAGE_MS)),
+                    )
+                    .await
                 }
             }
         }
@@ -197,16 +200,16 @@ impl Transfer {
                     Some((read, Response::Objects { objects, more })) => {
                         let last = objects.last().and_then(|(key, _)| key.get());
                         let count = objects.len();
-                        pull.objects(question, count, last, more, now_ms());
+                        pull.objects(question, count, last, more, SteadyTime::now().as_millis());
                         match self.store(objects, read, until).await {
                             Some(bytes) => {
                                 self.count(bytes);
-                                (0..count).for_each(|_| pull.stored(question, now_ms()));
+                                (0..count).for_each(|_| pull.stored(question, SteadyTime::now().as_millis()));
                             }
-                            None => pull.refused(question, now_ms()),
+                            None => pull.refused(question, SteadyTime::now().as_millis()),
                         }
                     }
-                    _ => pull.refused(question, now_ms()),
+                    _ => pull.refused(question, SteadyTime::now().as_millis()),
                 }
             }
             Effect::AskDigests { from, question, after } => {
@@ -214,19 +217,19 @@ impl Transfer {
                     Some(ResponseFrame { response: Response::Digests { digests, more }, .. }) => {
                         let last = digests.last().and_then(|(key, _)| key.get());
                         match self.differing(digests).await {
-                            Ok(keys) => pull.digests(question, keys, last, more, now_ms()),
-                            Err(_) => pull.refused(question, now_ms()),
+                            Ok(keys) => pull.digests(question, keys, last, more, SteadyTime::now().as_millis()),
+                            Err(_) => pull.refused(question, SteadyTime::now().as_millis()),
                         }
                     }
-                    _ => pull.refused(question, now_ms()),
+                    _ => pull.refused(question, SteadyTime::now().as_millis()),
                 }
             }
             Effect::AskThese { from, question, keys } => match self.fetch(from, &keys, until).await {
                 Some(bytes) => {
                     self.count(bytes);
-                    pull.objects(question, 0, None, false, now_ms());
+                    pull.objects(question, 0, None, false, SteadyTime::now().as_millis());
                 }
-                None => pull.refused(question, now_ms()),
+                None => pull.refused(question, SteadyTime::now().as_millis()),
             },
             Effect::Merged { .. } => {}
         }
@@ -316,7 +319,7 @@ impl Transfer {
                 && !super::may_give_up(&view, self.handoff.cluster.who.node, &key)
             {
                 let mut object = object.open(&key).ok()?;
-                object.rebase(read.steady_ms, now_ms());
+                object.rebase(read.steady_ms, SteadyTime::now().as_millis());
                 match self.handoff.store.merge(&key, &object, bucket.kind, read.floor) {
                     Err(StoreError::Busy) => break,
                     merged => pendings.extend(merged.ok()?),

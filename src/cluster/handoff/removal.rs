@@ -9,11 +9,11 @@ use crate::cleanup::Job;
 use crate::handoff::Handoff;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, HANDOFF_PAGE_OBJECTS};
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::bucket;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::{Decision, StoreError};
@@ -151,7 +151,7 @@ impl Handoff {
                     finished = Some(buckets.removed_count());
                 }
                 Err(error) => {
-                    self.cleanup_failures.record(Job::RemovedBuckets, now_ms());
+                    self.cleanup_failures.record(Job::RemovedBuckets, SteadyTime::now());
                     tracing::warn!(%error, "the pass that looks for data of removed buckets failed");
                     tokio::time::sleep(RETRY_AFTER).await;
                 }

@@ -12,13 +12,14 @@ use crate::repair::answer::{Page, Search, in_all_buckets};
 use crate::repair::{Repair, count, note};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Mode, Pair};
 use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope, Tree};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, now_ms};
+use ringfort_runtime::cluster::view::{Lane, NotAnswered, View};
 use ringfort_store::partition::skip_damaged;
 
 /// Attempts per request, so that one lost message does not restart a comparison.
@@ -45,16 +46,16 @@ impl Comparing {
     }
 
     pub(super) async fn run(self, mode: Mode) {
-        let mut core = Compare::begin(mode, now_ms());
+        let mut core = Compare::begin(mode, SteadyTime::now().as_millis());
         while !core.has_ended() && !self.repair.stopping.has_begun() {
             if let Some(effect) = core.poll_effect() {
                 // Take a turn per step, so that a waiting comparison blocks no other. The semaphore is never closed.
                 let _turn = self.turns.acquire().await;
                 self.perform(&mut core, effect).await;
             } else {
-                let rest = core.poll_timeout().saturating_sub(now_ms());
-                tokio::time::sleep(Duration::from_millis(rest)).await;
-                core.handle_timeout(now_ms());
+                let rest = SteadyTime::from_millis(core.poll_timeout()).remaining();
+                tokio::time::sleep(rest).await;
+                core.handle_timeout(SteadyTime::now().as_millis());
             }
         }
         note(&self.repair, self.other, self.partition, core.outcome(), core.pages());
@@ -63,23 +64,23 @@ impl Comparing {
     async fn perform(&self, core: &mut Compare<IndexKey>, effect: Effect<IndexKey>) {
         match effect {
             Effect::AskLeaves { question } => match self.differing_leaves().await {
-                Some(leaves) => core.leaves(question, leaves, now_ms()),
+                Some(leaves) => core.leaves(question, leaves, SteadyTime::now().as_millis()),
                 None => core.refused(question),
             },
             Effect::AskDigests { question, scope, after } => match self.digests(scope, after).await {
-                Some((mine, theirs, last)) => core.digests(question, mine, theirs, last, now_ms()),
+                Some((mine, theirs, last)) => core.digests(question, mine, theirs, last, SteadyTime::now().as_millis()),
                 None => core.refused(question),
             },
             Effect::LookAgain { question, keys } => match self.look_again(&keys).await {
-                Some(now) => core.looked_again(question, &now, now_ms()),
+                Some(now) => core.looked_again(question, &now, SteadyTime::now().as_millis()),
                 None => core.refused(question),
             },
             Effect::Bring { question, keys } => match self.bring(&keys).await {
-                Some(changed) => core.brought(question, changed, now_ms()),
+                Some(changed) => core.brought(question, changed, SteadyTime::now().as_millis()),
                 None => core.refused(question),
             },
             Effect::Send { question, keys } => match self.send(&keys).await {
-                Some(sent) => core.sent(question, sent, now_ms()),
+                Some(sent) => core.sent(question, sent, SteadyTime::now().as_millis()),
                 None => core.refused(question),
             },
         }
@@ -126,7 +127,7 @@ impl Comparing {
         let leaves = scope.leaves;
         let scope = if self.has_bucket_trees() { scope } else { in_all_buckets(&self.view, leaves) };
         let scope = self.repair.shared_scope(&self.view, self.other, partition, scope)?;
-        self.repair.ledger.lock().searching(self.other, partition, now_ms());
+        self.repair.ledger.lock().searching(self.other, partition, SteadyTime::now().as_millis());
 
         let search = Search { partition, scope: scope.clone(), after: after.clone(), until: None };
         let repair = Arc::clone(&self.repair);

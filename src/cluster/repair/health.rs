@@ -6,11 +6,11 @@ use serde_json::json;
 
 use crate::repair::Repair;
 use ringfort_base::id::PartitionId;
+use ringfort_base::time::SteadyTime;
 use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::exchange::asks;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
@@ -74,7 +74,7 @@ impl Subsystem for Repair {
 impl Repair {
     /// Only the owner that starts the comparisons knows that a busy partition differs.
     fn lasting_difference(&self, me: Subject) -> Option<Finding> {
-        let mut lasting = self.ledger.lock().differing_for(DIFFERS_ALARM_MS, now_ms());
+        let mut lasting = self.ledger.lock().differing_for(DIFFERS_ALARM_MS, SteadyTime::now().as_millis());
         lasting
             .retain(|(partition, other)| asks(self.cluster.who.node, *other, *partition) && self.cluster.is_up(*other));
 

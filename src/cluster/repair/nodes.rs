@@ -11,6 +11,7 @@ use crate::repair::Repair;
 use crate::repair::view::PartitionConvergence;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::release;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::agree;
 use ringfort_observe::agree::{Judged, NodeClaim, Part, Verdict};
 use ringfort_proto::cluster::exchange::heals::Backlog;
@@ -19,7 +20,7 @@ use ringfort_proto::cluster::member::message::Digests;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 
 /// A node's reported digests, and how they compare with the others'. A silent node shows its last report, and the
 /// values are null if it never sent one.
@@ -124,7 +125,7 @@ impl Repair {
     /// Estimated seconds until this node's differences are repaired. `None` if there are none, or if a differing owner
     /// is down.
     pub(super) fn heals_s(&self) -> Option<u64> {
-        let now = now_ms();
+        let now = SteadyTime::now();
         let differing: Vec<(PartitionId, NodeId, u64)> = self
             .ledger
             .lock()
@@ -145,8 +146,8 @@ impl Repair {
             bytes: partitions.iter().map(bytes_of).sum(),
             since_ms,
         };
-        let next_round_ms = self.next_round_ms.load(Ordering::Relaxed).saturating_sub(now);
-        Some(backlog.heals_in_ms(now, next_round_ms).div_ceil(1000))
+        let next_round = SteadyTime::from_millis(self.next_round_ms.load(Ordering::Relaxed)).since(now);
+        Some(backlog.heals_in_ms(now.as_millis(), time::millis(next_round)).div_ceil(1000))
     }
 
     /// Compares the reports of all nodes. `mine` is this node's.
@@ -162,7 +163,7 @@ impl Repair {
     fn row(&self, id: NodeId, name: &str, heard: Option<&NodeDigests>, judged: Judged) -> NodeConvergence {
         let digests = heard.map(|heard| heard.digests);
         let Judged { verdict, differs_in, behind } = judged;
-        let uncompared_ms = self.uncompared_since_ms.lock().get(&id).map(|since_ms| now_ms().saturating_sub(*since_ms));
+        let uncompared_ms = self.uncompared_since.lock().get(&id).map(|since| time::millis(since.elapsed()));
 
         NodeConvergence {
             id,
@@ -204,7 +205,7 @@ impl Repair {
         let news = seen.news.as_ref()?;
         Some(NodeDigests {
             is_there: self.cluster.live().contains(&id),
-            said_s: seen.said_ms.map(|said_ms| now_ms().saturating_sub(said_ms) / 1000),
+            said_s: seen.said_ms.map(|said_ms| SteadyTime::from_millis(said_ms).elapsed().as_secs()),
             release: news.release.clone(),
             applied: news.applied,
             layout_version: news.layout,

@@ -13,7 +13,8 @@ use tokio::sync::watch;
 
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
-use ringfort_base::{tick, time};
+use ringfort_base::tick;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::rows::Partitions;
@@ -177,7 +178,7 @@ impl Scrubber {
 
     async fn begin_pass_if_due(&self) {
         let pass = self.store.summaries().pass();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
 
         // An unreadable partition must not stop the checks of the others.
         let has_ended = || pass.unchecked.iter().all(|partition| self.failed.lock().contains_key(&partition));
@@ -367,7 +368,8 @@ impl Scrubber {
         }
 
         let mismatch = self.store.summaries().pass().mismatch;
-        let (partition, _) = mismatch.filter(|(_, at_ms)| at_ms.abs_diff(time::wall_ms()) < PASS_EVERY_MS)?;
+        let (partition, _) =
+            mismatch.filter(|(_, at_ms)| at_ms.abs_diff(WallTime::now().as_millis()) < PASS_EVERY_MS)?;
         let cause = format!(
             "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
         );

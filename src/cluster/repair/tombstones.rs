@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringfort_base::tick;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 
 use crate::cleanup::Job;
 use crate::repair::{Repair, count};
 use ringfort_base::id::{NodeId, PartitionId};
-use ringfort_base::time;
 use ringfort_kv::mint::memory;
 use ringfort_proto::cluster::purge;
 use ringfort_proto::cluster::purge::sweep::{self, DueRow, Sweep};
@@ -22,7 +22,7 @@ use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
-use ringfort_runtime::cluster::view::{Lane, View, Waiting, now_ms};
+use ringfort_runtime::cluster::view::{Lane, View, Waiting};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::peer_error::respond;
 use ringfort_store::partition::skip_damaged;
@@ -34,22 +34,24 @@ const CHECK_TIME_MAX: Duration = Duration::from_millis(purge::ANSWER_MS / 2);
 const TOMBSTONES_AT_ONCE: usize = 500;
 /// A busy node pauses this long after a purge of very few tombstones, and not at all after a full batch.
 const BUSY_PAUSE_MS: usize = 2000;
-const LOAD_SPAN_MS: u64 = 3000;
+const LOAD_SPAN: Duration = Duration::from_secs(3);
 
 /// Whether the journal has lately taken more than 1,000 records a second.
 #[derive(Default)]
 struct Load {
     /// The journal's position and the time, when the current span began.
-    since: Option<(u64, u64)>,
+    since: Option<(u64, SteadyTime)>,
     is_high: bool,
 }
 
 impl Load {
-    fn note(&mut self, position: u64, now_ms: u64) {
-        let (before, began_ms) = *self.since.get_or_insert((position, now_ms));
-        if now_ms >= began_ms + LOAD_SPAN_MS {
-            *self =
-                Self { since: Some((position, now_ms)), is_high: position.saturating_sub(before) > now_ms - began_ms };
+    fn note(&mut self, position: u64, now: SteadyTime) {
+        let (before, began) = *self.since.get_or_insert((position, now));
+        if now >= began + LOAD_SPAN {
+            *self = Self {
+                since: Some((position, now)),
+                is_high: position.saturating_sub(before) > time::millis(now.since(began)),
+            };
         }
     }
 }
@@ -96,10 +98,10 @@ impl Repair {
         let failures = &self.handoff.cleanup_failures;
 
         loop {
-            load.note(self.store.journal().durable(), now_ms());
+            load.note(self.store.journal().durable(), SteadyTime::now());
             let view = self.control.view();
-            let wall_ms = time::wall_ms();
-            let steady_ms = now_ms();
+            let wall_ms = WallTime::now().as_millis();
+            let steady_ms = SteadyTime::now().as_millis();
             let is_space_short = self.store.is_short_of_space()
                 || self.cluster.live().into_iter().any(|node| self.cluster.has_alarm(node, Code::DiskFull));
 
@@ -123,13 +125,13 @@ impl Repair {
 
                 has_worked = true;
                 let Some(batch) = self.sweep_page(sweep).await else {
-                    sweep.page_failed(now_ms());
-                    failures.record(job, now_ms());
+                    sweep.page_failed(SteadyTime::now().as_millis());
+                    failures.record(job, SteadyTime::now());
                     continue;
                 };
                 failures.clear(job);
 
-                load.note(self.store.journal().durable(), now_ms());
+                load.note(self.store.journal().durable(), SteadyTime::now());
                 if batch > 0 && load.is_high {
                     tokio::time::sleep(pause_after(batch)).await;
                 }
@@ -160,7 +162,7 @@ impl Repair {
         let partition = sweep.partition;
         let view = Some(self.control.view()).filter(|view| self.leads_purges(view, partition))?;
 
-        let from = sweep.begin_page(now_ms());
+        let from = sweep.begin_page(SteadyTime::now().as_millis());
         let this = Arc::clone(self);
         let page = self.budget.run(Priority::Urgent, "looking for tombstones", move || this.read_due(&from)).await;
         let DuePage { mut rows, next, tombstones, highest } =
@@ -173,7 +175,7 @@ impl Repair {
             rows.retain(|row| !purged.contains(&row.key));
         }
 
-        sweep.page_done(visited, &rows, next, time::wall_ms(), now_ms());
+        sweep.page_done(visited, &rows, next, WallTime::now().as_millis(), SteadyTime::now().as_millis());
         Some(batch)
     }
 
@@ -195,7 +197,7 @@ impl Repair {
         highest: Option<Stamp>,
     ) -> Option<BTreeSet<IndexKey>> {
         let floor = self.store.floor(partition).saturating_add(1);
-        let mut core = Purge::begin(self.other_members(view), floor, tombstones, now_ms());
+        let mut core = Purge::begin(self.other_members(view), floor, tombstones, SteadyTime::now().as_millis());
         let mut waits: FuturesUnordered<Waiting<PurgeAnswer>> = FuturesUnordered::new();
         let mut purged = None;
         let named =
@@ -208,7 +210,7 @@ impl Repair {
                     waits.push(self.ask_about(view, partition, to, request));
                 }
                 Some(Effect::Raise { floor }) => match self.agree(partition, floor, highest).await {
-                    true => core.raised(now_ms()),
+                    true => core.raised(SteadyTime::now().as_millis()),
                     false => core.refused(),
                 },
                 Some(Effect::Remove { tombstones }) => match self.remove_tombstones(&tombstones).await {
@@ -222,15 +224,15 @@ impl Repair {
                     waits.push(self.ask_about(view, partition, to, request));
                 }
                 None => {
-                    let rest = Duration::from_millis(core.poll_timeout().saturating_sub(now_ms()));
+                    let rest = SteadyTime::from_millis(core.poll_timeout()).remaining();
                     tokio::select! {
                         Some(heard) = waits.next(), if !waits.is_empty() => match heard {
-                            PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, now_ms()),
+                            PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, SteadyTime::now().as_millis()),
                             PurgeAnswer::Removed(from) => core.removed(from),
                             PurgeAnswer::Refused => core.refused(),
                             PurgeAnswer::Silent => {}
                         },
-                        () = tokio::time::sleep(rest) => core.handle_timeout(now_ms()),
+                        () = tokio::time::sleep(rest) => core.handle_timeout(SteadyTime::now().as_millis()),
                     }
                 }
             }
@@ -292,7 +294,7 @@ impl Repair {
         let began = time::mono();
         let view = self.control.view();
         let time = self.clock.time_to_remove();
-        let until_second = from.lane.due_until(time::wall_ms());
+        let until_second = from.lane.due_until(WallTime::now().as_millis());
 
         let rows = self.store.due_rows(from, until_second, TOMBSTONES_AT_ONCE)?;
         self.store.enlarge_cache_for_purge(from.key.partition(), rows.len());

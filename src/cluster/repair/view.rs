@@ -11,10 +11,11 @@ use crate::repair::nodes::{NodeConvergence, in_hex};
 use crate::repair::scrub::ScrubProgress;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::PARTITIONS;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::summary::Totals;
 use ringfort_proto::kv::bucket::BucketSize;
 use ringfort_proto::kv::rows::Partitions;
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Convergence {
@@ -162,10 +163,10 @@ impl Repair {
     pub(super) fn partitions_compared(&self) -> Vec<PartitionConvergence> {
         let view = self.control.view();
         let me = self.cluster.who.node;
-        let now = now_ms();
+        let now = SteadyTime::now();
         let copies: Vec<_> =
             self.ledger.lock().copies().map(|(partition, other, at)| (partition, other, *at)).collect();
-        let seconds = |ms: Option<u64>| ms.map(|ms| now.saturating_sub(ms) / 1000);
+        let seconds = |ms: Option<u64>| ms.map(|ms| now.since(SteadyTime::from_millis(ms)).as_secs());
         let mine = view.state.layout.assignments().filter(|(_, assignment)| assignment.now.owners.contains(&me));
         mine.map(|(id, assignment)| {
             let totals = self.totals(&view, id);

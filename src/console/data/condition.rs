@@ -5,7 +5,7 @@ use std::cmp::Ordering;
 use serde_json::value::RawValue;
 
 use crate::data::{self, find};
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_proto::kv::index::Type;
@@ -95,7 +95,7 @@ impl Condition {
 
     /// As in an index, any sibling and any element of a list may match.
     fn any(&self, object: &Object, fits: fn(Ordering) -> bool) -> bool {
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let matches = |json: &str| self.compare(json).is_some_and(fits);
         let mut fields = object.siblings.iter().filter_map(|it| pointer::find(&it.live(now_ms)?.1.0, &self.path));
         fields.any(|json| match serde_json::from_str::<Vec<&RawValue>>(json) {

@@ -1,9 +1,11 @@
 //! Filters the table of keys by a column: through its index where that finds something, else by reading values for a while.
 
+use std::time::Duration;
+
 use crate::data::condition::Condition;
 use crate::data::listing;
 use crate::data::table::{self, COLUMNS_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_features::indexes::query::Query;
 use ringfort_kv::list::{Bounds, Found, PAGE_VALUE_BYTES, Range};
 use ringfort_node::Node;
@@ -12,14 +14,13 @@ use ringfort_proto::kv::index::Type;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::pointer;
 use ringfort_proto::kv::rows::Way;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use serde_json::Value;
 
 /// In place of a column.
 pub const ANY: &str = "*";
 /// A page whose further conditions reject most hits of the index ends after this long.
-const SIFTING_MS_MAX: u64 = 2000;
+const SIFTING_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 64;
 /// Values that are read to find the columns of a bucket that no table was imported into.
 const SAMPLE: usize = 10;
@@ -99,7 +100,7 @@ fn has_text(value: &Value, lower: &str) -> bool {
 /// Whether a value, or its field at this path, has the text in any case.
 #[must_use]
 pub fn contains(object: &Object, path: &[String], text: &str) -> bool {
-    let now_ms = time::wall_ms();
+    let now_ms = WallTime::now().as_millis();
     let lower = text.to_lowercase();
     let mut found = object.siblings.iter().filter_map(|sibling| pointer::find(&sibling.live(now_ms)?.1.0, path));
     found.any(|json| {
@@ -167,14 +168,18 @@ impl Filter<'_> {
     /// Keeps the hits of an index that meet the further conditions, and reads on until the page is nearly full. Its last
     /// few rows would each take many queries.
     async fn sift(&self, node: &Node, mut found: Found, query: Query) -> Result<Found, NodeError> {
-        let until_ms = now_ms() + SIFTING_MS_MAX;
+        let until = SteadyTime::now() + SIFTING_TIME_MAX;
         let mut kept = Vec::new();
         loop {
             found.rows.retain(|(_, object)| object.as_deref().is_some_and(|object| self.allows(object)));
             kept.append(&mut found.rows);
             let room = query.limit.saturating_sub(kept.len());
             let bytes: u64 = kept.iter().map(|(listed, _)| listed.size).sum();
-            if found.next.is_none() || room <= query.limit / 4 || bytes >= PAGE_VALUE_BYTES || now_ms() >= until_ms {
+            if found.next.is_none()
+                || room <= query.limit / 4
+                || bytes >= PAGE_VALUE_BYTES
+                || SteadyTime::now() >= until
+            {
                 found.rows = kept;
                 return Ok(found);
             }

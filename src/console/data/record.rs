@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_kv::requests::{ReadOptions, Value, WriteOptions};
@@ -145,7 +146,7 @@ impl Record {
             left_out: (count - rows.len()) as u64,
             rows,
             notice: unavailable(value.as_ref()),
-            visit_id: rng::nonzero_u64().unwrap_or_else(|_| time::wall_ms()),
+            visit_id: rng::nonzero_u64().unwrap_or_else(|_| WallTime::now().as_millis()),
             typed: Form::default(),
             asks_to_remove: false,
         })

@@ -2,6 +2,7 @@
 //! deletes each that is still as it was shown, and names all others.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use askama::Template;
 use axum::extract::{Request, State};
@@ -17,20 +18,20 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec;
 use ringfort_base::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
+use ringfort_base::time::SteadyTime;
 use ringfort_http::problem::Problem;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::ReadOptions;
 use ringfort_node::Node;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/data/{bucket}/delete-keys";
 /// A page of the longest keys in base64, with their states.
 const FORM_BYTES_MAX: usize = 2 * PAGE_ROWS_MAX * KEY_BYTES_MAX;
 /// No delete begins later, so that the report arrives before a proxy gives up.
-const DELETING_MS_MAX: u64 = 15_000;
+const DELETING_TIME_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Template)]
 #[template(path = "data/selection.html")]
@@ -129,9 +130,9 @@ impl Selection {
             keys.push((Key::new(key).map_err(NodeError::from)?, state));
         }
         let bucket = self.bucket.as_str();
-        let until_ms = now_ms() + DELETING_MS_MAX;
+        let until = SteadyTime::now() + DELETING_TIME_MAX;
         let delete = |(key, state): (Key, String)| async move {
-            if now_ms() >= until_ms {
+            if SteadyTime::now() >= until {
                 let why = "it was not tried, because the others took too long";
                 return Some(Failure { key, problem: Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why) });
             }

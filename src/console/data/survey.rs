@@ -1,16 +1,17 @@
 //! Counts keys and finds the newest. Nothing is stored in the order of time, so both read keys until a budget is used up.
 
 use std::cmp::Reverse;
+use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::data::find::Filter;
 use crate::data::table::Entry;
 use ringfort_base::limits::{KEY_BYTES_MAX, LIST_PAGE_MAX, PAGE_ROWS_MAX};
+use ringfort_base::time::SteadyTime;
 use ringfort_kv::list::{Listed, PAGE_VALUE_BYTES, Page, Range};
 use ringfort_node::Node;
 use ringfort_proto::kv::rows::Way;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// Reads or writes of one page that run at a time. They leave room for the requests of devices.
@@ -70,7 +71,7 @@ impl Survey {
         budget: Budget,
         older_than: Option<(u64, &[u8])>,
     ) -> Result<Self, NodeError> {
-        let until_ms = now_ms() + budget.ms;
+        let until = SteadyTime::now() + Duration::from_millis(budget.ms);
         let mut survey = Self::default();
         let mut after = None;
         loop {
@@ -81,7 +82,7 @@ impl Survey {
             survey.newest.sort_by_cached_key(|it| Reverse((it.at_ms, it.key.clone())));
             survey.newest.truncate(PAGE_ROWS_MAX + 1);
             survey.is_whole = next.is_none();
-            if survey.is_whole || survey.count >= budget.keys || now_ms() >= until_ms {
+            if survey.is_whole || survey.count >= budget.keys || SteadyTime::now() >= until {
                 return Ok(survey);
             }
             after = next;

@@ -9,7 +9,8 @@ use crate::data;
 use crate::data::fields::Members;
 use crate::data::find::Column;
 use crate::data::keys::bytes_in_html;
-use ringfort_base::{checksum, codec, compressed, sort, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec, compressed, sort};
 use ringfort_kv::list::Listed;
 use ringfort_kv::requests::{ReadOptions, Value};
 use ringfort_node::Node;
@@ -96,7 +97,7 @@ impl Entry {
     /// Of several siblings it shows the latest.
     #[must_use]
     pub fn of(listed: Listed, object: Option<&Object>) -> Self {
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let live = || object.into_iter().flat_map(|object| object.live(now_ms));
         let mut entry = Self { listed, siblings: live().count(), fields: Vec::new() };
         if let Some(latest) = live().max_by_key(|sibling| sibling.at_ms())

@@ -11,7 +11,8 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::MEMBERS_ROWS_MAX;
-use ringfort_base::{sort, time, units};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{sort, units};
 use ringfort_cluster::repair::nodes::NodeConvergence;
 use ringfort_cluster::repair::scrub::ScrubProgress;
 use ringfort_cluster::repair::view::{Convergence, Done, PartitionConvergence};
@@ -118,7 +119,7 @@ pub fn seconds(seconds: &u64) -> String {
 #[must_use]
 pub fn ago(at: Option<&str>) -> String {
     match at.and_then(time::parse_rfc3339) {
-        Some(at_ms) => format!("{} ago", units::duration(time::wall_ms().saturating_sub(at_ms) / 1000)),
+        Some(at_ms) => format!("{} ago", units::duration(WallTime::from_millis(at_ms).elapsed().as_secs())),
         None => "none".to_owned(),
     }
 }

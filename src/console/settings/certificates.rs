@@ -11,7 +11,7 @@ use crate::upload::Upload;
 use crate::{page, show};
 use ringfort_admin::access::trust::AuthorityStatus;
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, PEM_BYTES_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
@@ -49,7 +49,7 @@ fn draw(node: &Node, visit: &Visit, done: &'static str, problem: Option<&Problem
     let shown = |view: CertificateView| Shown {
         from: time::rfc3339(view.not_before_ms),
         until: time::rfc3339(view.not_after_ms),
-        warning: view.warning(time::wall_ms()),
+        warning: view.warning(WallTime::now().as_millis()),
         view,
     };
     let certificate = node.configuration.now().certificate.clone().map(shown);

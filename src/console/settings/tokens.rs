@@ -10,7 +10,7 @@ use crate::{form, overview, page, settings, show};
 use ringfort_admin::access::TokenView;
 use ringfort_base::limits::TTL_MS_MAX;
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_http::problem::Problem;
 use ringfort_http::query;
 use ringfort_node::Node;
@@ -124,7 +124,7 @@ fn ttl_ms(form: &Form) -> Result<Option<u64>, Problem> {
         let lifetime = form.text("lifetime");
         return (!lifetime.is_empty()).then(|| query::ttl_ms("lifetime", lifetime)).transpose();
     };
-    let ttl_ms = until.last_ms.saturating_sub(time::wall_ms());
+    let ttl_ms = until.last_ms.saturating_sub(WallTime::now().as_millis());
     if !(1..=TTL_MS_MAX).contains(&ttl_ms) {
         let detail = "a token must end within the next ten years; nothing was changed";
         return Err(Problem::unprocessable("out_of_range", detail));

@@ -9,7 +9,6 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, login, page, settings, show};
 use ringfort_admin::access::users::UserView;
 use ringfort_base::redact::Redacted;
-use ringfort_base::time;
 use ringfort_http::host;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -166,7 +165,7 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
     let made = node.access.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
     let link = format!("{}/sign-in/link/{}", host::origin(&node, &parts), made.code.reveal());
     let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
-    let link_until = time::rfc3339(made.expires_ms);
+    let link_until = made.expires.rfc3339();
     page::render(&OneUser { page, user, wrong: String::new(), done: "", link, link_until })
 }
 

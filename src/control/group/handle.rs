@@ -6,14 +6,14 @@ use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
 use openraft::{SnapshotMeta, Vote};
 
-use crate::group::{Group, Inner, draw, now_ms};
+use crate::group::{Group, Inner, draw};
 use crate::machine;
 use crate::message::{Appended, Proposed, Request, RequestFrame, Response, ResponseFrame};
 use crate::types::{Ballot, Id, Line, MembershipEntry};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::trust::TrustCommand;
@@ -154,7 +154,7 @@ impl Inner {
     /// A leader does not count itself if its own writes stall or it has lost its majority.
     pub(super) fn hears_leader(&self) -> bool {
         if self.leads().is_none() {
-            return self.campaign().hears_leader(now_ms());
+            return self.campaign().hears_leader(Uptime::now().as_millis());
         }
         let held = self.contact().is_some_and(|age| age < CONTROL_LEASE + CONTROL_LEASE);
         held && self.log.stalled() < CONTROL_STALL_MAX
@@ -164,7 +164,7 @@ impl Inner {
     fn hears(&self, ballot: Ballot) {
         let leads = ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
         if leads {
-            self.campaign().heard(now_ms(), draw());
+            self.campaign().heard(Uptime::now().as_millis(), draw());
         }
     }
 
@@ -173,7 +173,7 @@ impl Inner {
         match self.raft.vote(asked).await {
             Ok(answer) => {
                 if answer.vote_granted {
-                    self.campaign().voted(now_ms(), draw());
+                    self.campaign().voted(Uptime::now().as_millis(), draw());
                 }
                 let last = answer.last_log_id.map(Into::into);
                 Response::Vote { ballot: answer.vote.into(), granted: answer.vote_granted, last }

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::group::{Inner, draw, ended, now_ms, spawn};
+use crate::group::{Inner, draw, ended, spawn};
 use crate::message::{Request, Response};
 use crate::types::Members;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TICK};
 use ringfort_base::tick;
-use ringfort_base::time;
+use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::election::Step;
 
 /// How often a node asks the leader for its progress. Operator access needs a response at most two seconds old, so
@@ -79,10 +79,10 @@ impl Due {
             let is_calm = leader.is_some()
                 && group.vote_guard().may_vote()
                 && members != Members::sole(group.me.0)
-                && group.campaign().hears_leader(now_ms() + time::millis(CONTROL_TICK_CALM));
+                && group.campaign().hears_leader((Uptime::now() + CONTROL_TICK_CALM).as_millis());
             return if is_calm { CONTROL_TICK_CALM } else { CONTROL_TICK };
         };
-        group.campaign().voted(now_ms(), draw());
+        group.campaign().voted(Uptime::now().as_millis(), draw());
         let stalled = group.log.stalled();
         if (CONTROL_HEARTBEAT..CONTROL_STALL_MAX).contains(&stalled) && is_due(&mut self.told, CONTROL_HEARTBEAT) {
             // openraft sends no heartbeats while it waits for the disk.
@@ -109,7 +109,7 @@ fn others(group: &Inner, members: &Members) -> Vec<u64> {
 }
 
 fn elect(group: &Arc<Inner>, members: &Members) {
-    let step = group.campaign().tick(now_ms(), &members.nodes(), draw());
+    let step = group.campaign().tick(Uptime::now().as_millis(), &members.nodes(), draw());
     match step {
         None => {}
         Some(Step::Elect) => stand(group),
@@ -134,7 +134,7 @@ async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
     let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE / 2).await;
     if matches!(answer, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
-        let step = group.campaign().hears_none(NodeId(to), attempt, now_ms(), &voters, draw());
+        let step = group.campaign().hears_none(NodeId(to), attempt, Uptime::now().as_millis(), &voters, draw());
         if step == Some(Step::Elect) {
             stand(&group);
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::alarms::{Alarms, AllAlarms, ReportedAlarm};
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Alarm, AlarmDocument, Finding, Key, Subject};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::diagnostics::alarm_code::CodeSet;
@@ -14,7 +14,7 @@ use ringfort_proto::legacy;
 use ringfort_runtime::join::join_all;
 
 /// When each alarm first arrived by gossip, in wall milliseconds.
-pub(super) type FirstReported = BTreeMap<Key, u64>;
+pub(super) type FirstReported = BTreeMap<Key, WallTime>;
 
 impl Alarms {
     /// Fills in the details of gossiped alarms, because gossip carries only codes. Sends one request to each reporting
@@ -47,7 +47,7 @@ impl Alarms {
     pub(super) fn gossiped_alarms(&self) -> Vec<Alarm> {
         let state = self.control.state();
         let peer_status = self.cluster.peer_status();
-        let now_ms = time::wall_ms();
+        let now = WallTime::now();
         let mut first_gossiped = self.first_gossiped.lock();
         let before = std::mem::take(&mut *first_gossiped);
 
@@ -56,13 +56,13 @@ impl Alarms {
             let name = state.members.get(&node).map_or("", |member| member.name.as_str());
             for code in codes.iter() {
                 let key = Key { code, subject: Subject::Node(node) };
-                let since_ms = before.get(&key).copied().unwrap_or(now_ms);
-                first_gossiped.insert(key, since_ms);
+                let since = before.get(&key).copied().unwrap_or(now);
+                first_gossiped.insert(key, since);
                 let cause = format!("Node {node} ({name}) {}, as it says itself.", code.says());
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let mut finding = Finding::new(code, key.subject, cause, to_do);
                 finding.facts.digest = None;
-                gossiped.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since_ms) });
+                gossiped.push(Alarm { said_by: Some(node), ..Alarm::new(finding, since.as_millis()) });
             }
         }
         gossiped

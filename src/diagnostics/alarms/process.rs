@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::alarms::Alarms;
 use ringfort_base::cgroup::{ProcessorLimit, ThreadLimit};
-use ringfort_base::{cgroup, open_files, program, release, time};
+use ringfort_base::time::SteadyTime;
+use ringfort_base::{cgroup, open_files, program, release};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::procfs;
@@ -49,7 +50,7 @@ impl Alarms {
 
     fn lacks_threads(&self) -> Option<Finding> {
         let ThreadLimit { limit, refused } = cgroup::thread_limit()?;
-        if !self.refused_threads.lock().look(time::steady_ms().0, refused) {
+        if !self.refused_threads.lock().look(SteadyTime::now().as_millis(), refused) {
             return None;
         }
 
@@ -64,7 +65,7 @@ impl Alarms {
 
     fn lacks_memory(&self) -> Option<Finding> {
         let Paging { faults, swapped } = procfs::paging()?;
-        let per_s = self.faults.lock().look(time::steady_ms().0, faults);
+        let per_s = self.faults.lock().look(SteadyTime::now().as_millis(), faults);
         if per_s < FAULTS_PER_S {
             return None;
         }
@@ -96,7 +97,7 @@ impl Alarms {
 
     fn lacks_processor(&self) -> Option<Finding> {
         let limited = cgroup::processor_limit().map(|ProcessorLimit { percent, held_back_ms }| {
-            (percent, self.held_back.lock().look(time::steady_ms().0, held_back_ms))
+            (percent, self.held_back.lock().look(SteadyTime::now().as_millis(), held_back_ms))
         });
         if let Some((limit, held_back)) = limited.filter(|(_, held_back)| *held_back >= STARVED_PERCENT) {
             let cause = format!(

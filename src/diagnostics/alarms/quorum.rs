@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::UNHEARD_DOUBT;
-use ringfort_base::time::millis;
+use ringfort_base::time::{SteadyTime, millis};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::ring::survives::{Cause, Margin};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::margin;
-use ringfort_runtime::cluster::view::now_ms;
 
 /// The most machines that one alarm names, so that the list can be read at a glance.
 const ALARM_NAMES_MAX: usize = 5;
@@ -23,7 +22,7 @@ impl Alarms {
         found.extend(replica_finding(state, &self.cluster.reached()));
 
         // Delay the alarms while this node is starting and still waits for some peers, which may be starting too.
-        let now_ms = now_ms();
+        let now_ms = SteadyTime::now().as_millis();
         if self.cluster.peer_status().values().any(|peer| peer.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }

@@ -11,7 +11,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::Bundles;
-use ringfort_base::{schema, sort, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{schema, sort};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::legacy;
 use ringfort_runtime::caller::Caller;
@@ -86,7 +87,7 @@ impl Bundles {
 
         tracing::warn!(by = %caller.name, what, "cannot write to the audit log");
         let step = Step {
-            at: time::rfc3339(time::wall_ms()),
+            at: WallTime::now().rfc3339(),
             by: caller.name.to_string(),
             from: caller.from,
             what,

@@ -8,7 +8,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::flight::{CrashContext, PanicRecord};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::RUNTIME_SILENCE_MAX;
-use ringfort_base::{file_size, release, rng, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{file_size, release, rng};
 use ringfort_observe::crash;
 use ringfort_observe::crash::{CrashId, Kind, Report};
 use ringfort_runtime::program::COMMIT;
@@ -164,7 +165,7 @@ pub(super) fn plain(line: &str) -> String {
 /// A report filled from the crash context. `None` if there is no entropy for its id.
 #[must_use]
 pub fn report(node: NodeId, kind: Kind, reason: String, crash_context: &CrashContext) -> Option<Report> {
-    let at_ms = time::wall_ms();
+    let at_ms = WallTime::now().as_millis();
     let draw = u32::from_ne_bytes(rng::array().ok()?);
     let mut report = Report::new(CrashId::new(at_ms, node, draw), time::rfc3339(at_ms), at_ms, kind, reason);
     report.release = release::own().to_owned();

@@ -15,7 +15,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{
     CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SENDER_BUDGET, PEER_ADDRESS_BYTES_MAX, PEER_ADDRESSES_MAX, PEERS_MAX,
 };
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::crash_sender;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::crash::Report;
@@ -183,7 +183,7 @@ async fn give(proof: &PeerIdentity, peer: &PeerNoted, request: &DiagnosisRequest
 }
 
 fn question(request: DiagnosisRequest, within: Duration) -> Vec<u8> {
-    let steady_ms = time::steady_ms().0;
+    let steady_ms = SteadyTime::now().as_millis();
     let left_ms = time::millis(within);
     RequestFrame {
         epoch: 0,

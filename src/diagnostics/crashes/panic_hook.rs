@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::mpsc;
 
+use ringfort_base::flight;
 use ringfort_base::flight::PanicRecord;
-use ringfort_base::{flight, time};
+use ringfort_base::time::WallTime;
 use ringfort_observe::crash;
 use ringfort_runtime::worker;
 
@@ -33,7 +34,7 @@ fn note(panic: &PanicHookInfo<'_>) {
     let backtrace = std::backtrace::Backtrace::force_capture();
     let thread = std::thread::current();
     let said = PanicRecord {
-        at_ms: time::wall_ms(),
+        at_ms: WallTime::now().as_millis(),
         number: NUMBER.fetch_add(1, Ordering::Relaxed) + 1,
         message: in_words(panic),
         thread: thread.name().unwrap_or("?").to_owned(),

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::crashes;
 use crate::crashes::CrashReports;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{CrashId, Kind, Report, Short};
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use ringfort_proto::diagnostics::search::CrashSearch;
@@ -116,7 +116,7 @@ impl CrashReports {
         }
         let damaged = crashes::list(self.disk.dir()).await.map(|listing| listing.damaged).unwrap_or_default();
         let mut found = Vec::from_iter(found.into_values());
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         found.sort_by_cached_key(|view| view.crash.id.rank(now_ms));
         CrashesView { crashes: found.into_iter().rev().take(SHOWN_MAX).collect(), unheard, damaged }
     }

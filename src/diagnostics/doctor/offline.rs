@@ -10,7 +10,8 @@ use std::time::Duration;
 use crate::doctor::{Check, DamagedKey, Examination, Tally, Verdict};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::DISK_RESERVE_BYTES;
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
 use ringfort_control::lane::Nobody;
@@ -308,7 +309,7 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
 /// Records in the audit log why some of its entries may be missing. The control journal must be whole again.
 async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), String> {
     let group = open_group(dir, me).await?;
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: time::wall_ms() };
+    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {given_up} findings");
     // The loss may include changes of access rights.
     let order = Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), group.state().level());

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use crate::alarms::Alarms;
 use crate::timeline::Timeline;
+use ringfort_base::flight;
 use ringfort_base::id::NodeId;
 use ringfort_base::tick::Ticks;
-use ringfort_base::{flight, time};
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_cluster::durability::Durability;
 use ringfort_cluster::handoff::Handoff;
 use ringfort_cluster::repair::Repair;
@@ -111,7 +112,7 @@ impl EventWatcher {
             let earlier = std::mem::replace(&mut state, self.control.state());
             events.extend(event::data::between(&earlier, &state));
             let brought = self.repair.counts.brought.load(Ordering::Relaxed);
-            let repaired = repairs.look(brought, time::steady_ms().0);
+            let repaired = repairs.look(brought, SteadyTime::now().as_millis());
             events.extend(repaired.map(|repaired| Event::repaired(self.cluster.who.node, repaired)));
 
             self.timeline.record_events(events);
@@ -178,7 +179,7 @@ impl EventWatcher {
             paused: self.handoff.pause().map(|pause| pause.reason),
             recovering: self.durability.loss().and_then(|loss| loss.why).map(|why| (me, why)),
             alarms,
-            at_ms: time::wall_ms(),
+            at_ms: WallTime::now().as_millis(),
         }
     }
 }

@@ -14,7 +14,8 @@ use crate::logs::LevelError;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{LOG_PAGE_BYTES_MAX, LOG_PAGE_LINES};
-use ringfort_base::{schema, time};
+use ringfort_base::schema;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::logline;
 use ringfort_observe::logline::filter::{Filter, SearchError};
 use ringfort_observe::logline::merge::Part;
@@ -253,7 +254,7 @@ impl LogSearch {
     ) -> Result<Vec<(NodeId, String)>, LevelOrderError> {
         logs::check_level(target, for_ms)?;
         let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
-        let until = time::rfc3339(time::wall_ms().saturating_add(for_ms));
+        let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
         match self.control.note(caller, AuditAction::Inspect, what).await {
             Ok(_) => {}
@@ -350,7 +351,7 @@ impl Follower {
     /// Continues after `query.after`, or from now on without it.
     #[must_use]
     pub fn new(query: LogQuery) -> Self {
-        let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(time::wall_ms())));
+        let begin = query.after.unwrap_or_else(|| Key::at(Stamp::of_ms(WallTime::now().as_millis())));
         Self { query, seen: BTreeMap::new(), begin }
     }
 
@@ -370,7 +371,7 @@ impl Follower {
                 *seen = (*seen).max(Key { stamp: Stamp(reached), node: NodeId(u64::MAX), n: u64::MAX });
             }
             // The clock was ahead and has been corrected, so new lines sort before those already seen.
-            let now_ms = time::wall_ms();
+            let now_ms = WallTime::now().as_millis();
             let is_future = |key: &Key| dates::is_future(key.stamp.ms(), now_ms);
             if let Some(end) = found.last.filter(|end| is_future(seen) && !is_future(end)) {
                 *seen = Key::at(end.stamp);

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ledger::Ledger;
 use super::outbox::Outbox;
-use ringfort_base::{checksum, time};
+use ringfort_base::checksum;
+use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Key, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::app_alarms::{AppAlarm, AppAlarms, IdPage};
@@ -93,7 +94,7 @@ impl Digests {
         ledger: &mut Ledger,
     ) -> Result<(), NodeError> {
         for (alarm, Scan { unsent, .. }) in self.0.values_mut() {
-            if unsent.is_empty() || !ledger.admit_digest(alarm.subject.to_string(), time::wall_ms()) {
+            if unsent.is_empty() || !ledger.admit_digest(alarm.subject.to_string(), WallTime::now().as_millis()) {
                 continue;
             }
             let (subject, text) = describe(alarm, unsent.len());

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use super::queue;
 use super::relay::{COMMAND_TIMEOUT, Failure, Kind, Relay};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::difference::private;
@@ -113,7 +113,8 @@ impl Outbox {
     /// the others.
     pub(super) async fn queue(&self, options: &MailOptions, mail: Vec<u8>) -> Result<(), NodeError> {
         // File names sort in the order of writing.
-        let prefix = format!("{:016x}-{:08x}", time::wall_ms(), self.queued.fetch_add(1, Ordering::Relaxed));
+        let prefix =
+            format!("{:016x}-{:08x}", WallTime::now().as_millis(), self.queued.fetch_add(1, Ordering::Relaxed));
         let directory = self.directory.clone();
         let people = options.to.clone();
         let failed = |source| NodeError::Io { doing: "queueing a mail", source };
@@ -132,7 +133,9 @@ impl Outbox {
     pub(super) async fn send(&self, options: &MailOptions, trusted: Time, checks_login: bool) {
         let directory = self.directory.clone();
         let given = options.clone();
-        let look = move || Ok((queue::waiting(&directory, trusted, time::wall_ms()), given.password().ok().flatten()));
+        let look = move || {
+            Ok((queue::waiting(&directory, trusted, WallTime::now().as_millis()), given.password().ok().flatten()))
+        };
         let Ok((found, password)) = worker::block("looking for mail", look).await else { return };
         let needs_check = {
             let mut troubles = self.troubles.lock();

@@ -14,7 +14,8 @@ use ringfort_admin::access::session::guard::Guard;
 use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::limits::{NAME_BYTES_MAX, PASSWORD_BYTES_MAX, SESSION_TTL};
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::SessionKey;
@@ -60,13 +61,13 @@ impl People {
     fn begin(&self, user: &str, scopes: Vec<Scope>) -> Result<Session, NodeError> {
         let secret = codec::base64url(&random_secret()?);
         let key = checksum::sha256(&[secret.as_bytes()]);
-        let expires_ms = time::wall_ms().saturating_add(time::millis(SESSION_TTL));
+        let expires = WallTime::now() + SESSION_TTL;
         let mut sessions = self.sessions.lock();
         while sessions.len() >= RESCUE_SESSIONS_MAX {
             sessions.pop_front();
         }
         sessions.push_back(Known { key, user: user.to_owned(), scopes, until: time::mono() + SESSION_TTL });
-        Ok(Session { secret: Redacted::new(secret), user: user.to_owned(), expires_ms })
+        Ok(Session { secret: Redacted::new(secret), user: user.to_owned(), expires })
     }
 }
 

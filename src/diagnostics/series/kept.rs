@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::Stored;
 use crate::series::{Sample, Series};
-use ringfort_base::{codec, time};
+use ringfort_base::codec;
+use ringfort_base::time::WallTime;
 
 const VERSION: u8 = 1;
 /// Distinguishes a history from other data that `codec::seal` encodes.
@@ -49,7 +50,7 @@ impl Stored for Series {
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut series = Self::default();
-        series.restore(codec::unseal(VERSION, CONTEXT, bytes).ok()?, time::wall_ms());
+        series.restore(codec::unseal(VERSION, CONTEXT, bytes).ok()?, WallTime::now().as_millis());
         Some(series)
     }
 }

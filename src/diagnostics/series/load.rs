@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use crate::series::{Range, Sampler};
 use ringfort_base::limits::SAMPLE_EVERY;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_cluster::handoff::Progress;
 use ringfort_proto::cluster::member::message::{DiskNews, HandoffNews};
 use ringfort_runtime::cluster::status::LoadReport;
@@ -33,7 +33,7 @@ impl Sampler {
             disk,
             handoff,
             digests,
-            wall_ms: time::wall_ms(),
+            wall_ms: WallTime::now().as_millis(),
         });
 
         let sync_histogram = &self.store.journal().stats().took;

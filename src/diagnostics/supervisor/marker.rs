@@ -11,7 +11,7 @@ use crate::crashes::classify;
 use crate::timeline::TIMELINE_DIR;
 use crate::{blackbox, logs};
 use ringfort_base::flight::CrashContext;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::crash::{Kind, Report, UNNOTED};
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_runtime::procfs;
@@ -64,7 +64,7 @@ impl Marker {
             boot: procfs::boot(),
             supervisor: std::process::id(),
             worker,
-            started: time::rfc3339(time::wall_ms()),
+            started: WallTime::now().rfc3339(),
             oom_kills: procfs::oom_kills(),
         };
         let written = serde_json::to_vec(&now).map_err(std::io::Error::other);
@@ -143,7 +143,7 @@ mod tests {
     use super::{FIGURES_DIR, FILE, Marker, Stamp, TIMELINE_DIR};
     use crate::logs;
     use ringfort_base::id::NodeId;
-    use ringfort_base::time;
+    use ringfort_base::time::{self, WallTime};
     use ringfort_observe::crash::Kind;
     use ringfort_observe::figures::Look;
     use ringfort_runtime::procfs;
@@ -167,7 +167,7 @@ mod tests {
         std::fs::create_dir(data.join("identity")).unwrap();
         let who = identity::create(&data.join("identity"), "n").unwrap();
         identity::confirm(&data.join("identity"), &who).unwrap();
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let started_ms = now_ms - 600_000;
         let alive_ms = now_ms - 120_000;
         let running = json!({ "boot": "b", "supervisor": 1, "worker": 2, "started": time::rfc3339(started_ms) });

@@ -12,7 +12,8 @@ use crate::rescue::{AGAIN, RESCUE};
 use crate::supervisor::Supervisor;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::WATCH_TICK;
-use ringfort_base::{program, time};
+use ringfort_base::program;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::rescue;
 use ringfort_observe::rescue::RescueHandover;
 use ringfort_runtime::program::WORKER_OF;
@@ -74,7 +75,7 @@ impl Supervisor<'_> {
         let told = RescueHandover {
             ends: self.lives.ends(),
             since_ms: self.lives.since_ms(),
-            next_ms: time::wall_ms().saturating_add(left_ms),
+            next_ms: WallTime::now().as_millis().saturating_add(left_ms),
             last: self.left.as_ref().map(|left| left.end.clone()),
         };
         Command::new(program::own()?)

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use ringfort_base::{cgroup, file_size, flight, time};
+use ringfort_base::time::{self, Uptime};
+use ringfort_base::{cgroup, file_size, flight};
 use rustix::process::Signal;
 
 use crate::crashes::classify;
@@ -156,7 +157,7 @@ impl WatchedWorker {
         }
         self.looks = self.looks.wrapping_add(1);
         let deck = self.deck.as_ref().filter(|deck| deck.stage() == Stage::Holds)?;
-        let is_dead = self.dog.look(time::steady_ms().1, deck.beats());
+        let is_dead = self.dog.look(Uptime::now().as_millis(), deck.beats());
         if !is_dead || procfs::is_stopped(pid) {
             return None;
         }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
@@ -96,7 +96,8 @@ impl<'c> Connection<'c> {
         while Instant::now() < end {
             if self.pace.needs_marks && self.written.elapsed() >= MARK_EVERY {
                 let text = serde_json::json!({ "text": "This message keeps the connection open." });
-                self.write(&[message(DAEMON + DEBUG, time::wall_ms(), self.machine, "mark", &text)]).await?;
+                self.write(&[message(DAEMON + DEBUG, WallTime::now().as_millis(), self.machine, "mark", &text)])
+                    .await?;
             }
 
             if timeout_at(end.min(Instant::now() + MARK_EVERY), self.stream.read_u8()).await.is_ok() {

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::{Trends, advice};
 use crate::timeline::suspects::{Change, Suspects};
 use crate::timeline::{EntryView, Filter};
-use ringfort_base::{schema, sort, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{schema, sort};
 use ringfort_observe::outcomes::history::{History, Merged, PARTS, Point, STEP_S, mean};
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{DELETES, EXPORT, Measure, OK, SERVER, Series, WAITING, trends};
@@ -95,7 +96,7 @@ impl Trends {
     pub async fn view(&self) -> Result<OutcomesView, NodeError> {
         let _guard = self.comparing.lock().await;
         let ((histories, unanswered), times) = tokio::join!(self.gather(0..PARTS), self.gather_times());
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let compare = move || {
             let merged = Merged::of(&histories);
             let times = Merged::of(&times);
@@ -179,7 +180,7 @@ impl Trends {
     /// out, so the page with the chart must name them.
     pub async fn curve(&self, wanted: &Series, span_s: u64) -> Vec<(u64, f64)> {
         let (histories, _unanswered) = self.gather(wanted.part()..wanted.part() + 1).await;
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let curve = Merged::of(&histories).curve_of(wanted);
         let points = curve.iter().rev().filter(|it| it.age_s < span_s);
         points.map(|it| (now_ms.saturating_sub(it.age_s * 1000), it.value)).collect()

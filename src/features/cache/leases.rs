@@ -9,9 +9,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cache, Lookup, Question};
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::cache::{Ask, Job};
 use ringfort_proto::message::{Request, Response};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// How long an owner holds [`Ask::Await`]. The caller then checks for changed sources and an expired lease.
@@ -47,7 +47,7 @@ impl Cache {
     pub async fn answer(&self, job: Job, ask: Ask) -> bool {
         let signal = self.released.get(usize::from(job.0.to_le_bytes()[0]) % self.released.len());
         let released = signal.map(Notify::notified);
-        let is_free = self.leases.lock().ask(job, ask, now_ms());
+        let is_free = self.leases.lock().ask(job, ask, SteadyTime::now().as_millis());
         match (ask, signal.zip(released)) {
             (Ask::Release, Some((signal, _))) => signal.notify_waiters(),
             (Ask::Await, Some((_, released))) if !is_free => drop(timeout(AWAIT, released).await),

@@ -10,7 +10,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_BUDGET};
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::kv::index::{self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::map;
@@ -23,16 +23,16 @@ use super::Indexes;
 use ringfort_kv::coordinator::bucket_gone;
 use ringfort_kv::list::walk::classes;
 use ringfort_kv::list::{Found, Listed};
-use ringfort_runtime::cluster::view::{Lane, View, now_ms, rule};
+use ringfort_runtime::cluster::view::{Lane, View, rule};
 use ringfort_runtime::error::NodeError;
 
 /// Candidates that are read at a time.
 const AT_ONCE: usize = 32;
 /// A small index is built within this time, so a query waits for it.
-const BUILD_WAIT_MS: u64 = 2000;
+const BUILD_WAIT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// A page that is not full by then ends early.
-const PAGE_MS: u64 = 3000;
+const PAGE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub struct Query {
@@ -78,7 +78,7 @@ struct Run<'r> {
     selection: Selection,
     /// The remaining search. Each request sets its own partitions.
     search: Search,
-    began_ms: u64,
+    began: SteadyTime,
     /// The partitions that each owner could not serve.
     without: BTreeMap<NodeId, Partitions>,
     is_building: bool,
@@ -109,7 +109,7 @@ impl Indexes {
             query,
             selection,
             search,
-            began_ms: now_ms(),
+            began: SteadyTime::now(),
             without: BTreeMap::new(),
             is_building: false,
         };
@@ -122,7 +122,7 @@ impl Indexes {
 
 impl Run<'_> {
     fn left_ms(&self) -> u64 {
-        (self.began_ms + time::millis(OPERATION_BUDGET)).saturating_sub(now_ms())
+        time::millis((self.began + OPERATION_BUDGET).remaining())
     }
 
     async fn page(mut self) -> Result<Found, NodeError> {
@@ -135,7 +135,7 @@ impl Run<'_> {
             let mut hits = stream::iter(positions).map(|position| self.read(position)).buffered(at_once);
             while let Some((position, hit)) = hits.try_next().await? {
                 let is_full = hit.is_some_and(|(listed, object)| !found.push(listed, object));
-                if is_full || passed.is_some() && now_ms() >= self.began_ms + PAGE_MS {
+                if is_full || passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
                     found.next = if is_full { passed } else { Some(position.0.to_vec()) };
                     return Ok(found);
                 }
@@ -143,7 +143,7 @@ impl Run<'_> {
             }
             drop(hits);
             let Some(reached) = reached else { return Ok(found) };
-            if passed.is_some() && now_ms() >= self.began_ms + PAGE_MS {
+            if passed.is_some() && SteadyTime::now() >= self.began + PAGE_TIME {
                 found.next = passed;
                 return Ok(found);
             }
@@ -154,7 +154,7 @@ impl Run<'_> {
     async fn read(&self, position: Blob) -> Result<(Blob, Option<(Listed, Arc<Object>)>), NodeError> {
         let Search { index, span, .. } = &self.search;
         let keys = &self.indexes.keys;
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let key = Key::new(index::key_of(&position.0).unwrap_or_default().to_vec())?;
         let index_key = IndexKey::new(index.bucket, &key);
         let object = keys.read_key(&index_key, None).await?;
@@ -191,7 +191,7 @@ impl Run<'_> {
                 Err(TooFew { there, need }) if !self.is_building => {
                     return Err(NodeError::TooFewOwners { answered: there, need });
                 }
-                Err(_) if now_ms() >= self.began_ms + BUILD_WAIT_MS => {
+                Err(_) if SteadyTime::now() >= self.began + BUILD_WAIT => {
                     return Err(NodeError::IndexBuilding(self.query.index.clone()));
                 }
                 Err(_) => {
@@ -211,7 +211,12 @@ impl Run<'_> {
                     {
                         self.without.entry(*node).or_default().extend(some);
                     }
-                    Err(Some(ahead)) => drop(self.indexes.control.reach(ahead, now_ms() + self.left_ms()).await),
+                    Err(Some(ahead)) => drop(
+                        self.indexes
+                            .control
+                            .reach(ahead, SteadyTime::now() + Duration::from_millis(self.left_ms()))
+                            .await,
+                    ),
                     Ok(_) | Err(None) => drop(self.without.insert(*node, Partitions::ALL)),
                 }
             }
@@ -233,8 +238,15 @@ impl Run<'_> {
         } else {
             let request = Request::Index(Box::new(request));
             let stamp = cluster.stamp();
-            let frame =
-                RequestFrame { epoch, view: view.index, steady_ms: now_ms(), left_ms, floor: 0, stamp, request };
+            let frame = RequestFrame {
+                epoch,
+                view: view.index,
+                steady_ms: SteadyTime::now().as_millis(),
+                left_ms,
+                floor: 0,
+                stamp,
+                request,
+            };
             let answer = cluster
                 .ask(node, Lane::Requests, frame.encode(), Duration::from_millis(left_ms))
                 .await

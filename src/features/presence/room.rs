@@ -1,8 +1,10 @@
 //! Keeps presence within its limits, and one device or token from using them up.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{Presence, Tracked};
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
@@ -10,12 +12,11 @@ use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{BUCKETS_MAX, BUCKETS_OF_TOKENS_MAX, IDS_MAX, IDS_OF_A_DEVICE_MAX, IDS_OF_TOKENS_MAX};
 use ringfort_runtime::admission::share::Share;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// A device cannot displace a bucket's presence that is younger than this. Each change is audited, so a loop over many
 /// buckets must be slow.
-const YOUNG_MS: u64 = 60_000;
+const YOUNG_FOR: Duration = Duration::from_secs(60);
 
 impl Tracked {
     /// Refuses an id that does not renew here yet, if there is no room for it.
@@ -66,7 +67,7 @@ impl Presence {
     /// An id that arrives at this very moment loses its row, and arrives again with its next renewal.
     async fn is_unused(self: &Arc<Self>, caller: &Caller, bucket: &str) -> Result<bool, NodeError> {
         let Some(tracked) = self.tracked(self.control.view().named(bucket)?.id) else { return Ok(false) };
-        let is_young = caller.share.is_some() && now_ms() < tracked.began_ms + YOUNG_MS;
+        let is_young = caller.share.is_some() && SteadyTime::now() < tracked.began + YOUNG_FOR;
         let seems_empty = tracked.roster.lock().as_ref().is_some_and(|roster| roster.size() == 0);
         Ok(!is_young && seems_empty && self.count(&tracked, "").await?.ids == 0)
     }

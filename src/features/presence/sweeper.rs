@@ -12,13 +12,12 @@ use super::{Presence, Tracked};
 use crate::watch::event::Change;
 use crate::watch::subscription::{Event, Subscription};
 use ringfort_base::limits::ROWS_MAX;
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{self, Roster};
 use ringfort_proto::presence::{self, Intent, Row};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(250);
@@ -26,7 +25,7 @@ const RETRY: Duration = Duration::from_secs(2);
 /// Departures that are written at once. They share syncs, and leave room for the requests of devices.
 const DEPARTURES_AT_ONCE: usize = 128;
 /// A node that was cut off needs this long to hear from all others again. Until then it would treat them as lost.
-const SETTLE_MS: u64 = 3000;
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 impl Presence {
     /// Runs until the bucket or its presence is removed, or the node stops.
@@ -79,7 +78,7 @@ impl Presence {
                     let id = String::from_utf8_lossy(&change.key);
                     self.observe(tracked, &id, &rows);
                     if rows.is_empty() {
-                        tracked.departures.lock().note(&id, time::wall_ms());
+                        tracked.departures.lock().note(&id, WallTime::now().as_millis());
                     }
                     if tracked.roster.lock().as_mut().is_some_and(|roster| roster.update(&id, &rows)) {
                         self.announce(tracked, &id, &rows);
@@ -117,7 +116,7 @@ impl Presence {
         });
         read.await?;
         *tracked.roster.lock() = Some(roster);
-        tracked.sweeps_from_ms.store(now_ms() + SETTLE_MS, Ordering::Relaxed);
+        tracked.sweeps_from_ms.store((SteadyTime::now() + SETTLE_TIME).as_millis(), Ordering::Relaxed);
         if !announces_each {
             self.watches.announce_reset(tracked.bucket);
         }
@@ -128,7 +127,11 @@ impl Presence {
         if !rows.is_empty() {
             tracked.departures.lock().forget(id);
         }
-        tracked.table.lock().observe(id, rows.iter().find(|row| row.node == self.cluster.who.node), now_ms());
+        tracked.table.lock().observe(
+            id,
+            rows.iter().find(|row| row.node == self.cluster.who.node),
+            SteadyTime::now().as_millis(),
+        );
     }
 
     fn announce(&self, tracked: &Tracked, id: &str, rows: &[Row]) {
@@ -150,7 +153,7 @@ impl Presence {
     async fn remove_silent(&self, tracked: &Tracked) {
         let own = async {
             loop {
-                let due = tracked.table.lock().due(now_ms());
+                let due = tracked.table.lock().due(SteadyTime::now().as_millis());
                 self.depart(due, |id| self.release(tracked, id)).await;
             }
         };
@@ -159,7 +162,8 @@ impl Presence {
                 let roster = || {
                     tracked.roster.lock().as_ref().map(|roster| roster.abandoned(|node| self.away_ms(tracked, node)))
                 };
-                let is_settled = now_ms() >= tracked.sweeps_from_ms.load(Ordering::Relaxed);
+                let is_settled =
+                    SteadyTime::now() >= SteadyTime::from_millis(tracked.sweeps_from_ms.load(Ordering::Relaxed));
                 let abandoned = is_settled.then(roster).flatten().unwrap_or_default();
                 self.depart(abandoned, |id| self.sweep(tracked, id)).await;
             }
@@ -195,13 +199,13 @@ impl Presence {
         let _turn = tracked.lock(&id).await;
         {
             let mut table = tracked.table.lock();
-            if !table.is_due(&id, now_ms()) {
+            if !table.is_due(&id, SteadyTime::now().as_millis()) {
                 return Ok(());
             }
             table.begin_check(&id);
         }
         self.fulfil(tracked, &id, Intent::Release(self.cluster.who.node)).await?;
-        tracked.table.lock().released(&id, now_ms());
+        tracked.table.lock().released(&id, SteadyTime::now().as_millis());
         Ok(())
     }
 
@@ -216,7 +220,7 @@ impl Presence {
         let Some(wire) = self.cluster.wire() else { return };
         for node in self.cluster.peer_status().keys() {
             if let Some(ago) = wire.heard_ago(*node) {
-                tracked.heard_ms.lock().insert(*node, now_ms().saturating_sub(time::millis(ago)));
+                tracked.heard_at.lock().insert(*node, SteadyTime::now() - ago);
             }
         }
     }

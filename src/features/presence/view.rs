@@ -1,6 +1,7 @@
 //! Who is present, for the API, the commands and the console.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -10,17 +11,17 @@ use super::departures::Departure;
 use super::{Presence, Tracked};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::LIST_PAGE_MAX;
-use ringfort_base::{schema, time, units};
+use ringfort_base::time::{self, SteadyTime};
+use ringfort_base::{schema, units};
 use ringfort_kv::list::Range;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{Count, Roster};
 use ringfort_proto::presence::{self, Row};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// A page ends early after skipping departed ids for this long, before common clients time out.
-const PAGE_MS_MAX: u64 = 3000;
+const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// One id that has not departed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -100,14 +101,14 @@ impl Presence {
         let machines = by_node.into_iter().map(|(node, count)| AtMachine { name: self.name_of(node), count }).collect();
         let mut ids = Vec::<Present>::new();
         let mut next = None;
-        let until_ms = now_ms() + PAGE_MS_MAX;
+        let until = SteadyTime::now() + PAGE_TIME_MAX;
         if limit > 0 {
             let page = self.keys.visit_objects(tracked.rows, range(prefix, after), limit + 1, |key, object| {
                 let id = String::from_utf8_lossy(key);
                 match self.present(&id, &Row::all_of(object)) {
                     Some(_) if ids.len() == limit => next = ids.last().map(|last| last.id.clone()),
                     Some(present) => ids.push(present),
-                    None => next = (now_ms() >= until_ms).then(|| id.into_owned()),
+                    None => next = (SteadyTime::now() >= until).then(|| id.into_owned()),
                 }
                 next.is_none()
             });

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::{Queue, Queues};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::due;
 use ringfort_proto::kv::index::{self, Index};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -23,17 +24,16 @@ use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::Head;
 use ringfort_proto::queue::window::{AHEAD_MS, Moment, PAGE, Position, Window};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
-use ringfort_runtime::cluster::view::now_ms as steady_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
 /// How long [`Owners`] is cached.
-const OWNERS_KEPT_MS: u64 = 250;
+const OWNERS_KEPT: Duration = Duration::from_millis(250);
 /// If more keys than this have changed, refilling the window from the index is cheaper than reading each key.
 const CHANGES_MAX: usize = 2048;
 /// How long a request waits for the index of a new queue to be built.
-const BUILD_WAIT_MS: u64 = 1500;
+const BUILD_WAIT: Duration = Duration::from_millis(1500);
 
 #[derive(Default)]
 pub(super) struct Offers {
@@ -48,7 +48,7 @@ pub(super) struct Offers {
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
-    until_ms: u64,
+    until: SteadyTime,
 }
 
 /// A row's key and partition, with its head and version if it is stored locally. These are the arguments of
@@ -58,7 +58,7 @@ type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 impl Queues {
     pub(super) fn owners(&self, queue: &Queue) -> Arc<Owners> {
         let mut owners = queue.owners.lock();
-        if owners.until_ms <= steady_ms() {
+        if owners.until <= SteadyTime::now() {
             let view = self.control.view();
             let mut leads = BTreeMap::<_, Partitions>::new();
             for (bucket, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
@@ -70,7 +70,7 @@ impl Queues {
                     }
                 }
             }
-            *owners = Arc::new(Owners { leads, until_ms: steady_ms() + OWNERS_KEPT_MS });
+            *owners = Arc::new(Owners { leads, until: SteadyTime::now() + OWNERS_KEPT });
         }
         Arc::clone(&owners)
     }
@@ -78,7 +78,7 @@ impl Queues {
     /// The current times and the partitions for which this node is the first live owner, as input for the window.
     fn moment(&self, queue: &Queue, now_ms: u64) -> Moment {
         let leads = self.owners(queue).leads.get(&self.cluster.who.node).copied().unwrap_or_default();
-        Moment { now_ms, steady_ms: steady_ms(), leads }
+        Moment { now_ms, steady_ms: SteadyTime::now().as_millis(), leads }
     }
 
     pub(super) async fn offer(self: &Arc<Self>, queue: &Queue, now_ms: u64, limit: usize) -> Result<Offer, NodeError> {
@@ -90,11 +90,11 @@ impl Queues {
     /// Waits until this node has a row to offer, but at most [`POLL_WAIT_MS`]. `from_ms` is the requester's cluster
     /// time.
     pub(super) async fn wait_for_offer(self: &Arc<Self>, queue: &Queue, from_ms: u64) -> Result<(), NodeError> {
-        let began_ms = steady_ms();
+        let began = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
             let mut changes = self.catch_up(queue.id, &mut offers, from_ms).await?;
-            let waited_ms = steady_ms() - began_ms;
+            let waited_ms = time::millis(began.elapsed());
             let next_in_ms = offers.window.next_in_ms(&self.moment(queue, from_ms + waited_ms));
             drop(offers);
 
@@ -155,12 +155,12 @@ impl Queues {
     /// has its own alarm and must not stop the rest of the queue.
     async fn has_whole_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let index = Index::new(bucket, &due::index_of(READY));
-        let until_ms = steady_ms() + BUILD_WAIT_MS;
+        let until = SteadyTime::now() + BUILD_WAIT;
         loop {
             match self.store.fields().built(&index) {
                 built if built == Partitions::ALL => return Ok(true),
                 built if !built.is_empty() && self.store.fields().failure().is_some() => return Ok(false),
-                _ if steady_ms() >= until_ms => return Err(NodeError::IndexBuilding(READY.to_owned())),
+                _ if SteadyTime::now() >= until => return Err(NodeError::IndexBuilding(READY.to_owned())),
                 _ => sleep(Duration::from_millis(10)).await,
             }
         }

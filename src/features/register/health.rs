@@ -1,9 +1,11 @@
 //! What operators see of registers: metrics, the alarm for refused saves, and the part of a bundle.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use super::Registers;
-use ringfort_base::time;
+use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
@@ -11,11 +13,11 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// How long a refused save keeps the alarm raised.
-const ALARM_MS: u64 = 10 * 60_000;
+const ALARM_FOR: Duration = Duration::from_secs(600);
 
 impl Registers {
     fn finding(&self, me: Subject) -> Option<Finding> {
-        finding(self.counts().last_refused?, me, time::steady_ms().0)
+        finding(self.counts().last_refused?, me, SteadyTime::now())
     }
 }
 
@@ -49,8 +51,8 @@ impl Subsystem for Registers {
     }
 }
 
-fn finding((register, refused_ms): (String, u64), me: Subject, now_ms: u64) -> Option<Finding> {
-    (now_ms.saturating_sub(refused_ms) < ALARM_MS).then(|| {
+fn finding((register, refused_at): (String, SteadyTime), me: Subject, now: SteadyTime) -> Option<Finding> {
+    (now.since(refused_at) < ALARM_FOR).then(|| {
         let cause = format!("A program saved an id of the bucket `{register}` after it had lost that id. The refused state is kept.");
         let to_do = format!("`ringfort register refused {register}` lists such states. Restore or discard them, and find out why the program was silent.");
         Finding::new(Code::SavesFenced, me, cause, to_do).about([ResourceKind::Bucket.named(&register)])
@@ -63,7 +65,14 @@ mod tests {
 
     #[test]
     fn the_alarm_ends_ten_minutes_after_the_last_refused_save() {
-        let is_raised = |now_ms| finding(("devices".to_owned(), 5), Subject::Cluster, now_ms).is_some();
+        let is_raised = |now_ms| {
+            finding(
+                ("devices".to_owned(), SteadyTime::from_millis(5)),
+                Subject::Cluster,
+                SteadyTime::from_millis(now_ms),
+            )
+            .is_some()
+        };
         assert_eq!([5, 600_004, 600_005].map(is_raised), [true, true, false]);
     }
 }

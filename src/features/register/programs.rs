@@ -11,40 +11,40 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ProgramRef;
 use crate::tasks::TaskService;
 use ringfort_base::id::BucketId;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::tasks::TaskError;
 use ringfort_proto::tasks::lives::Lives;
 use ringfort_proto::tasks::program::{Life, Program};
 use ringfort_proto::tasks::scheduler::{TaskRequest, TaskResponse};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 
 /// How long a copy of the list is used.
-const FRESH_MS: u64 = 250;
-/// Lookups wait this long for a leader, and then use the old copy for [`AFTER_FAILURE_MS`].
+const FRESH_FOR: Duration = Duration::from_millis(250);
+/// Lookups wait this long for a leader, and then use the old copy for [`AFTER_FAILURE`].
 const ASK_WITHIN: Duration = Duration::from_millis(300);
-const AFTER_FAILURE_MS: u64 = 3000;
+const AFTER_FAILURE: Duration = Duration::from_secs(3);
 
 pub(super) struct Programs {
     control: Arc<Control>,
     tasks: Arc<TaskService>,
     node: String,
     /// The copy, and when to ask for the next.
-    heard: Mutex<(Arc<Heard>, u64)>,
+    heard: Mutex<(Arc<Heard>, SteadyTime)>,
 }
 
 #[derive(Default)]
 pub(super) struct Heard {
-    at_ms: u64,
-    /// Each program with its `Life` as text, and how long it had been silent at `at_ms`.
+    at: SteadyTime,
+    /// Each program with its `Life` as text, and how long it had been silent at `at`.
     all: Vec<(String, Program, u64)>,
 }
 
 impl Heard {
     fn find(&self, life: &str) -> Option<(&Program, u64)> {
         let (_, program, silent_ms) = self.all.iter().find(|(text, ..)| text == life)?;
-        Some((program, silent_ms + (now_ms() - self.at_ms)))
+        Some((program, silent_ms + time::millis(self.at.elapsed())))
     }
 
     /// None if that life is over.
@@ -59,7 +59,7 @@ impl Heard {
     /// The first program in the id's rendezvous order other than its holder. The order uses names, so a restart keeps
     /// it.
     pub(super) fn next(&self, lives: &Lives, key: &IndexKey, holder: Option<&str>) -> Option<ProgramRef> {
-        let age_ms = now_ms() - self.at_ms;
+        let age_ms = time::millis(self.at.elapsed());
         let seed = xxh3_64_with_seed(key.user_key(), 0);
         let up = self.all.iter().filter(|(life, program, silent_ms)| {
             Some(life.as_str()) != holder && silent_ms + age_ms < program.life.patience_ms
@@ -89,14 +89,14 @@ impl Programs {
 
     pub(super) async fn heard(&self) -> Arc<Heard> {
         let mut heard = self.heard.lock().await;
-        let at_ms = now_ms();
-        if at_ms >= heard.1 && self.control.state().tasks.is_used() {
+        let at = SteadyTime::now();
+        if at >= heard.1 && self.control.state().tasks.is_used() {
             let asked = timeout(ASK_WITHIN, Box::pin(self.tasks.ask_about_lives(TaskRequest::Programs))).await;
             if let Ok(Ok(TaskResponse::Programs(programs))) = asked {
                 let all = programs.into_iter().map(|(it, silent_ms)| (it.life.to_string(), it, silent_ms)).collect();
-                *heard = (Arc::new(Heard { at_ms, all }), at_ms + FRESH_MS);
+                *heard = (Arc::new(Heard { at, all }), at + FRESH_FOR);
             } else {
-                heard.1 = now_ms() + AFTER_FAILURE_MS;
+                heard.1 = SteadyTime::now() + AFTER_FAILURE;
             }
         }
         Arc::clone(&heard.0)
@@ -129,7 +129,7 @@ impl Programs {
         let program = Program { life: life.clone(), node: self.node.clone(), url: None };
         Box::pin(self.tasks.ask_about_lives(TaskRequest::Enrol { program, register })).await?;
         self.control.catch_up_if_possible().await;
-        self.heard.lock().await.1 = 0;
+        self.heard.lock().await.1 = SteadyTime::ZERO;
         Ok(())
     }
 

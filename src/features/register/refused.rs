@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::view::id_texts;
 use super::{Registers, Stored, check_time, from_json, put_json, register};
-use ringfort_base::{checksum, codec, schema, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{checksum, codec, schema};
 use ringfort_kv::coordinator::bucket_gone;
 use ringfort_kv::list::{Listed, Range};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 use ringfort_proto::kv::object::{Action, Object};
@@ -119,7 +119,7 @@ impl Registers {
         let bucket = bucket.ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?.id;
         let prefix = id.map(|id| key_of(id.as_bytes(), "")).unwrap_or_default().into();
         let mut found = Vec::new();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let visit = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
             let view = |kept| RefusedView::of(key.rsplit('/').next().unwrap_or_default(), kept);
@@ -157,7 +157,7 @@ impl Registers {
         if_match: Option<&str>,
     ) -> Result<(), NodeError> {
         let (_, state) = self.refused_state(name, id, kept).await?;
-        let began_ms = now_ms();
+        let began = SteadyTime::now();
         self.audit(caller, "restores a refused state", name, id).await?;
         loop {
             let mut found = self.find(name, id).await?;
@@ -172,7 +172,7 @@ impl Registers {
             if self.replace(name, &found).await?.is_some() {
                 return self.write_refused(&found.key, kept, Action::Delete).await;
             }
-            check_time(began_ms)?;
+            check_time(began)?;
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 
 use super::{AT_ONCE, SinkService};
 use ringfort_base::codec::Blob;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::list::Range;
 use ringfort_proto::control::Command;
@@ -76,7 +76,7 @@ impl SinkService {
         let mut keys = 0;
         let mut bytes = 0;
         let mut to = None;
-        let logged_ms = time::wall_ms();
+        let logged_ms = WallTime::now().as_millis();
         let collect = |key: &[u8], object: &Object| {
             let key = Blob(key.to_vec().into());
             let new = changes_of(&key, object, with_deleted, logged_ms);

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::view::SinkView;
 use super::{SinkService, feeds_of};
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_observe::shared;
@@ -46,7 +46,7 @@ impl SinkService {
     pub(super) fn count_backlog(&self) -> Status {
         let state = self.control.state();
         let bytes_max = self.bytes_max();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let up = self.arranged_for.lock().clone();
         let mut status = Status { bytes: self.backlog().bytes().values().sum(), bytes_max, sinks: Vec::new(), up };
         let free = self.disk.health().space.map_or(u64::MAX, |space| space.free.saturating_sub(self.disk.reserve()));
@@ -144,7 +144,7 @@ impl Subsystem for SinkService {
         let gauge = |name, help, value| Gauge { name, help, value };
         let sum = |of: fn(&Backlog) -> u64| status.sinks.iter().map(of).sum();
         let oldest_ms = status.sinks.iter().filter_map(|it| it.oldest_ms).min();
-        let oldest_s = oldest_ms.map_or(0, |since| time::wall_ms().saturating_sub(since) / 1000);
+        let oldest_s = oldest_ms.map_or(0, |since| WallTime::from_millis(since).elapsed().as_secs());
         let [delivered, failed] = [&self.delivered, &self.failed_requests].map(|count| count.load(Ordering::Relaxed));
         vec![
             gauge("ringfort_sinks", "Sinks of the cluster, with the second site.", status.sinks.len() as u64),
@@ -171,7 +171,7 @@ impl Subsystem for SinkService {
         let me = Subject::Node(self.cluster.who.node);
         let Some(first) = status.sinks.first() else { return Vec::new() };
         let mut found = Vec::new();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         let is_behind = |it: &&Backlog| {
             let allowed_ms = state.sink(&it.sink).map_or(u64::MAX, |sink| sink.definition.behind_ms);
             it.hours_left.is_some() && it.oldest_ms.is_some_and(|since| wall_ms.saturating_sub(since) > allowed_ms)

@@ -15,6 +15,7 @@ use super::SinkService;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::BucketId;
 use ringfort_base::tick;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -22,7 +23,6 @@ use ringfort_proto::kv::strong::cell::Cell;
 use ringfort_proto::kv::strong::outbox;
 use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::watch::feed::Cursor;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 use ringfort_runtime::{Runtime, worker};
@@ -53,7 +53,7 @@ struct Followed {
     cursor: Option<Cursor>,
     unscanned: Partitions,
     /// Keys that may have an outbox, each with its oldest version at the last look, and since when that is so.
-    suspects: BTreeMap<Blob, (Option<Dot>, u64)>,
+    suspects: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
 
 fn index_key(bucket: BucketId, key: &Blob) -> Option<IndexKey> {
@@ -125,8 +125,8 @@ impl Outboxes {
             self.keys.wait_for_whole_index()?;
             followed.unscanned = Partitions::ALL;
         }
-        let until_ms = now_ms() + scan_ms;
-        for partition in followed.unscanned.iter().take_while(|_| now_ms() < until_ms) {
+        let until = SteadyTime::now() + Duration::from_millis(scan_ms);
+        for partition in followed.unscanned.iter().take_while(|_| SteadyTime::now() < until) {
             followed.unscanned.remove(partition);
             if self.store.summaries().bucket(partition, bucket).is_some_and(|totals| totals.outboxes == 0) {
                 continue;
@@ -142,7 +142,7 @@ impl Outboxes {
             }
         }
         for key in keys {
-            followed.suspects.entry(key).or_insert((None, now_ms()));
+            followed.suspects.entry(key).or_insert((None, SteadyTime::now()));
         }
         followed.cursor = Some(changed.next);
         Ok(())
@@ -162,14 +162,14 @@ impl Outboxes {
         for bucket in buckets {
             let followed = all.entry(*bucket).or_default();
             self.follow(*bucket, followed, SCAN_MS)?;
-            let now_ms = now_ms();
-            followed.suspects.retain(|key, (known, since_ms)| {
-                let age_ms = now_ms.saturating_sub(*since_ms);
+            let now = SteadyTime::now();
+            followed.suspects.retain(|key, (known, since)| {
+                let age_ms = time::millis(now.since(*since));
                 let Some(key) = index_key(*bucket, key).filter(|_| age_ms >= LOOK_AFTER_MS) else { return true };
                 let Some(oldest) = self.oldest_version(&key) else { return false };
                 let [as_first, as_other] = LEFT_AFTER_MS;
                 if known.replace(oldest) != Some(oldest) {
-                    *since_ms = now_ms;
+                    *since = now;
                 } else if age_ms >= self.keys.strong().first_owner(&key).map_or(as_first, |_| as_other) {
                     longest_ms = longest_ms.max(age_ms);
                     left.push(key);

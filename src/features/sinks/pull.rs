@@ -9,7 +9,8 @@ use super::view::{BatchView, Refusal};
 use super::{BATCH_EVENTS_MAX, Fed, SinkService, event, feeds_of, invalid, not_told};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::{sort, time};
+use ringfort_base::sort;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_observe::outcomes::OK;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::log::backlog::Item;
@@ -20,7 +21,7 @@ use ringfort_proto::log::progress::{Outcome, Progress};
 use ringfort_proto::log::request::{SinkRequest, SinkResponse};
 use ringfort_proto::log::sink::SITE;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::{draw, now_ms};
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
@@ -203,7 +204,7 @@ impl SinkService {
         items.retain(|(_, id)| {
             self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key)))
         });
-        self.backlog().withhold(name, lease, &items, now_ms());
+        self.backlog().withhold(name, lease, &items, SteadyTime::now().as_millis());
         SinkResponse::Done
     }
 
@@ -218,7 +219,8 @@ impl SinkService {
         self.read_new().await;
         let state = self.control.state();
         let feeds: Vec<_> = state.sink(name).iter().flat_map(|sink| sink.feeds.values()).map(|feed| feed.id).collect();
-        let items = self.backlog().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), skipped, now_ms());
+        let items =
+            self.backlog().next(name, &feeds, limit.min(BATCH_EVENTS_MAX), skipped, SteadyTime::now().as_millis());
         self.changes_of(name, items, bytes_max).await
     }
 
@@ -244,7 +246,7 @@ impl SinkService {
             return found.into_iter().map(|(item, _, change)| (item, change)).collect();
         }
         let (filled, unreadable) = self.with_records(found, bytes_max).await;
-        unreadable.into_iter().for_each(|item| self.backlog.lock().postpone(item, now_ms()));
+        unreadable.into_iter().for_each(|item| self.backlog.lock().postpone(item, SteadyTime::now().as_millis()));
         filled
     }
 
@@ -257,14 +259,24 @@ impl SinkService {
         let found = self.gather(name, limit, bytes_max, &[]).await;
         let lease = draw();
         let items: Vec<Item> = found.iter().map(|(item, _)| *item).collect();
-        if items.is_empty() || !self.backlog().lease(name, lease, items, now_ms(), now_ms().saturating_add(lease_ms)) {
+        if items.is_empty()
+            || !self.backlog().lease(
+                name,
+                lease,
+                items,
+                SteadyTime::now().as_millis(),
+                SteadyTime::now().as_millis().saturating_add(lease_ms),
+            )
+        {
             return SinkResponse::NotNow;
         }
         SinkResponse::Taken { lease, changes: found.into_iter().map(|((_, id), change)| (id, change)).collect() }
     }
 
     pub(super) async fn confirm_here(&self, name: &str, lease: u64, refused: &[(EntryId, String)]) -> SinkResponse {
-        let Some(items) = self.backlog().end_lease(name, lease, now_ms()) else { return SinkResponse::UnknownLease };
+        let Some(items) = self.backlog().end_lease(name, lease, SteadyTime::now().as_millis()) else {
+            return SinkResponse::UnknownLease;
+        };
         self.record(
             items.iter().map(|item| (*item, refused.iter().find(|(id, _)| *id == item.1).map(|(_, why)| why.as_str()))),
         );
@@ -276,7 +288,7 @@ impl SinkService {
     pub(super) fn record<'w>(&self, answers: impl Iterator<Item = (Item, Option<&'w str>)>) {
         let state = self.control.state();
         let mut backlog = self.backlog();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         for (item, why) in answers {
             let mut sinks = state.sections.sinks.by_name.iter();
             if let Some((name, _)) = sinks.find(|(_, sink)| sink.feeds.values().any(|feed| feed.id == item.0)) {

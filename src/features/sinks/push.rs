@@ -19,7 +19,8 @@ use tokio::time::{sleep, timeout};
 use super::view::Refusal;
 use super::{SinkService, event, feeds_of, verdict};
 use crate::app_jobs::{Job, JobError};
-use ringfort_base::{checksum, codec, compressed, release, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{checksum, codec, compressed, release};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::{Response, Stream};
 use ringfort_proto::control::secret::Secret;
@@ -30,7 +31,6 @@ use ringfort_proto::log::entry::EntryId;
 use ringfort_proto::log::pace::{Load, Pace};
 use ringfort_proto::log::progress::Outcome;
 use ringfort_proto::log::sink::{self, Sink};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::worker;
 
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for each write.
@@ -191,13 +191,13 @@ impl Sender {
         let mut more = service.store.log_events().more();
         let mut unsaved = 0;
         loop {
-            while now_ms() < delivery.not_before_ms() {
-                sleep(Duration::from_millis(delivery.not_before_ms().saturating_sub(now_ms()))).await;
+            while SteadyTime::now().as_millis() < delivery.not_before_ms() {
+                sleep(SteadyTime::from_millis(delivery.not_before_ms()).remaining()).await;
             }
             more.mark_unchanged();
             let is_halving = delivery.is_halving();
             let waiting = if is_halving { Vec::new() } else { self.waiting().await };
-            let Some(batch) = delivery.next(now_ms(), || waiting) else {
+            let Some(batch) = delivery.next(SteadyTime::now().as_millis(), || waiting) else {
                 service.errors.lock().remove(&self.name);
                 let _or_time_to_look = timeout(LOOK_EVERY, more.changed()).await;
                 sleep(LINGER).await;
@@ -207,8 +207,8 @@ impl Sender {
             let is_full = is_halving || load.entries >= self.limit() || load.bytes >= self.pace.bytes_max();
             let alone = if let [only] = batch { Some(only.item) } else { None };
             let reply = self.send(batch, load).await;
-            let ended = delivery.answered(reply.answer, now_ms());
-            delivery.pause_until(now_ms() + time::millis(reply.retry_after));
+            let ended = delivery.answered(reply.answer, SteadyTime::now().as_millis());
+            delivery.pause_until((SteadyTime::now() + reply.retry_after).as_millis());
             let suspect = alone.filter(|_| reply.answer == Answer::Failed);
             suspect.into_iter().for_each(|item| self.suspects.add(item, delivery.not_before_ms()));
             self.note_error(&reply, suspect);
@@ -234,7 +234,7 @@ impl Sender {
         let service = &self.service;
         self.suspects.retain(|item| service.backlog.lock().is_waiting(*item));
         let mut found = Vec::new();
-        if !self.suspects.is_due(now_ms()) {
+        if !self.suspects.is_due(SteadyTime::now().as_millis()) {
             found = service.gather(&self.name, self.limit(), self.pace.bytes_max(), self.suspects.all()).await;
         }
         if found.is_empty()
@@ -317,7 +317,7 @@ impl Sender {
         };
         // The same events get the same id, as the standard asks of a retry.
         let id = format!("msg_{}", codec::hex(&checksum::sha256_16(&[body.as_bytes()])));
-        let seconds = time::wall_ms() / 1000;
+        let seconds = WallTime::now().as_millis() / 1000;
         let mut headers = vec![
             ("user-agent", format!("ringfort/{}", release::own())),
             ("content-type", content_type.to_owned()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use ringfort_base::id::BucketId;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::Dot;
@@ -84,7 +84,7 @@ impl SinkService {
         let mut unreadable = Vec::new();
         for ((item, _, mut change), key) in entries.into_iter().zip(keys) {
             if let Some(key) = key {
-                let is_old = time::wall_ms().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
+                let is_old = WallTime::now().as_millis().abs_diff(change.logged_ms) > WRITE_ARRIVES_MS;
                 match records.get(&key) {
                     Some(Some(record)) if is_old || record.context.covers(change.version.dot) => {
                         change.version = map::version(record).unwrap_or(change.version);

@@ -8,7 +8,8 @@ use ringfort_proto::kv::key::IndexKey;
 use serde::{Deserialize, Serialize};
 
 use super::{AT_ONCE, Fed, SinkService, feeds_of};
-use ringfort_base::{codec, redact, time};
+use ringfort_base::time::WallTime;
+use ringfort_base::{codec, redact};
 use ringfort_kv::list::Range;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::control::{Command, State};
@@ -96,7 +97,9 @@ impl SinkService {
             let versions = self.keys.strong().outbox(&key).await?.into_iter();
             walk.outboxes.as_mut().and_then(Vec::pop);
             return Ok(Some(
-                versions.map(|it| walk.saved(&Change::of_strong(key.user_key(), it, time::wall_ms()))).collect(),
+                versions
+                    .map(|it| walk.saved(&Change::of_strong(key.user_key(), it, WallTime::now().as_millis())))
+                    .collect(),
             ));
         }
         let Some(after) = walk.after.clone() else { return Ok(None) };
@@ -151,7 +154,7 @@ impl SinkService {
 
         let collect = |key: &[u8], object: &Object| {
             for version in Cell::of(Some(object)).state.outbox.0 {
-                let change = Change::of_strong(key, version, time::wall_ms());
+                let change = Change::of_strong(key, version, WallTime::now().as_millis());
                 bytes += change.bytes();
                 saved.push(walk.saved(&change));
             }
@@ -199,7 +202,9 @@ impl SinkService {
             let feed = view.state.sink(&sink)?.feeds.get(&bucket).ok_or_else(unfit)?.id;
             let id = view.defined(&bucket)?.id;
             let (log, _) = view.log_of(id).ok_or_else(unfit)?;
-            self.keys.log_for((log, Addressees::Only(feed)), id, Change { logged_ms: time::wall_ms(), ..change }).await
+            self.keys
+                .log_for((log, Addressees::Only(feed)), id, Change { logged_ms: WallTime::now().as_millis(), ..change })
+                .await
         };
         stream::iter(changes).map(restore).buffer_unordered(AT_ONCE).try_collect().await
     }

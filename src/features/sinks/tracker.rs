@@ -12,11 +12,10 @@ use tokio::time::{sleep, timeout};
 use super::{AT_ONCE, SinkService};
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::OVERLAY_BYTES_MAX;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::log::backlog::TAKEOVER_MS;
 use ringfort_proto::log::entry::{EntryId, LOG_BIT, Segment, Slot};
 use ringfort_proto::log::progress::Progress;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
@@ -38,16 +37,16 @@ const SHORT_PERCENT: u64 = 80;
 impl SinkService {
     /// Works while the cluster has a sink, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let started_ms = now_ms();
+        let started = SteadyTime::now();
         loop {
             let work = async {
                 self.until_sinks(true).await;
-                self.load(started_ms).await;
+                self.load(started).await;
                 tokio::select! {
                     () = self.until_sinks(false) => {}
                     _never = async {
                         let outboxes = async { tokio::join!(self.outboxes.keep_looking(), self.outboxes.keep_finishing()) };
-                        tokio::join!(self.keep_arranged(started_ms), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying(), outboxes)
+                        tokio::join!(self.keep_arranged(started), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying(), outboxes)
                     } => {}
                 }
             };
@@ -68,7 +67,7 @@ impl SinkService {
     }
 
     /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event.
-    async fn load(self: &Arc<Self>, started_ms: u64) {
+    async fn load(self: &Arc<Self>, started: SteadyTime) {
         self.store.log_events().switch(true);
         loop {
             let this = Arc::clone(self);
@@ -81,7 +80,7 @@ impl SinkService {
             drop(self.backlog());
             sleep(Duration::from_secs(5)).await;
         }
-        self.arrange(started_ms);
+        self.arrange(started);
         self.is_loaded.store(true, Ordering::Release);
     }
 
@@ -114,23 +113,23 @@ impl SinkService {
     }
 
     /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
-    fn arrange(&self, started_ms: u64) {
+    fn arrange(&self, started: SteadyTime) {
         let view = self.control.view();
         let up = self.members_up();
         let preferred = self.preferred_leaders();
         let me = self.cluster.who.node;
-        let now_ms = now_ms();
+        let now = SteadyTime::now();
         let mut backlog = self.backlog();
         let mut leads = BTreeMap::new();
         for log in view.logs.values().filter(|_| self.cluster.is_serving()) {
             let Some(known) = view.bucket(log.id) else { continue };
             // A new log has had no other sender. But a node that has just started does not know yet which nodes are up.
-            let from_ms = if backlog.knows(log.id) { now_ms } else { started_ms } + TAKEOVER_MS;
+            let from = if backlog.knows(log.id) { now } else { started } + Duration::from_millis(TAKEOVER_MS);
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
                 let live = owners.iter().filter(|owner| up.contains(owner));
                 if live.min_by_key(|owner| !preferred.contains(owner)) == Some(&me) {
-                    leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from_ms });
+                    leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from.as_millis() });
                 }
             }
         }
@@ -143,7 +142,7 @@ impl SinkService {
         *self.arranged_for.lock() = up;
     }
 
-    async fn keep_arranged(&self, started_ms: u64) {
+    async fn keep_arranged(&self, started: SteadyTime) {
         let mut moved = self.control.moved();
         let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
@@ -151,7 +150,7 @@ impl SinkService {
             let now =
                 (self.control.view().index, self.members_up(), self.preferred_leaders(), self.cluster.is_serving());
             if basis.as_ref() != Some(&now) {
-                self.arrange(started_ms);
+                self.arrange(started);
                 basis = Some(now);
             }
             self.limit_logs();
@@ -193,7 +192,7 @@ impl SinkService {
 
     /// Reads by quorum the progress of segments that this node has begun to lead.
     pub(super) async fn read_new(&self) {
-        let unread: Vec<Segment> = self.backlog().unread(now_ms()).take(ROUND_SEGMENTS).collect();
+        let unread: Vec<Segment> = self.backlog().unread(SteadyTime::now().as_millis()).take(ROUND_SEGMENTS).collect();
         let read = |segment: Segment| async move {
             let Ok(object) = self.keys.read_key(&segment.index_key(), None).await else { return false };
             let written_ms = object.as_ref().and_then(|object| object.top()).map_or(0, |(stamp, _)| stamp.0 >> 16);
@@ -205,8 +204,8 @@ impl SinkService {
 
     /// Writes the progress that no quorum holds yet. Returns whether all of it is saved.
     pub(super) async fn save(&self) -> bool {
-        let mut saved_ms = self.saving.lock().await;
-        *saved_ms = now_ms();
+        let mut saved_at = self.saving.lock().await;
+        *saved_at = SteadyTime::now();
         let unsaved: Vec<_> =
             self.backlog().unsaved().take(ROUND_SEGMENTS).map(|(it, known)| (it, known.clone())).collect();
         self.save_all(unsaved).await
@@ -227,7 +226,7 @@ impl SinkService {
         loop {
             self.read_new().await;
             // Each save writes to all partitions that had changes, and a busy sender has just made one.
-            if now_ms() >= *self.saving.lock().await + time::millis(SAVE_EVERY) {
+            if SteadyTime::now() >= *self.saving.lock().await + SAVE_EVERY {
                 self.save().await;
             }
             sleep(SAVE_EVERY / 4).await;
@@ -243,7 +242,7 @@ impl SinkService {
                     this.learn_changes();
                     let is_short =
                         this.backlog().bytes().values().sum::<u64>() >= this.bytes_max() / 100 * SHORT_PERCENT;
-                    this.backlog().retire(time::wall_ms(), is_short || this.disk.check_space().is_err());
+                    this.backlog().retire(WallTime::now().as_millis(), is_short || this.disk.check_space().is_err());
                     *this.status.lock() = this.count_backlog();
                 }
                 this.remove_done()

@@ -8,16 +8,17 @@ use super::driver::BEAT;
 use super::line::Line;
 use super::view::{BucketComparison, Comparison, Difference};
 use super::{SiteService, failed, unexpected};
+use ringfort_base::checksum;
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
-use ringfort_base::{checksum, time};
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_kv::list::Range;
 use ringfort_kv::list::walk::{Ready, Walk};
 use ringfort_proto::kv::rows::{Depth, Way};
 use ringfort_proto::site::Link;
 use ringfort_proto::site::exchange::{Call, Compared, News, Page, Reply};
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::{draw, now_ms};
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
 /// Keys in a page, deleted ones included.
@@ -119,7 +120,7 @@ impl SiteService {
                     }
                 }
                 Ready::Entry(_) | Ready::End => return Ok(page),
-                Ready::Wanting => walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                Ready::Wanting => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
             }
         }
         Ok(Page { until: Some(Blob(walk.behind().to_vec().into())), ..page })

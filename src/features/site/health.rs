@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::MutexGuard;
 use serde_json::json;
@@ -10,7 +11,8 @@ use super::SiteService;
 use super::line::TEXT_CHARS_MAX;
 use super::view::{Backlog, LinkView, OpenInvite, SiteView};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
-use ringfort_base::{time, units};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::units;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::shared;
 use ringfort_proto::app::row::ALARMS_INDEX;
@@ -19,14 +21,13 @@ use ringfort_proto::log::sink::SITE;
 use ringfort_proto::message::Notice;
 use ringfort_proto::site::exchange::{Compared, News, Report};
 use ringfort_proto::site::{Link, Terms};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 
 /// The other site reports every second.
-const SILENT_MS: u64 = 8_000;
+const SILENT_AFTER: Duration = Duration::from_secs(8);
 /// How long a comparison request is remembered. A waiting caller renews it sooner.
-const WISH_MS: u64 = 3_000;
+const WISH_TTL: Duration = Duration::from_secs(3);
 
 const OBJECTS_WARNING: &str = "each site has its own objects, so an id that is called at both can put the same key \
     into a linked bucket twice, and one value is lost; call each id at one site only, or put the site's name into its keys";
@@ -37,9 +38,9 @@ pub(super) struct Contact {
     /// The `since_ms` of the link that this is about.
     link: Option<u64>,
     /// When the link last worked, or when this node learned of it.
-    good_ms: u64,
-    heard: Option<(u64, Report)>,
-    error: Option<(u64, String)>,
+    good_at: SteadyTime,
+    heard: Option<(SteadyTime, Report)>,
+    error: Option<(SteadyTime, String)>,
     is_failing: bool,
     /// Comparisons that requests on this site wait for, each with its result.
     wishes: BTreeMap<u64, Wish>,
@@ -47,13 +48,13 @@ pub(super) struct Contact {
 
 #[derive(Default)]
 struct Wish {
-    at_ms: u64,
+    at: SteadyTime,
     granted: Option<Result<Vec<Compared>, String>>,
 }
 
 impl Contact {
     fn is_silent(&self) -> bool {
-        now_ms().saturating_sub(self.heard.as_ref().map_or(self.good_ms, |(at_ms, _)| *at_ms)) > SILENT_MS
+        self.heard.as_ref().map_or(self.good_at, |(at, _)| *at).elapsed() > SILENT_AFTER
     }
 
     /// Why the link does not work now.
@@ -67,12 +68,12 @@ impl Contact {
     }
 
     fn failing_ms(&self) -> u64 {
-        self.failure().map_or(0, |_| now_ms().saturating_sub(self.good_ms))
+        self.failure().map_or(0, |_| time::millis(self.good_at.elapsed()))
     }
 }
 
-fn wall_time(steady_ms: u64) -> String {
-    time::rfc3339(time::wall_ms().saturating_sub(now_ms().saturating_sub(steady_ms)))
+fn wall_time(at: SteadyTime) -> String {
+    (WallTime::now() - at.elapsed()).rfc3339()
 }
 
 impl SiteService {
@@ -80,9 +81,9 @@ impl SiteService {
         let link = self.control.state().site_link().map(|link| link.since_ms);
         let mut contact = self.contact.lock();
         if contact.link != link || link.is_none() {
-            *contact = Contact { link, good_ms: now_ms(), ..Contact::default() };
+            *contact = Contact { link, good_at: SteadyTime::now(), ..Contact::default() };
         }
-        contact.wishes.retain(|_, wish| now_ms() < wish.at_ms + WISH_MS);
+        contact.wishes.retain(|_, wish| SteadyTime::now() < wish.at + WISH_TTL);
         contact
     }
 
@@ -104,7 +105,7 @@ impl SiteService {
 
     pub fn hear(&self, news: News) {
         let mut contact = self.contact();
-        let now_ms = now_ms();
+        let now = SteadyTime::now();
         match news {
             News::Contact { theirs, error } => {
                 match &error {
@@ -113,13 +114,13 @@ impl SiteService {
                     Some(_) | None => {}
                 }
                 contact.is_failing = error.is_some();
-                contact.heard = theirs.map(|report| (now_ms, report)).or(contact.heard.take());
+                contact.heard = theirs.map(|report| (now, report)).or(contact.heard.take());
                 match error {
-                    Some(error) => contact.error = Some((now_ms, error)),
-                    None => contact.good_ms = now_ms,
+                    Some(error) => contact.error = Some((now, error)),
+                    None => contact.good_at = now,
                 }
             }
-            News::Wish(number) => contact.wishes.entry(number).or_default().at_ms = now_ms,
+            News::Wish(number) => contact.wishes.entry(number).or_default().at = now,
             News::Granted((number, result)) => {
                 if let Some(wish) = contact.wishes.get_mut(&number) {
                     wish.granted = Some(result);
@@ -191,9 +192,9 @@ impl SiteService {
             outgoing,
             incoming,
             parked,
-            last_contact: contact.heard.as_ref().map(|(at_ms, _)| wall_time(*at_ms)),
+            last_contact: contact.heard.as_ref().map(|(at, _)| wall_time(*at)),
             last_error: failure.or_else(|| old_error.map(|(_, error)| error.clone())),
-            last_error_at: old_error.map(|(at_ms, _)| wall_time(*at_ms)),
+            last_error_at: old_error.map(|(at, _)| wall_time(*at)),
             clock_skew_ms: contact.skew_ms(),
         }
     }

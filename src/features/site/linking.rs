@@ -10,7 +10,8 @@ use super::line::{self, Line};
 use super::view::{InviteRequest, Invited, LinkRequest};
 use super::{SiteService, failed, invalid, unexpected};
 use ringfort_base::codec::{self, Blob};
-use ringfort_base::{time, units};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::units;
 use ringfort_kv::list::Range;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::format::Level;
@@ -169,7 +170,7 @@ impl SiteService {
     pub(super) async fn contents(&self, name: &str) -> Result<Contents, NodeError> {
         let bucket = self.control.view().named(name)?.clone();
         let kind = bucket.definition.kind;
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let mut contents = Contents::default();
         let mut keys = 0;
         let note = |_: &[u8], object: &Object| {

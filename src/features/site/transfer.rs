@@ -10,7 +10,7 @@ use ringfort_proto::log::change::{Cause, Change};
 
 use super::{SiteService, invalid};
 use ringfort_base::id::PartitionId;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::Foreign;
 use ringfort_proto::control::{Bucket, Refused};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -19,7 +19,7 @@ use ringfort_proto::log::pace::Pace;
 use ringfort_proto::log::sink::SITE;
 use ringfort_proto::site::Terms;
 use ringfort_proto::site::exchange::{self, Floors, KEYS_MAX, Parcel, Wanted};
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 
 /// Keys that are read or logged at a time.
@@ -166,7 +166,11 @@ impl SiteService {
             }
         }
         self.sent.fetch_add(objects.len() as u64, Ordering::Relaxed);
-        Packed { parcel: Parcel { objects, steady_ms: now_ms() }, rest: wanted.split_off(count), stuck }
+        Packed {
+            parcel: Parcel { objects, steady_ms: SteadyTime::now().as_millis() },
+            rest: wanted.split_off(count),
+            stuck,
+        }
     }
 
     /// Merges a parcel that was read after this site had `floors`.
@@ -175,7 +179,7 @@ impl SiteService {
         let mut unpacked = Unpacked::default();
         let mut admitted = Vec::new();
         for (wanted, mut object) in parcel.objects {
-            object.rebase(parcel.steady_ms, now_ms());
+            object.rebase(parcel.steady_ms, SteadyTime::now().as_millis());
             match self.admit(view, terms, floors, &wanted, object) {
                 Ok(Some(foreign)) => admitted.push((wanted, foreign)),
                 Ok(None) => unpacked.again.push(wanted),
@@ -253,11 +257,13 @@ impl SiteService {
         }
         let bucket = view.named(&wanted.bucket)?;
         if let Some(top) = map::top(&foreign.object) {
-            let change = Change::of_record(wanted.key.clone(), top, Cause::Site, time::wall_ms());
+            let change = Change::of_record(wanted.key.clone(), top, Cause::Site, WallTime::now().as_millis());
             return self.keys.log_entry(view, bucket.id, change).await;
         }
         let held = self.keys.read_acknowledged(bucket, &foreign.key, &[]).await?.unwrap_or_default();
-        for change in exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, time::wall_ms()) {
+        for change in
+            exchange::changes(&wanted.key, &held, &foreign.object, bucket.definition.kind, WallTime::now().as_millis())
+        {
             self.keys.log_entry(view, bucket.id, change).await?;
         }
         Ok(())

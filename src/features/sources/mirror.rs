@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use ringfort_base::limits::{LIST_PAGE_MAX, OPERATION_BUDGET, ROWS_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::list::Range;
 use ringfort_kv::list::walk::{Ready, Walk};
 use ringfort_kv::row_write::ExistingRow;
@@ -14,7 +14,6 @@ use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::kv::rows::{Depth, Way};
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
@@ -40,7 +39,7 @@ impl<'f> Vanished<'f> {
     /// None after the last one.
     pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, NodeError> {
         let mut page = Vec::new();
-        let wall_ms = time::wall_ms();
+        let wall_ms = WallTime::now().as_millis();
         while page.len() < LIST_PAGE_MAX {
             match self.walk.ready() {
                 Ready::Entry(entry) if entry.live(wall_ms).is_none() => {}
@@ -50,7 +49,7 @@ impl<'f> Vanished<'f> {
                         page.push(Key::new(entry.key().to_vec())?);
                     }
                 }
-                Ready::Wanting => self.walk.fill(now_ms() + time::millis(OPERATION_BUDGET)).await?,
+                Ready::Wanting => self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
                 Ready::End => break,
             }
         }

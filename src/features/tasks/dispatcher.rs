@@ -8,8 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use ringfort_base::pulse;
 use ringfort_base::shared::Shared;
-use ringfort_base::{pulse, time};
+use ringfort_base::time::{self, BootTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_control::group::Group;
 use ringfort_proto::control::{Command, Refused};
@@ -110,7 +111,7 @@ impl Dispatcher {
         let mut scheduler = self.scheduler.lock();
         let (leader, confirmed_ago_ms) = self.lead()?;
         let tasks = self.tasks();
-        let now = Now { steady_ms: time::since_boot_ms(), wall_ms, confirmed_ago_ms };
+        let now = Now { steady_ms: BootTime::now().as_millis(), wall_ms, confirmed_ago_ms };
         scheduler.take_if(|scheduler| scheduler.leader() != leader);
         Some(run(scheduler.get_or_insert_with(|| Scheduler::new(leader, self.on(), &tasks)), &tasks, now))
     }

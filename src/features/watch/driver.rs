@@ -13,13 +13,14 @@ use super::event::Change;
 use super::{Watched, Watches};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::causal::Context;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::feed::{Cursor, Page};
 use ringfort_proto::watch::tracker::{Effect, TICK_MS, Tracker};
-use ringfort_runtime::cluster::view::{Waiting, now_ms};
+use ringfort_runtime::cluster::view::Waiting;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
@@ -46,7 +47,8 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
         watches.try_to_end(&watched, true);
         return;
     };
-    let tracker = Tracker::new(watches.cluster.who.node, &view.state.layout, known.numbers, now_ms());
+    let tracker =
+        Tracker::new(watches.cluster.who.node, &view.state.layout, known.numbers, SteadyTime::now().as_millis());
     let mut driver = Driver { watches, watched, tracker, polled: BTreeSet::new(), waits: FuturesUnordered::new() };
     let mut ticks = tokio::time::interval(TICK);
     let stopping = driver.watches.stopping.clone();
@@ -65,7 +67,7 @@ pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
                 if driver.watches.try_to_end(&driver.watched, false) {
                     return;
                 }
-                driver.tracker.tick(now_ms());
+                driver.tracker.tick(SteadyTime::now().as_millis());
             }
             Some(ended) = driver.waits.next() => driver.handle(ended),
         }
@@ -88,7 +90,7 @@ impl Driver {
                 Ended::Poll(node, after, page)
             }));
         }
-        while let Some(effect) = self.tracker.poll_effect(now_ms()) {
+        while let Some(effect) = self.tracker.poll_effect(SteadyTime::now().as_millis()) {
             let Effect::Read { key, reporter } = effect else {
                 self.reset();
                 continue;
@@ -111,7 +113,7 @@ impl Driver {
 
     fn handle(&mut self, ended: Ended) {
         let bucket = self.watched.bucket;
-        let now_ms = now_ms();
+        let now_ms = SteadyTime::now().as_millis();
         let mut clients = self.watched.clients.lock();
         match ended {
             Ended::Poll(node, after, page) => {

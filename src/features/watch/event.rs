@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use ringfort_base::codec::{self, Blob};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 
 /// A larger value is left out of its event, or a few of them would push all other events out of memory.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -59,7 +59,7 @@ pub struct ChangeEvent<'c> {
 
 impl Change {
     pub(super) fn new(key: Vec<u8>, object: Option<&Object>) -> Self {
-        let now_ms = time::wall_ms();
+        let now_ms = WallTime::now().as_millis();
         let live: Vec<_> = object
             .into_iter()
             .flat_map(|object| &object.siblings)

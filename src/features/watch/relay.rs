@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use super::Watches;
 use super::event::Change;
 use ringfort_base::id::BucketId;
-use ringfort_runtime::cluster::view::now_ms;
+use ringfort_base::time::SteadyTime;
 
 impl Watches {
     /// Notifies this node's watchers of a key, if it has any.
@@ -16,7 +16,7 @@ impl Watches {
         if audience.wants(key) {
             let change = Arc::new(change());
             let bytes = change.approx_size();
-            audience.publish(key, change, bytes, now_ms(), |signal| signal.send_replace(()));
+            audience.publish(key, change, bytes, SteadyTime::now().as_millis(), |signal| signal.send_replace(()));
             self.events.fetch_add(1, Ordering::Relaxed);
         }
     }

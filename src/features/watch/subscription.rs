@@ -9,10 +9,10 @@ use tokio::sync::watch;
 use super::event::Change;
 use super::{Clients, Watched, Watches};
 use ringfort_base::id::BucketId;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::watch::audience::Next;
 use ringfort_runtime::admission::share::Share;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 /// A client's position in its stream. It is valid only at the node that issued it.
@@ -144,7 +144,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if let Some((watched, _)) = &self.joined {
-            watched.clients.lock().audience.leave(&self.prefix, now_ms());
+            watched.clients.lock().audience.leave(&self.prefix, SteadyTime::now().as_millis());
         }
     }
 }

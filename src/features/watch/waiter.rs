@@ -6,12 +6,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::{Watched, Watches};
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
 use ringfort_kv::requests::Value;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 use ringfort_runtime::caller::Caller;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::error::NodeError;
 
 pub struct Waiter {
@@ -49,7 +49,7 @@ impl Waiter {
         let ends_ms = live.filter_map(|sibling| sibling.expires_ms).min();
         loop {
             let left = ends_ms.map_or(Duration::MAX, |ends_ms| {
-                Duration::from_millis(ends_ms.saturating_sub(ringfort_base::time::wall_ms()) + 1)
+                Duration::from_millis(ends_ms.saturating_sub(WallTime::now().as_millis()) + 1)
             });
             let signal = tokio::time::timeout(left, self.read.changed()).await;
             // The driver's read may have begun before this request's own.
@@ -74,7 +74,7 @@ impl Drop for Waiter {
         let mut clients = self.watched.clients.lock();
         // Under the lock, so that the last of several that end together sees itself as the last.
         drop(std::mem::replace(&mut self.read, watch::channel(None).1));
-        clients.waited_ms = now_ms();
+        clients.waited_at = SteadyTime::now();
         if clients.waiters.get(self.key.as_bytes()).is_some_and(|waiters| waiters.receiver_count() == 0) {
             clients.waiters.remove(self.key.as_bytes());
         }

@@ -10,10 +10,10 @@ use crate::coordinator::batcher::Turn;
 use crate::coordinator::timer::Timer;
 use crate::coordinator::write::{Event, Run, Step};
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::message::{Merge, Merged, Request, RequestFrame, Response, ResponseFrame, Why};
-use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
+use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 use ringfort_store::partition::Pending;
 
@@ -63,12 +63,12 @@ impl Batch {
             if self.writes.iter().all(|run| run.is_answered()) {
                 drop(turn.take());
             }
-            let Some(until_ms) = self.writes.iter().filter_map(|run| run.wakes_at_ms()).min() else { return };
+            let Some(until) = self.writes.iter().filter_map(|run| run.wakes_at()).min() else { return };
             tokio::select! {
                 biased;
                 Some(next) = self.waits.next(), if !self.waits.is_empty() => events = next,
                 Ok(()) = moved.changed() => {}
-                () = timer.until(until_ms) => events.extend((0..self.writes.len()).map(|at| (at, Event::Timer))),
+                () = timer.until(until) => events.extend((0..self.writes.len()).map(|at| (at, Event::Timer))),
             }
         }
     }
@@ -76,12 +76,12 @@ impl Batch {
     fn handle(&mut self, events: Vec<(usize, Event)>) {
         // Refresh the view first, so that no answer counts under an epoch that this node knows has ended.
         let view = self.kv.view();
-        let now_ms = now_ms();
+        let now = SteadyTime::now();
         self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
         for (at, event) in events {
             self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
             if let Some(run) = self.writes.get_mut(at) {
-                run.handle(&self.kv, event, now_ms);
+                run.handle(&self.kv, event, now);
             }
         }
     }
@@ -94,10 +94,10 @@ impl Batch {
             run.perform(&self.kv, &mut |step| match step {
                 Step::Send { to, merge, entry, round } => pack(&mut messages, room, to, (entry, merge), (at, round)),
                 Step::Sync { pending, round, nth } => syncs.push((at, round, nth, pending)),
-                Step::Reach { view, until_ms } => {
+                Step::Reach { view, until } => {
                     let kv = self.kv.clone();
                     self.waits.push(Box::pin(async move {
-                        kv.0.control.reach(view, until_ms).await;
+                        kv.0.control.reach(view, until).await;
                         Vec::new()
                     }));
                 }
@@ -115,7 +115,7 @@ impl Batch {
             Ok([Merge { key, object, epoch, floor }]) => (epoch, floor, Request::Merge { key, object, round: 0 }),
             Err(merges) => (0, 0, Request::Merges(merges)),
         };
-        let steady_ms = now_ms();
+        let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(ANSWER_BUDGET);
         let stamp = self.kv.0.cluster.stamp();
         let view = self.kv.view().needed;

@@ -1,7 +1,5 @@
 //! Forwards a write to an owner when this node may not create the version itself.
 
-use std::time::Duration;
-
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ringfort_proto::kv::bucket::Kind;
@@ -10,11 +8,12 @@ use crate::Keys;
 use crate::coordinator::{Done, WriteRequest, bucket_gone};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::message::{Ended, Failure, Forwarded, Request, Response, ResponseFrame, Why, WireKey};
 use ringfort_runtime::cluster::Forwarding;
-use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting, now_ms};
+use ringfort_runtime::cluster::view::{Lane, NotAnswered, View, Waiting};
 use ringfort_runtime::error::NodeError;
 
 /// The result of trying the owners in turn.
@@ -31,7 +30,7 @@ impl Keys {
             let view = self.view();
             match self.forward_by(&view, wanted).await? {
                 Round::Over(result) => return result,
-                Round::Behind(index) if self.0.control.reach(index, wanted.deadline_ms).await => {}
+                Round::Behind(index) if self.0.control.reach(index, wanted.deadline).await => {}
                 Round::Behind(_) => return Err(NodeError::TooFewOwners { answered: 0, need: 1 }),
             }
         }
@@ -42,7 +41,7 @@ impl Keys {
         let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
         let owners = self.0.cluster.nearest(view.assignment(key.partition()).write_owners(known.numbers).collect());
         let forwarding = self.0.cluster.begin_forward();
-        let core = Forward::new(owners, now_ms(), wanted.deadline_ms);
+        let core = Forward::new(owners, SteadyTime::now().as_millis(), wanted.deadline.as_millis());
         let core = if known.kind == Kind::Map { core.once() } else { core };
         Run { kv: self, view, wanted, forwarding, core, waits: FuturesUnordered::new(), ahead: 0, failure: None }
             .run()
@@ -96,8 +95,8 @@ impl Run<'_> {
                     }
                 }
             }
-            let until_ms = self.core.poll_timeout().unwrap_or_else(now_ms);
-            let rest = Duration::from_millis(until_ms.saturating_sub(now_ms()));
+            let until = self.core.poll_timeout().map_or_else(SteadyTime::now, SteadyTime::from_millis);
+            let rest = until.remaining();
             tokio::select! {
                 Some((from, ended)) = self.forwarding.ended.recv() => match ended {
                     Ended::Ok { context, stamp, acked_by } => {
@@ -107,7 +106,7 @@ impl Run<'_> {
                         return Ok(Round::Over(Err(NodeError::OutcomeUnknown { acked_by })));
                     }
                     Ended::Failed(failure) => {
-                        self.core.handle(from, input_of(&failure), now_ms());
+                        self.core.handle(from, input_of(&failure), SteadyTime::now().as_millis());
                         self.failure = Some(failure);
                     }
                 },
@@ -119,15 +118,15 @@ impl Run<'_> {
                             forward::Input::NotDone
                         }
                     };
-                    self.core.handle(from, input, now_ms());
+                    self.core.handle(from, input, SteadyTime::now().as_millis());
                 }
-                () = tokio::time::sleep(rest) => self.core.handle_timeout(now_ms()),
+                () = tokio::time::sleep(rest) => self.core.handle_timeout(SteadyTime::now().as_millis()),
             }
         }
     }
 
     fn ask(&self, to: NodeId) {
-        let WriteRequest { key, update, w, deadline_ms, .. } = self.wanted;
+        let WriteRequest { key, update, w, deadline, .. } = self.wanted;
         let forwarded = Forwarded {
             job: self.forwarding.job,
             key: WireKey::from(key),
@@ -138,7 +137,7 @@ impl Run<'_> {
             keyed: update.keyed,
             w: *w,
         };
-        let left_ms = deadline_ms.saturating_sub(now_ms());
+        let left_ms = time::millis(deadline.remaining());
         let body = self.kv.question(self.view, key.partition(), left_ms, Request::Forward(Box::new(forwarded)));
         let answer = self.kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         self.waits.push(Box::pin(async move {

@@ -12,6 +12,7 @@ use crate::coordinator::bucket_gone;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::control::format;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -20,7 +21,7 @@ use ringfort_proto::kv::quorum::fanout::Fanout;
 use ringfort_proto::kv::quorum::read;
 use ringfort_proto::kv::quorum::read::Read;
 use ringfort_proto::message::{Request, Response, Sealed, Why, WireKey};
-use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, now_ms, rule};
+use ringfort_runtime::cluster::view::{Known, Lane, View, Waiting, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::StoreError;
 
@@ -40,18 +41,18 @@ impl Keys {
         &self,
         key: &IndexKey,
         level: Level,
-        deadline_ms: u64,
+        deadline: SteadyTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let answer = loop {
             let (tell, told) = oneshot::channel();
-            let mut run = Run::begin(self, key, level, deadline_ms, tell).ok_or_else(|| bucket_gone(key))?;
+            let mut run = Run::begin(self, key, level, deadline, tell).ok_or_else(|| bucket_gone(key))?;
             run.perform(self);
             if run.has_work() {
                 batch::join(self, run);
             }
             match told.await.map_err(|_batch_is_gone| NodeError::NotSettled)? {
                 Ending::Answer(answer) => break answer,
-                Ending::Stale { view } => _ = Box::pin(self.0.control.reach(view, deadline_ms)).await,
+                Ending::Stale { view } => _ = Box::pin(self.0.control.reach(view, deadline)).await,
             }
         };
         match answer {
@@ -62,7 +63,11 @@ impl Keys {
     }
 
     /// Reads from the nearest synced owner that answers.
-    pub(crate) async fn read_one(&self, key: &IndexKey, deadline_ms: u64) -> Result<Option<Arc<Object>>, NodeError> {
+    pub(crate) async fn read_one(
+        &self,
+        key: &IndexKey,
+        deadline: SteadyTime,
+    ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
         let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
         let assignment = view.assignment(key.partition());
@@ -73,7 +78,7 @@ impl Keys {
                     Ok(_) | Err(_) => continue,
                 }
             }
-            let left_ms = deadline_ms.saturating_sub(now_ms());
+            let left_ms = time::millis(deadline.remaining());
             let body = self.question(&view, key.partition(), left_ms, Request::Object { key: WireKey::from(key) });
             let Ok(answer) = self.0.cluster.ask(owner, Lane::Requests, body, ANSWER_BUDGET).await else { continue };
             let Response::Object(held) = answer.response else { continue };
@@ -104,7 +109,7 @@ enum Ending {
 /// One read in progress.
 pub(crate) struct Run {
     key: IndexKey,
-    deadline_ms: u64,
+    deadline: SteadyTime,
     known: Known,
     view: Arc<View>,
     /// The partition's floor before any owner was asked.
@@ -121,11 +126,17 @@ pub(crate) struct Run {
     tell: Option<oneshot::Sender<Ending>>,
 }
 
-fn core_of(kv: &Keys, view: &View, key: &IndexKey, level: Level, deadline_ms: u64) -> Option<(Known, Fanout, Read)> {
+fn core_of(
+    kv: &Keys,
+    view: &View,
+    key: &IndexKey,
+    level: Level,
+    deadline: SteadyTime,
+) -> Option<(Known, Fanout, Read)> {
     let known = view.bucket(key.bucket())?;
     let assignment = view.assignment(key.partition());
     let mut read = rule(assignment.reads(known.numbers));
-    let now_ms = now_ms();
+    let now_ms = SteadyTime::now().as_millis();
     let fanout = kv.0.read_sampler.lock().choose(kv.me(), &mut read.owners, now_ms);
     read.owners = kv.0.cluster.nearest(read.owners);
     let included = level.including.filter(|owner| read.owners.contains(owner));
@@ -133,7 +144,7 @@ fn core_of(kv: &Keys, view: &View, key: &IndexKey, level: Level, deadline_ms: u6
     let more = if level.all { read.owners.len() } else { level.r.map_or(0, usize::from) };
     read.need = read.need.max(more);
     let settle = assignment.settles(known.numbers).map(rule).collect();
-    let core = Read::new(known.kind, read, settle, fanout, now_ms, deadline_ms);
+    let core = Read::new(known.kind, read, settle, fanout, now_ms, deadline.as_millis());
     Some((known, fanout, included.into_iter().fold(core, Read::including)))
 }
 
@@ -143,14 +154,14 @@ impl Run {
         kv: &Keys,
         key: &IndexKey,
         level: Level,
-        deadline_ms: u64,
+        deadline: SteadyTime,
         tell: oneshot::Sender<Ending>,
     ) -> Option<Box<Self>> {
         let view = kv.view();
-        let (known, fanout, core) = core_of(kv, &view, key, level, deadline_ms)?;
+        let (known, fanout, core) = core_of(kv, &view, key, level, deadline)?;
         Some(Box::new(Self {
             key: key.clone(),
-            deadline_ms,
+            deadline,
             known,
             view,
             floor: kv.0.store.floor(key.partition()),
@@ -172,17 +183,17 @@ impl Run {
         self.view.assignment(self.key.partition()).epoch
     }
 
-    fn handle(&mut self, kv: &Keys, answer: OwnerAnswer, now_ms: u64) {
+    fn handle(&mut self, kv: &Keys, answer: OwnerAnswer, now: SteadyTime) {
         match answer {
             OwnerAnswer::Owner(from, input) => {
                 if self.is_race && input != read::Input::Refused {
                     kv.0.read_sampler.lock().was_fast(from);
                 }
-                self.core.handle(from, input, now_ms);
+                self.core.handle(from, input, now.as_millis());
             }
             OwnerAnswer::Stale(from, view) => {
                 self.ahead = self.ahead.max(view);
-                self.core.handle(from, read::Input::Stale, now_ms);
+                self.core.handle(from, read::Input::Stale, now.as_millis());
             }
         }
     }
@@ -195,7 +206,7 @@ impl Run {
                 read::Effect::Refresh => {
                     self.end(Ending::Stale { view: self.ahead });
                     // This closes the core, which must repair nothing under outdated rules.
-                    self.core.handle_timeout(now_ms());
+                    self.core.handle_timeout(SteadyTime::now().as_millis());
                 }
                 read::Effect::AskObject { to } if to == me => self.look_here(kv, read::Input::Object),
                 read::Effect::AskObject { to } => self.ask(kv, to, Request::Object { key: WireKey::from(&self.key) }),
@@ -233,7 +244,7 @@ impl Run {
         } else {
             read::Input::Refused
         };
-        self.core.handle(kv.me(), input, now_ms());
+        self.core.handle(kv.me(), input, SteadyTime::now().as_millis());
     }
 
     fn merge_here(&mut self, kv: &Keys, object: &Object, round: u32) {
@@ -259,7 +270,7 @@ impl Run {
     }
 
     fn ask(&mut self, kv: &Keys, to: NodeId, request: Request) {
-        let left_ms = self.deadline_ms.saturating_sub(now_ms());
+        let left_ms = time::millis(self.deadline.remaining());
         let body = kv.0.cluster.question_at(&self.view, self.key.partition(), self.floor, left_ms, request);
         let answer = kv.0.cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
         let key = self.key.clone();
@@ -272,7 +283,7 @@ impl Run {
                 Response::Object(None) => read::Input::Object(None),
                 Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
-                        object.rebase(answer.steady_ms, now_ms());
+                        object.rebase(answer.steady_ms, SteadyTime::now().as_millis());
                         read::Input::Object(Some(Arc::new(object)))
                     }
                     Err(_damaged) => read::Input::Refused,

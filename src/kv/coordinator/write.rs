@@ -9,16 +9,17 @@ use tokio::sync::oneshot;
 use crate::Keys;
 use crate::coordinator::read::Level;
 use crate::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
-use crate::maps::OPTIONAL_QUORUM_MS;
+use crate::maps::OPTIONAL_QUORUM_BUDGET;
 use crate::mint::{Minted, Rule, Version};
 use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
 use ringfort_proto::kv::quorum::write::Write;
 use ringfort_proto::kv::quorum::{Owners, write};
 use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
-use ringfort_runtime::cluster::view::{View, now_ms};
+use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
 use ringfort_store::partition::{Pending, StoreError};
 
@@ -75,15 +76,15 @@ impl Keys {
         // If a map has W >= R, a minority refuses the write at this read, before it has any effect.
         let numbers =
             self.view().bucket(key.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
-        let (is_needed, deadline_ms) = match numbers {
-            None => (is_needed, wanted.deadline_ms),
-            Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline_ms),
+        let (is_needed, deadline) = match numbers {
+            None => (is_needed, wanted.deadline),
+            Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline),
             Some(_) if self.lacks_read_quorum(key) => return Ok(()),
-            Some(_) => (false, now_ms() + OPTIONAL_QUORUM_MS),
+            Some(_) => (false, SteadyTime::now() + OPTIONAL_QUORUM_BUDGET),
         };
         loop {
             let floor = self.0.store.floor(key.partition());
-            let found = match Box::pin(self.read_object(key, Level::default(), deadline_ms)).await {
+            let found = match Box::pin(self.read_object(key, Level::default(), deadline)).await {
                 // A bucket may have W < R. Versions that this node lacks then stay as siblings of the new value.
                 Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
                 Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
@@ -116,7 +117,7 @@ pub(super) enum Step {
         nth: u32,
     },
     /// An owner has a newer view. Wait until this node's view reaches that index.
-    Reach { view: u64, until_ms: u64 },
+    Reach { view: u64, until: SteadyTime },
 }
 
 /// What a batch reports to a write.
@@ -181,8 +182,15 @@ impl Run {
         let rules = write_rules(&view, &wanted.key, wanted.w).ok_or_else(|| bucket_gone(&wanted.key))?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let me = kv.me();
-        let deadline_ms = wanted.deadline_ms;
-        let core = Write::new(me, rules, Arc::clone(&version.object), wins, now_ms(), deadline_ms);
+        let deadline = wanted.deadline;
+        let core = Write::new(
+            me,
+            rules,
+            Arc::clone(&version.object),
+            wins,
+            SteadyTime::now().as_millis(),
+            deadline.as_millis(),
+        );
         let sync = Some(Step::Sync { pending, round: core.round(), nth: 0 });
         let ahead = 0;
         let again = None;
@@ -196,16 +204,16 @@ impl Run {
     }
 
     /// When it needs [`Event::Timer`]; `None` once it has ended.
-    pub(super) fn wakes_at_ms(&self) -> Option<u64> {
-        self.core.poll_timeout()
+    pub(super) fn wakes_at(&self) -> Option<SteadyTime> {
+        self.core.poll_timeout().map(SteadyTime::from_millis)
     }
 
     /// Takes one event. [`Run::perform`] must follow before the next one.
-    pub(super) fn handle(&mut self, kv: &Keys, event: Event, now_ms: u64) {
+    pub(super) fn handle(&mut self, kv: &Keys, event: Event, now: SteadyTime) {
         let (from, input) = match event {
             _ if self.core.is_done() => return,
-            Event::Timer if self.wakes_at_ms() > Some(now_ms) => return,
-            Event::Timer => return self.core.handle_timeout(now_ms),
+            Event::Timer if self.wakes_at() > Some(now) => return,
+            Event::Timer => return self.core.handle_timeout(now.as_millis()),
             // The journal answers in order, so only its last answer covers the newest entry.
             Event::Journal { is_durable: true, nth, .. } if nth != self.syncs => return,
             Event::Journal { nth: 1.., .. } if !self.is_durable_here(kv) => (kv.me(), write::Input::Refused),
@@ -231,7 +239,7 @@ impl Run {
                 }
             },
         };
-        self.core.handle(from, input, now_ms);
+        self.core.handle(from, input, now.as_millis());
     }
 
     fn is_durable_here(&self, kv: &Keys) -> bool {
@@ -249,7 +257,7 @@ impl Run {
         if let Some(to) = self.again.take() {
             match self.read_again(kv) {
                 Some(object) => out(self.send(Owners::from_slice(&[to]), &object, self.core.round())),
-                None => self.core.handle(to, write::Input::Refused, now_ms()),
+                None => self.core.handle(to, write::Input::Refused, SteadyTime::now().as_millis()),
             }
             self.perform_effects(kv, out);
         }
@@ -278,7 +286,7 @@ impl Run {
                     kv.0.cluster.missed(to, &self.wanted.key);
                 }
                 write::Effect::Remint { above } => self.remint(kv, above),
-                write::Effect::Refresh => out(Step::Reach { view: self.ahead, until_ms: self.wanted.deadline_ms }),
+                write::Effect::Refresh => out(Step::Reach { view: self.ahead, until: self.wanted.deadline }),
                 write::Effect::Answer(answer) => self.answer(kv, answer),
             }
             next = self.core.poll_effect();
@@ -331,7 +339,7 @@ impl Run {
     fn remint(&mut self, kv: &Keys, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
-            || now_ms() >= self.wanted.deadline_ms;
+            || SteadyTime::now() >= self.wanted.deadline;
         // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
         let owns = kv.owns(&self.wanted.key);
         let WriteRequest { key, update, .. } = &self.wanted;
@@ -341,11 +349,11 @@ impl Run {
             && owns
             && let Ok(Minted { version: Some(version), pending }) = kv.mint(&self.view, key, update, rule)
         {
-            self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), now_ms());
+            self.core.resend(Arc::clone(&version.object), (version.stamp, version.dot), SteadyTime::now().as_millis());
             (self.version, self.floor) = (version, floor);
             self.sync = Some(Step::Sync { pending, round: self.core.round(), nth: self.syncs });
         } else {
-            self.core.handle(kv.me(), write::Input::Refused, now_ms());
+            self.core.handle(kv.me(), write::Input::Refused, SteadyTime::now().as_millis());
         }
     }
 
@@ -378,7 +386,7 @@ impl Run {
             // New owners do not know the earlier floor, so they get an object read in their epoch. A write that this
             // node's journal refused is not sent again.
             if let Some(object) = self.read_again(kv) {
-                self.core.restart(rules, object, now_ms());
+                self.core.restart(rules, object, SteadyTime::now().as_millis());
             }
         }
     }

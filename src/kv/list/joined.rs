@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::map;
 use ringfort_proto::kv::rows::{Depth, Entry, Way};
@@ -123,7 +123,10 @@ impl Joined {
             return Ready::End;
         };
         let [merged, strong] = parts.each_ref().map(|part| part.as_ref().map(|entry| &entry.object));
-        Ready::Entry(Box::new(Entry::whole(key.clone(), map::joined(merged, strong, names, time::wall_ms()))))
+        Ready::Entry(Box::new(Entry::whole(
+            key.clone(),
+            map::joined(merged, strong, names, WallTime::now().as_millis()),
+        )))
     }
 
     pub(crate) fn widen(&mut self) {
@@ -132,8 +135,8 @@ impl Joined {
     }
 
     /// Fills the side for which [`Self::ready`] has stopped.
-    pub async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+    pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
         let strong = self.strong.as_deref_mut().filter(|_| !matches!(self.main.next, Ready::Wanting));
-        strong.map_or(&mut self.main, |(side, _)| side).walk.fill(until_ms).await
+        strong.map_or(&mut self.main, |(side, _)| side).walk.fill(until).await
     }
 }

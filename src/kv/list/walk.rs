@@ -16,7 +16,7 @@ use crate::snapshot::Snapshot;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_MAX};
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::quorum::Quorum;
@@ -24,7 +24,7 @@ use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why};
 use ringfort_runtime::admission::Permit;
-use ringfort_runtime::cluster::view::{Lane, View, draw, now_ms, rule};
+use ringfort_runtime::cluster::view::{Lane, View, draw, rule};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
@@ -150,11 +150,11 @@ impl Walk {
 
     /// Fetches rows from every owner whose rows are needed next. Fails with [`NodeError::TooFewOwners`] if a partition
     /// has no quorum, and with [`NodeError::TooSlow`] at the deadline.
-    pub async fn fill(&mut self, until_ms: u64) -> Result<(), NodeError> {
+    pub async fn fill(&mut self, until: SteadyTime) -> Result<(), NodeError> {
         // Owners that failed in an earlier step may have recovered.
         let mut forgivable = !self.without.is_empty();
         let mut stale = 0;
-        while now_ms() < until_ms && stale <= ROWS_STALE_MAX {
+        while SteadyTime::now() < until && stale <= ROWS_STALE_MAX {
             let mut run = match self.run.take().map_or_else(|| self.begin(), |run| Ok(Ok(run)))? {
                 Ok(run) => run,
                 Err(_) if forgivable => {
@@ -166,7 +166,7 @@ impl Walk {
             };
             let mut is_whole = true;
             let mut ahead = None;
-            for (from, heard) in self.hear(&mut run, until_ms).await {
+            for (from, heard) in self.hear(&mut run, until).await {
                 is_whole &= self.took(&mut run, from, heard, &mut ahead);
             }
             if is_whole {
@@ -180,7 +180,7 @@ impl Walk {
             }
             if let Some(ahead) = ahead {
                 stale += 1;
-                self.kv.0.control.reach(ahead, until_ms).await;
+                self.kv.0.control.reach(ahead, until).await;
             }
         }
         Err(NodeError::TooSlow { budget: OPERATION_BUDGET })
@@ -240,7 +240,7 @@ impl Walk {
         Ok(Ok(Run { view, kind: known.kind, merging, here }))
     }
 
-    async fn hear(&self, run: &mut Run, until_ms: u64) -> Vec<(NodeId, OwnerRows)> {
+    async fn hear(&self, run: &mut Run, until: SteadyTime) -> Vec<(NodeId, OwnerRows)> {
         let me = self.kv.me();
         let mut looks = None;
         let mut asks = Vec::new();
@@ -248,7 +248,7 @@ impl Walk {
             if node == me {
                 looks = run.here.take();
             } else {
-                asks.push(self.ask(&run.view, node, partitions, after, until_ms));
+                asks.push(self.ask(&run.view, node, partitions, after, until));
             }
         }
         let look = async {
@@ -296,7 +296,7 @@ impl Walk {
         to: NodeId,
         partitions: Partitions,
         after: &[u8],
-        until_ms: u64,
+        until: SteadyTime,
     ) -> impl Future<Output = (NodeId, OwnerRows)> + use<> {
         // The owner's share plus a margin, because keys are spread unevenly and some are deleted.
         let share = match self.partitions.len() {
@@ -312,13 +312,13 @@ impl Walk {
             limit: u32::try_from(share.min(ROWS_MAX)).unwrap_or(u32::MAX),
             depth: self.depth,
         };
-        let left_ms = until_ms.saturating_sub(now_ms()).min(time::millis(ROWS_BUDGET));
+        let left_ms = time::millis(until.remaining().min(ROWS_BUDGET));
         let epoch = view.state.layout.version;
         let request = match &self.snapshot {
             Some(snapshot) => Request::Snapshot(snapshot.id, SnapshotRequest::Rows(Box::new(request))),
             None => Request::Rows(Box::new(request)),
         };
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let stamp = self.kv.0.cluster.stamp();
         let question = RequestFrame { epoch, view: view.needed, steady_ms, left_ms, floor: 0, stamp, request };
         let lane = match self.depth {

@@ -13,12 +13,13 @@ use super::queue::Mail;
 use crate::coordinator::batcher::{Batcher, Turn};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::cell::Ballot;
 use ringfort_proto::kv::strong::wire::{Answer, Question, Step};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
-use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
+use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 
 /// Limit for the questions in one message. A larger question gets its own message.
@@ -156,7 +157,7 @@ fn hear(answer: Option<Answer>, letter: &Letter, view: u64, steady_ms: Option<u6
     match answer {
         Some(Answer::Holds(mut object)) => {
             if let Some((object, theirs_ms)) = object.as_mut().zip(steady_ms) {
-                object.rebase(theirs_ms, now_ms());
+                object.rebase(theirs_ms, SteadyTime::now().as_millis());
             }
             Heard::Holds(object.map(Arc::from))
         }

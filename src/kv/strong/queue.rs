@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use ringfort_proto::kv::bucket::Kind;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::batcher::{Heard, Letter, Reply};
-use super::{CHECK_EVERY_MS, NO_MAJORITY_MS, SLOW_MAJORITY_MS, Strong, count, rules_of};
+use super::{CHECK_EVERY, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, rules_of};
 use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -23,13 +24,12 @@ use ringfort_proto::kv::strong::operation::{Keeping, Request, Surroundings};
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::WireKey;
-use ringfort_runtime::cluster::view::now_ms;
 use ringfort_runtime::worker;
 
 /// Requests that wait for one key. Further ones are refused.
 const WAITING_MAX: usize = 4096;
 /// The shortest pause between two read-only proposals.
-const REST_MS: u64 = 5;
+const REST: Duration = Duration::from_millis(5);
 
 pub(super) enum Mail {
     Push(Box<Push>),
@@ -53,7 +53,7 @@ impl Push {
 
 pub(super) struct Ticket {
     pub(super) tell: oneshot::Sender<Ending>,
-    pub(super) began_ms: u64,
+    pub(super) began: SteadyTime,
     pub(super) writes: bool,
 }
 
@@ -71,7 +71,7 @@ struct Basis {
     known: Option<Arc<Object>>,
     ballot: Option<Ballot>,
     accepted_by: Vec<NodeId>,
-    began_ms: u64,
+    began: SteadyTime,
     only_reads: bool,
 }
 
@@ -85,7 +85,7 @@ struct Queue {
     /// The core waits for a start.
     is_due: bool,
     /// No read-only proposal starts before this time. Otherwise the reads of a busy key would keep each other in doubt.
-    rests_until_ms: u64,
+    rests_until: SteadyTime,
     /// How many of the waiting requests are writes.
     writes: usize,
     was_crowded: bool,
@@ -123,7 +123,7 @@ pub(super) fn push(strong: &Arc<Strong>, key: &IndexKey, push: Push) {
         back,
         basis,
         is_due: false,
-        rests_until_ms: 0,
+        rests_until: SteadyTime::ZERO,
         writes: 0,
         was_crowded: false,
         failing,
@@ -141,18 +141,20 @@ impl Queue {
             }
             self.handle_time();
             self.perform();
-            let Some(mut until_ms) = self.core.poll_timeout() else {
+            let Some(mut until) = self.core.poll_timeout().map(SteadyTime::from_millis) else {
                 if self.close() {
                     return;
                 }
                 continue;
             };
-            if self.is_due && self.writes == 0 && now_ms() < self.rests_until_ms {
-                until_ms = until_ms.min(self.rests_until_ms);
+            if self.is_due && self.writes == 0 && SteadyTime::now() < self.rests_until {
+                until = until.min(self.rests_until);
             } else if self.is_due {
                 if self.ahead > 0 {
-                    Box::pin(self.strong.control.reach(std::mem::take(&mut self.ahead), now_ms() + CHECK_EVERY_MS))
-                        .await;
+                    Box::pin(
+                        self.strong.control.reach(std::mem::take(&mut self.ahead), SteadyTime::now() + CHECK_EVERY),
+                    )
+                    .await;
                 }
                 if self.start().is_none() {
                     self.strong.queues.lock().remove(&self.key);
@@ -163,7 +165,7 @@ impl Queue {
             tokio::select! {
                 biased;
                 Some(mail) = self.mailbox.recv() => self.handle(mail),
-                () = timer.until(until_ms) => {}
+                () = timer.until(until) => {}
             }
         }
     }
@@ -186,11 +188,11 @@ impl Queue {
                 self.was_crowded |= self.core.waiting() > 0;
                 self.writes += usize::from(ticket.writes);
                 // A request that returns from a silent owner still gets time for a few tries here.
-                let deadline_ms = (ticket.began_ms + NO_MAJORITY_MS).max(now_ms() + CHECK_EVERY_MS);
+                let deadline = (ticket.began + NO_MAJORITY_WAIT).max(SteadyTime::now() + CHECK_EVERY);
                 if !stays && self.strong.is_contended(&self.key) {
-                    self.hand_over(ticket, request, deadline_ms);
+                    self.hand_over(ticket, request, deadline);
                 } else {
-                    self.core.push(ticket, request, deadline_ms, stays);
+                    self.core.push(ticket, request, deadline.as_millis(), stays);
                 }
             }
             Mail::Reply(reply) => self.hear(reply),
@@ -222,23 +224,22 @@ impl Queue {
                 Input::Failed
             }
         };
-        self.core.handle(from, ballot, input, now_ms());
+        self.core.handle(from, ballot, input, SteadyTime::now().as_millis());
     }
 
     fn handle_time(&mut self) {
-        let now_ms = now_ms();
-        if self.core.poll_timeout().is_none_or(|until_ms| now_ms < until_ms) {
+        let now = SteadyTime::now();
+        if self.core.poll_timeout().is_none_or(|until_ms| now < SteadyTime::from_millis(until_ms)) {
             return;
         }
         if self.strong.reaches_majority(&self.key, &self.failing) {
             let later = |it: &Ticket| {
-                if it.tell.is_closed() { 0 } else { (now_ms + CHECK_EVERY_MS).min(it.began_ms + SLOW_MAJORITY_MS) }
+                if it.tell.is_closed() { 0 } else { (now + CHECK_EVERY).min(it.began + SLOW_MAJORITY_WAIT).as_millis() }
             };
-            self.core.postpone(now_ms, later);
-            self.core
-                .prolong_round((now_ms + CHECK_EVERY_MS).min(self.basis.began_ms + 2 * time::millis(ANSWER_BUDGET)));
+            self.core.postpone(now.as_millis(), later);
+            self.core.prolong_round((now + CHECK_EVERY).min(self.basis.began + 2 * ANSWER_BUDGET).as_millis());
         }
-        self.core.handle_timeout(now_ms);
+        self.core.handle_timeout(now.as_millis());
     }
 
     /// None if the bucket is gone.
@@ -263,7 +264,7 @@ impl Queue {
             rules,
             around,
             dot: Dot { actor: store.actor(), counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
-            wall_ms: time::wall_ms(),
+            wall_ms: WallTime::now().as_millis(),
             above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
                 memory: mint::memory(),
@@ -273,10 +274,10 @@ impl Queue {
         };
         count(&counts.proposals);
         let known = own.filter(|_| accepted != Ballot::ZERO);
-        let began_ms = now_ms();
-        self.basis = Basis { epoch, floor, known, began_ms, only_reads: self.writes == 0, ..Basis::default() };
+        let began = SteadyTime::now();
+        self.basis = Basis { epoch, floor, known, began, only_reads: self.writes == 0, ..Basis::default() };
         self.is_due = false;
-        self.core.start(start, began_ms);
+        self.core.start(start, began.as_millis());
         Some(())
     }
 
@@ -293,7 +294,7 @@ impl Queue {
                 }
                 Effect::HandOver { ticket, request, deadline_ms } => {
                     self.strong.note_rival(&self.key);
-                    self.hand_over(ticket, request, deadline_ms);
+                    self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));
                 }
                 Effect::End(ticket, end) => self.end(ticket, end),
             }
@@ -313,17 +314,17 @@ impl Queue {
         });
     }
 
-    fn hand_over(&mut self, ticket: Ticket, request: Request, deadline_ms: u64) {
+    fn hand_over(&mut self, ticket: Ticket, request: Request, deadline: SteadyTime) {
         match self.strong.first_owner(&self.key) {
             Some(first) => self.tell(ticket, Ending::HandOver(first, Box::new(request))),
-            None => self.core.push(ticket, request, deadline_ms, true),
+            None => self.core.push(ticket, request, deadline.as_millis(), true),
         }
     }
 
     fn end(&mut self, ticket: Ticket, end: End) {
         if self.basis.only_reads {
-            let now_ms = now_ms();
-            self.rests_until_ms = now_ms + (2 * (now_ms - self.basis.began_ms)).clamp(REST_MS, CHECK_EVERY_MS);
+            let now = SteadyTime::now();
+            self.rests_until = now + (2 * now.since(self.basis.began)).clamp(REST, CHECK_EVERY);
         }
         let decided = Decided { end, accepted_by: self.basis.accepted_by.clone(), was_crowded: self.was_crowded };
         self.tell(ticket, Ending::Decided(decided));

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::open::NodeOpenError;
-use ringfort_base::{release, rng, time};
+use ringfort_base::time::WallTime;
+use ringfort_base::{release, rng};
 use ringfort_control::consensus::{Consensus as _, ProposeError};
 use ringfort_control::group::Group;
 use ringfort_proto::control;
@@ -35,8 +36,12 @@ async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, Nod
         return Ok(first_state(group).await);
     }
     let context_secret = rng::array().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
-    let birth =
-        control::Birth { cluster: identity.cluster, node: identity.node, at_ms: time::wall_ms(), context_secret };
+    let birth = control::Birth {
+        cluster: identity.cluster,
+        node: identity.node,
+        at_ms: WallTime::now().as_millis(),
+        context_secret,
+    };
     group.propose(Command::Begin(birth.clone())).await.map_err(NodeOpenError::Begin)?;
     Ok(birth)
 }

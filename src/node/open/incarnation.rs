@@ -1,6 +1,6 @@
 //! Numbers the runs of a node. The number rises with every start.
 
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_store::marks::MarksFile;
 
 /// A number higher than that of every earlier start. The wall clock ensures this even in a directory restored from a
@@ -9,7 +9,7 @@ use ringfort_store::marks::MarksFile;
 /// after the other.
 pub(super) fn next_start(marks: &MarksFile) -> u64 {
     let counted = marks.read(|marks| marks.starts).saturating_add(1);
-    counted.max(time::wall_ms())
+    counted.max(WallTime::now().as_millis())
 }
 
 /// Saves the number, so that the next one is higher.

@@ -18,7 +18,8 @@ use super::{BODY_BYTES_IN_FLIGHT_MAX, REQUESTS_MAX, REQUESTS_WAITING_MAX, SMALL_
 use crate::error::NodeError;
 use crate::telemetry::Gauge;
 use ringfort_base::limits::{ANSWER_BYTES_IN_FLIGHT_MAX, SMALL_BYTES};
-use ringfort_base::{checksum, size, time};
+use ringfort_base::time::SteadyTime;
+use ringfort_base::{checksum, size};
 use ringfort_proto::access::fleet::{Pace, Volume};
 
 const MIB: usize = 1024 * 1024;
@@ -342,7 +343,7 @@ impl Share {
         }
         if bytes <= per_hour {
             return used
-                .check_fits(bytes, per_hour, time::steady_ms().0)
+                .check_fits(bytes, per_hour, SteadyTime::now().as_millis())
                 .map_err(|wait_s| self.refuse_volume(per_hour, wait_s));
         }
         let volume = size::limit_in_words(per_hour);
@@ -364,7 +365,7 @@ impl Share {
         if per_hour == 0 {
             return Ok(());
         }
-        let admitted = rates.volume.admit(bytes, per_hour, time::steady_ms().0);
+        let admitted = rates.volume.admit(bytes, per_hour, SteadyTime::now().as_millis());
         drop(rates);
 
         self.remember_if_heavy_writer();
@@ -378,7 +379,7 @@ impl Share {
         if per_hour == 0 {
             return;
         }
-        rates.volume.overdraw(bytes, per_hour, time::steady_ms().0);
+        rates.volume.overdraw(bytes, per_hour, SteadyTime::now().as_millis());
         drop(rates);
 
         self.remember_if_heavy_writer();
@@ -404,7 +405,7 @@ impl Share {
 }
 
 fn now_us() -> u64 {
-    time::steady_ms().0 * 1000
+    SteadyTime::now().as_millis() * 1000
 }
 
 impl Drop for Share {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cluster::Cluster;
 use crate::error::NodeError;
 use ringfort_base::limits::TASK_ASK_MS_MAX;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::cluster::time::{ClusterTime, REPORT_LAG_MS};
 
 /// How long a request waits for gossip to bring a second clock.
@@ -19,7 +19,7 @@ impl Cluster {
     fn clocks(&self, own_ms: u64) -> (Vec<u64>, usize) {
         let view = self.control.view();
         let peer_status = self.peer_status();
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
 
         let clock_of =
             |node| if node == &self.who.node { Some(own_ms) } else { peer_status.get(node)?.wall_ms(steady_ms) };
@@ -28,7 +28,7 @@ impl Cluster {
 
     /// `None` while this node knows too few clocks to notice a wrong one.
     pub fn time(&self) -> Option<ClusterTime> {
-        let own_ms = time::wall_ms();
+        let own_ms = WallTime::now().as_millis();
         let (known_ms, voters) = self.clocks(own_ms);
         ClusterTime::of(own_ms, known_ms, voters)
     }
@@ -47,7 +47,7 @@ impl Cluster {
 
     /// [`Self::time`], or else this node's own clock.
     pub fn time_or_own(&self) -> ClusterTime {
-        self.time().unwrap_or_else(|| ClusterTime::agreed(time::wall_ms()))
+        self.time().unwrap_or_else(|| ClusterTime::agreed(WallTime::now().as_millis()))
     }
 
     /// The earliest that the cluster's time can be.
@@ -57,7 +57,7 @@ impl Cluster {
 
     /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only from reports, which lag.
     pub fn latest_time_ms(&self) -> u64 {
-        let own_ms = time::wall_ms();
+        let own_ms = WallTime::now().as_millis();
         let time_ms = self.time_or_own().latest_ms();
         if own_ms.abs_diff(time_ms) < REPORT_LAG_MS { time_ms } else { time_ms + REPORT_LAG_MS }
     }
@@ -65,7 +65,7 @@ impl Cluster {
     /// What a TTL that begins by this node's clock needs in addition, so that it does not end early.
     pub fn own_clock_behind_ms(&self) -> u64 {
         match self.time().filter(|time| time.doubt_ms > 0) {
-            Some(disputed) => disputed.latest_ms().saturating_sub(time::wall_ms()),
+            Some(disputed) => disputed.latest_ms().saturating_sub(WallTime::now().as_millis()),
             None => self.behind_ms.load(Ordering::Relaxed),
         }
     }
@@ -75,7 +75,7 @@ impl Cluster {
         if time::millis(self.started.elapsed()) > TASK_ASK_MS_MAX {
             return true;
         }
-        let (known_ms, voters) = self.clocks(time::wall_ms());
+        let (known_ms, voters) = self.clocks(WallTime::now().as_millis());
         known_ms.len() == voters
     }
 }

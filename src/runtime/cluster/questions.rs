@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future;
 use ringfort_base::codec::Blob;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
@@ -134,7 +134,7 @@ impl Cluster {
         request: &DiagnosisRequest,
         within: Duration,
     ) -> Result<DiagnosisResponse, &'static str> {
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let left_ms = time::millis(within);
         let request = Request::Diagnosis(Box::new(request.clone()));
         let body =

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 use crate::cluster::Cluster;
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Alarm, Subject};
 use ringfort_proto::cluster::member::message::{Digests, DiskNews, HandoffNews, News};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
@@ -177,6 +177,6 @@ pub fn is_synced(state: &State) -> bool {
 
 /// A member's drain, unless it has expired by this node's wall clock.
 pub fn drain_of(member: &Member) -> Option<Drain> {
-    let lasts = |drain: &&Drain| drain.until_ms.is_none_or(|until| until > time::wall_ms());
+    let lasts = |drain: &&Drain| drain.until_ms.is_none_or(|until| until > WallTime::now().as_millis());
     member.drain.as_ref().filter(lasts).cloned()
 }

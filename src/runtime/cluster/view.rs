@@ -10,7 +10,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::NodeError;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::SteadyTime;
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_proto::cluster::clock::Time;
@@ -243,13 +244,7 @@ pub type EndedBy = (NodeId, Ended);
 /// A random number. Falls back to the clock if there is no entropy.
 #[must_use]
 pub fn draw() -> u64 {
-    rng::nonzero_u64().unwrap_or_else(|_no_entropy| now_ms())
-}
-
-/// The steady clock that the cores use. It never jumps while the process runs.
-#[must_use]
-pub fn now_ms() -> u64 {
-    time::steady_ms().0
+    rng::nonzero_u64().unwrap_or_else(|_no_entropy| SteadyTime::now().as_millis())
 }
 
 #[cfg(test)]

@@ -9,7 +9,8 @@ use crate::caller::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
 use ringfort_base::limits::CONTROL_TICK;
-use ringfort_base::{pulse, time};
+use ringfort_base::pulse;
+use ringfort_base::time::{self, BootTime};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 
@@ -47,16 +48,16 @@ impl Control {
     #[must_use]
     pub fn age(&self) -> Option<Duration> {
         // Every request calls this, so a recent contact is cached. This clock keeps running during a suspend.
-        let now_ms = time::since_boot_ms();
-        if now_ms < self.contact_until_ms.load(Ordering::Relaxed) {
+        let now = BootTime::now();
+        if now < BootTime::from_millis(self.contact_until_ms.load(Ordering::Relaxed)) {
             return None;
         }
         // The group measures the age with a clock that stops during a suspend.
         let age = self.group.contact().map(|age| age + pulse::stood_still_within(age));
         match age {
             Some(age) if age <= CONTROL_CONTACT_MAX => {
-                let until_ms = now_ms + time::millis(CONTROL_CONTACT_MAX - age);
-                self.contact_until_ms.store(until_ms, Ordering::Relaxed);
+                let until = now + (CONTROL_CONTACT_MAX - age);
+                self.contact_until_ms.store(until.as_millis(), Ordering::Relaxed);
                 None
             }
             Some(age) => Some(age),

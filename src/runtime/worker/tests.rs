@@ -32,7 +32,7 @@ async fn a_kept_task_that_panics_is_begun_again_and_the_failure_is_known() {
     let looked = looked("test-kept");
     assert_eq!((looked.kind, looked.failed, looked.begun_again, looked.running), (Kind::Kept, 1, 1, 0));
     assert_eq!(looked.failure.unwrap().why, "the first life ends badly");
-    assert!(looked.since_ms > 0);
+    assert!(looked.since > ringfort_base::time::WallTime::ZERO);
 }
 
 #[tokio::test]

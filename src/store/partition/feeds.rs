@@ -11,7 +11,8 @@ use super::record::{self, Record};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId};
-use ringfort_base::{rng, time};
+use ringfort_base::rng;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::watch::feed::{Cursor, Feed};
 
@@ -55,7 +56,7 @@ impl Feeds {
     }
 
     fn forget_unpolled(&self, all: &mut BTreeMap<BucketId, (Feed, watch::Sender<()>)>) {
-        let now_ms = time::steady_ms().0;
+        let now_ms = SteadyTime::now().as_millis();
         all.retain(|_, (feed, _)| feed.is_polled(now_ms));
         self.is_used.store(!all.is_empty(), Ordering::SeqCst);
     }
@@ -84,7 +85,7 @@ impl Feeds {
             self.is_used.store(true, Ordering::SeqCst);
         }
         let (feed, more) = all.get_mut(&bucket)?;
-        let (keys, next, has_gap) = feed.poll(poller, after, time::steady_ms().0);
+        let (keys, next, has_gap) = feed.poll(poller, after, SteadyTime::now().as_millis());
         Some(Polled { keys, next, has_gap, more: more.subscribe() })
     }
 }

@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use ringfort::base::codec;
+use ringfort::base::time::WallTime;
 use serde_json::json;
 
 use crate::support::apps::{SETUP, Vendor, apply, set, start_app};
@@ -220,7 +221,7 @@ async fn an_id_that_waits_for_its_digest_survives_a_crash() {
     until("the first digest", async || ledger().contains("app ")).await;
     shell(&node, "ringfort app call Meter cellar-2 fail", 0);
     node.kill();
-    postpone_digests(ringfort::base::time::wall_ms() + 29 * 60_000);
+    postpone_digests(WallTime::now().as_millis() + 29 * 60_000);
 
     node = start().await;
     until("the stored id", async || ledger().contains("cellar-2")).await;

@@ -1,6 +1,7 @@
 //! Calls, puts, timers, alarms and migrations of objects.
 
 use futures_util::future::join_all;
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -166,7 +167,7 @@ async fn neither_one_device_with_its_timer_nor_many_large_states_cause_a_rollbac
     }
     let office = node.client("office", &["data"]).await;
     // All hold their state until the same moment, which together is more than a heap.
-    let until_ms = ringfort_base::time::wall_ms() + 4000;
+    let until_ms = WallTime::now().as_millis() + 4000;
     let results = join_all(ids.iter().map(|id| run(&office, id, "linger", until_ms))).await;
     assert!(results.contains(&json!("done")) && results.iter().all(|it| it["code"] != "method_failed"), "{results:?}");
     until(&owner, "/v1/alarms", "keeps failing", true).await;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::proto::kv::backup::name_of;
 use serde_json::json;
 
@@ -81,7 +81,7 @@ async fn an_automatic_backup_opens_with_either_key_and_prunes_plain_and_encrypte
     let kept = dir.path().join("kept");
     let mut node = Node::start(&data).await;
     fill(&node.owner()).await;
-    let old = name_of(node.status().await["name"].as_str().unwrap(), time::wall_ms() - 2 * DAY_MS);
+    let old = name_of(node.status().await["name"].as_str().unwrap(), WallTime::now().as_millis() - 2 * DAY_MS);
     shell(&node, &format!("mkdir kept; ringfort backup kept/{old}; age-keygen -o a.key; age-keygen -o b.key"), 0);
     shell(&node, "ringfort config set backup_key $(age-keygen -y a.key),$(age-keygen -y b.key)", 0);
     let environment = [("RINGFORT_BACKUP_DIR", kept.to_str().unwrap()), ("RINGFORT_BACKUP_KEEP", "1")];

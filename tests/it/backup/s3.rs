@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
@@ -51,7 +51,7 @@ impl Mock {
     }
 
     async fn add_backup(&self, cluster: &str, days_ago: u64) -> String {
-        let name = format!("ringfort-{cluster}-{}.backup.gz", time::wall_ms() - days_ago * DAY_MS);
+        let name = format!("ringfort-{cluster}-{}.backup.gz", WallTime::now().as_millis() - days_ago * DAY_MS);
         assert_eq!(ask(&self.control, "PUT", &format!("/b/{name}"), "old").await.status, 200);
         name
     }
@@ -199,8 +199,9 @@ async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failur
     mock.plant(json!([{ "on": "delete", "times": 1, "status": 403, "code": "AccessDenied" }])).await;
 
     for other in (0..3).filter(|node| *node != uploader).map(|node| cluster.client(node)) {
-        let is_fresh =
-            async || metric(&other, "ringfort_s3_backup_timestamp_seconds").await * 1000 + DAY_MS > time::wall_ms();
+        let is_fresh = async || {
+            metric(&other, "ringfort_s3_backup_timestamp_seconds").await * 1000 + DAY_MS > WallTime::now().as_millis()
+        };
         eventually_within(2 * TIMEOUT, "the backup", async || is_fresh().await.then_some(())).await;
         until("the refused deletion", async || mock.state().await["faults"] == 0).await;
         until_alarm(&other, "backup_failed", false).await;

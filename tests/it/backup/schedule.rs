@@ -1,7 +1,7 @@
 //! Which files a scheduled backup counts and prunes, and how a backup meets a full disk or a missing machine.
 
 use hyper::Method;
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::proto::kv::backup::name_of;
 use serde_json::json;
 
@@ -23,7 +23,7 @@ async fn a_scheduled_backup_prunes_only_older_files_of_its_own_and_no_good_one_f
     let name = node.status().await["name"].as_str().unwrap().to_owned();
     let own = ask(&node.owner(), "GET", "/v1/backup", "").await.body;
     let foreign = include_bytes!("../../fixtures/backup-1.gz");
-    let now_ms = time::wall_ms();
+    let now_ms = WallTime::now().as_millis();
     let place = |node: &str, at_ms, bytes: &[u8]| {
         let path = kept.join(name_of(node, at_ms));
         std::fs::write(&path, bytes).unwrap();

@@ -10,6 +10,7 @@ use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, 
 use crate::support::metrics::{metric, metric_sum};
 use crate::support::timing::{TIMEOUT, eventually_within, until};
 use crate::support::{Node, call, damage, eventually, members};
+use ringfort::base::time::WallTime;
 
 const SCRUBBED: &str = "ringfort_survey_bytes_total";
 const SEARCHED: &str = "ringfort_repair_searched_bytes_total";
@@ -119,7 +120,7 @@ async fn a_joined_node_trusts_the_time_of_the_others() {
     let cluster = cluster().await;
     eventually("a trusted time", async || {
         let clock = ringfort::store::clock::read(&cluster.data(2).join("journal")).unwrap()?;
-        clock.trusted_ms().filter(|ms| ms.abs_diff(ringfort::base::time::wall_ms()) < 600_000)
+        clock.trusted_ms().filter(|ms| ms.abs_diff(WallTime::now().as_millis()) < 600_000)
     })
     .await;
 }

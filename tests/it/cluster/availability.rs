@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::{Answer, Client};
 use ringfort::net::client::full;
 use rustix::process::{Pid, Signal, kill_process};
@@ -125,7 +125,7 @@ async fn write_on(
                 Ok(Err(failure)) => failure.message,
                 Err(elapsed) => elapsed.to_string(),
             };
-            let now = time::rfc3339(time::wall_ms());
+            let now = WallTime::now().rfc3339();
             refusals.push(format!("n{} at {now} after {:?}: {refusal}", at + 1, sent.elapsed()));
             if refusals.len() == 2 {
                 told.failed.push(format!("{key}: {}", refusals.join("; ")));

@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::support::api::get;
 use crate::support::console::Browser;
 use crate::support::{self, Node, call};
+use ringfort::base::time::WallTime;
 
 #[track_caller]
 fn assert_says(html: &str, texts: &[&str]) {
@@ -28,7 +29,7 @@ async fn a_time_without_a_zone_is_in_utc_as_its_field_says() {
     }
     assert_says(stage("wrong", "<b>").await.text(), &["<code>&#60;b&#62;</code> is no time"]);
 
-    let soon = ringfort::base::time::rfc3339(ringfort::base::time::wall_ms() + 3 * 86_400_000);
+    let soon = ringfort::base::time::rfc3339(WallTime::now().as_millis() + 3 * 86_400_000);
     let noon = format!("{} 12:00", &soon[..10]);
     for (until, status) in [("2020-01-01 08:00", 422), ("2999-01-01", 422), (&noon, 200)] {
         let fields = [("name", "visitor"), ("scope", "data"), ("lifetime", "365d"), ("until", until)];

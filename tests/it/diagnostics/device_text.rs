@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::observe::crash::Report;
 use ringfort::store::crashes::Crashes;
 use serde_json::{Value, json};
@@ -58,7 +58,7 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
     append(&node.data, "timeline", 0, &alarm, 1);
     append(&node.data, "log", 0, &format!("pasted {token} by mistake"), 1);
     Crashes::of(&node.data)
-        .keep(&Report { events: alarm.lines().map(str::to_owned).collect(), ..crash(time::wall_ms()) })
+        .keep(&Report { events: alarm.lines().map(str::to_owned).collect(), ..crash(WallTime::now().as_millis()) })
         .unwrap();
     let node = Node::start(&node.data).await;
     let text = bundle_text(&node, json!({})).await;

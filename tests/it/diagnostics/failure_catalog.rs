@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use rustix::process::{Pid, Resource, Rlimit, Signal, kill_process, prlimit};
 use serde_json::{Value, json};
@@ -142,7 +142,7 @@ impl Diagnoses {
 }
 
 fn now() -> String {
-    time::rfc3339(time::wall_ms())
+    WallTime::now().rfc3339()
 }
 
 /// All see all, and nothing is wrong any more with who is there.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use hyper::Method;
 use ringfort::base::id::NodeId;
-use ringfort::base::time;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::{Client, Target};
 use ringfort::diagnostics::logs::{self, Logs};
 use ringfort::observe::logline::Record;
@@ -271,7 +271,7 @@ async fn what_is_foreign_is_shown_as_text_everywhere() {
     assert!(Node::start(&data).await.stop().success());
     // A line of another release, or of a peer that wants to do harm.
     let record = Record {
-        stamp: Stamp::of_ms(time::wall_ms()),
+        stamp: Stamp::of_ms(WallTime::now().as_millis()),
         node: NodeId(1),
         n: 1,
         level: Level::Error,

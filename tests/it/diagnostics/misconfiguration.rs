@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use ringfort::base::time;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
@@ -12,6 +11,7 @@ use crate::support::mail::Site;
 use crate::support::members::{cluster, get, settled};
 use crate::support::settings::set;
 use crate::support::{Node, call, client, eventually};
+use ringfort::base::time::WallTime;
 
 const NAMED_WITHIN: Duration = Duration::from_secs(180);
 
@@ -184,7 +184,7 @@ async fn an_outage_is_measured_with_its_cause_and_unseen_time_counts_as_down() {
     assert_eq!(ask(&nodes[0].owner(), "PUT", "buckets/b", json!({})).await.status, 201);
     let down_s = async |node: &Node| get(node, "/v1/availability").await["down_s"].as_u64().unwrap();
 
-    let killed = time::rfc3339(time::wall_ms());
+    let killed = WallTime::now().rfc3339();
     nodes[2].kill();
     eventually("n3 is down", async || {
         (get(&nodes[0], "/v1/members").await["members"][2]["state"] == "down").then_some(())

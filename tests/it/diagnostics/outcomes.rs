@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use ringfort::base::time;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -16,6 +15,7 @@ use crate::support::fleets::{definition, factory};
 use crate::support::manual::run_manual;
 use crate::support::members::{self, cluster, get};
 use crate::support::{self, Node, call, client, eventually};
+use ringfort::base::time::{self, WallTime};
 
 /// A text that only a device or a program knows.
 const PLANTED: &str = "pl4nted";
@@ -147,7 +147,7 @@ async fn the_report_has_reasons_staged_versions_and_changed_columns() {
     says(&node, "refused", &["fleet:meters", "has signed this token", "a fleet that this cluster does not have"]).await;
 
     for (name, ahead_ms) in [("tariff", 300 * 86_400_000), ("hours", 6_000)] {
-        let from = time::rfc3339((time::wall_ms() + ahead_ms) / 1000 * 1000);
+        let from = time::rfc3339((WallTime::now().as_millis() + ahead_ms) / 1000 * 1000);
         create(&node, &format!("documents/{name}?from={from}"), json!(PLANTED)).await;
     }
     for header in ["id,price", "id,cost"] {

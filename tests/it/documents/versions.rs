@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use ringfort::base::time;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -36,7 +36,7 @@ async fn all_serve(cluster: &Cluster, text: &str) {
 
 /// Stages a version, starts the fault, and lets a long poll at each node wait for the change.
 async fn changes_over_under(cluster: &Cluster, fault: &str, text: &str) {
-    let from_ms = time::wall_ms() + 5000;
+    let from_ms = WallTime::now().as_millis() + 5000;
     let staged = put(&cluster.client(0), &from(TARIFF, from_ms), text).await["version"].as_u64().unwrap();
     for node in 0..3 {
         eventually("it is staged", async || get(&cluster.client(node), TARIFF).await.header("ringfort-next").map(drop))
@@ -47,7 +47,7 @@ async fn changes_over_under(cluster: &Cluster, fault: &str, text: &str) {
         let known = format!("\"{}\"", staged - 1);
         let reply =
             call(&cluster.client(node), "GET", &format!("{TARIFF}?wait=50s"), &[("if-none-match", &known)], "").await;
-        let late_ms = time::wall_ms().checked_sub(from_ms).expect("not before its time");
+        let late_ms = WallTime::now().as_millis().checked_sub(from_ms).expect("not before its time");
         eprintln!("{fault}: n{} changed over {late_ms} ms after `from`", node + 1);
         assert_eq!((reply.status, reply.text()), (200, text));
         assert_speed(late_ms < 1000, late_ms);
@@ -64,7 +64,7 @@ async fn each_node_changes_over_by_itself_also_cut_off_or_with_a_wrong_clock() {
     changes_over_under(&cluster, cut_off, "three").await;
 
     // Its question about the latest past cannot be sealed, and no clock takes it back, also after a restart.
-    let latest = get(&cluster.client(2), &format!("{TARIFF}?at={}", time::rfc3339(time::wall_ms()))).await;
+    let latest = get(&cluster.client(2), &format!("{TARIFF}?at={}", WallTime::now().rfc3339())).await;
     assert_eq!((latest.text(), latest.header("ringfort-final")), ("three", Some("false")));
     cluster.signal(2, Signal::KILL);
     cluster.cut(&format!("{cut_off} clock=-86400@3"));
@@ -104,10 +104,10 @@ async fn the_past_has_one_answer_after_a_restart_on_a_new_node_and_after_a_resto
     };
     let mut first = start("n1", 0, &[]).await;
     let owner = first.owner();
-    let began_ms = time::wall_ms();
+    let began_ms = WallTime::now().as_millis();
     for number in 1..=30 {
         // Some are staged for a moment that the next ones overtake.
-        let path = if number % 5 == 0 { from(TARIFF, time::wall_ms() + 40) } else { TARIFF.to_owned() };
+        let path = if number % 5 == 0 { from(TARIFF, WallTime::now().as_millis() + 40) } else { TARIFF.to_owned() };
         let ahead = eventually("a version", async || {
             let newest = get(&owner, "/v1/documents").await.json()["documents"][0].clone();
             let seen = newest["staged"][0]["version"].as_u64().or(newest["current"]["version"].as_u64()).unwrap_or(0);
@@ -118,7 +118,7 @@ async fn the_past_has_one_answer_after_a_restart_on_a_new_node_and_after_a_resto
         assert_eq!(ahead.await.json()["version"], number);
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let span_ms = time::wall_ms() - began_ms;
+    let span_ms = WallTime::now().as_millis() - began_ms;
     let moments: Vec<u64> = (0..10_000).map(|step| began_ms + span_ms * step / 10_000).collect();
     let before = answers(&owner, &moments).await;
     let mut distinct = before.clone();

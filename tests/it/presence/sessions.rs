@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use hyper::Method;
-use ringfort::base::time;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::{Answer, Client, Connection};
 use ringfort::net::client::full;
 use rustix::process::Signal;
@@ -185,7 +185,7 @@ async fn devices_of_a_killed_node_move_without_departing_and_silent_ones_go() {
     let direct = async {
         fleet.until("all are present", |count| count["count"] == devices).await;
         eprintln!("{devices} devices with a TTL of {ttl:?} were present after {:?}", began.elapsed());
-        let killed_ms = time::wall_ms();
+        let killed_ms = WallTime::now().as_millis();
         cluster.signal(2, Signal::KILL);
         fleet.is_killed.set(true);
         let is_left = |count: &Value| count["machines"].as_array().unwrap().iter().all(|at| at["name"] != "n3");

@@ -8,6 +8,7 @@ use crate::support::faults::apart;
 use crate::support::metrics::metric;
 use crate::support::queues::{put, report, take, until_alarm};
 use crate::support::{call, eventually};
+use ringfort::base::time::WallTime;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_finds_a_job_at_once_an_idle_take_proposes_nothing_and_a_minority_says_so() {
@@ -53,8 +54,7 @@ async fn waiting_jobs_raise_an_alarm_and_a_lease_from_the_future_ends() {
         put(&node, "group=clock&delay=1d", "").await;
         let put_at = get(&node, "queue/q/jobs?group=clock").await["jobs"][0]["put_at"].clone();
         ask(&node, "POST", "queue/q/cancel", json!({ "group": "clock" })).await;
-        (ringfort::base::time::parse_rfc3339(put_at.as_str()?)? < ringfort::base::time::wall_ms() + 60_000)
-            .then_some(())
+        (ringfort::base::time::parse_rfc3339(put_at.as_str()?)? < WallTime::now().as_millis() + 60_000).then_some(())
     })
     .await;
     assert_eq!(take(&node, "wait=50s").await["try"], 2);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use ring::hmac;
 use ringfort::base::codec;
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -22,9 +23,7 @@ fn assert_signed(receiver: &Receiver, secret: &str, content_type: &str) {
         let header = |name: &str| headers[name].to_str().unwrap();
         let signed = [format!("{}.{}.", header("webhook-id"), header("webhook-timestamp")).as_bytes(), &body].concat();
         assert_eq!(header("webhook-signature"), format!("v1,{}", codec::base64(hmac::sign(&key, &signed).as_ref())));
-        assert!(
-            header("webhook-timestamp").parse::<u64>().unwrap().abs_diff(ringfort::base::time::wall_ms() / 1000) < 300
-        );
+        assert!(header("webhook-timestamp").parse::<u64>().unwrap().abs_diff(WallTime::now().as_millis() / 1000) < 300);
         assert_eq!(header("content-type").split(';').next(), Some(content_type));
     }
 }

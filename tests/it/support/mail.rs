@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::diagnostics::logs::read_mark;
 use ringfort::observe::logline::Record;
 use ringfort::proto::diagnostics::search::Level;
@@ -85,7 +85,7 @@ impl Site {
         let bounds = Bounds { segment_bytes: 8 << 20, total_bytes: 192 << 20 };
         let mut book = Writer::open(&self.path("data/blackbox/log"), bounds, read_mark).unwrap();
         let last = Record::parse(&book.reader().tail(1).unwrap()[0].bytes).unwrap();
-        let mut record = Record { level: Level::Info, stamp: Stamp::of_ms(time::wall_ms() + 1), ..last };
+        let mut record = Record { level: Level::Info, stamp: Stamp::of_ms(WallTime::now().as_millis() + 1), ..last };
         for message in messages {
             record = Record { stamp: record.stamp.next(0), n: record.n + 1, message, ..record };
             let line = record.encode();

@@ -1,5 +1,6 @@
 //! Creates registers, and acts as the holder of an id.
 
+use ringfort::base::time::WallTime;
 use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
@@ -56,7 +57,7 @@ pub struct Held {
 impl Gate {
     /// The life is made up, because a new control leader gives out none in its first seconds.
     pub async fn begin(client: &Client, name: &str, patience_s: u64) -> Self {
-        let life = format!("{:016x}.{patience_s}000.{name}", ringfort::base::time::wall_ms());
+        let life = format!("{:016x}.{patience_s}000.{name}", WallTime::now().as_millis());
         let gate = Self { client: client.clone(), name: name.to_owned(), life };
         eventually("a heartbeat", async || (gate.beat().await.status == 200).then_some(())).await;
         gate

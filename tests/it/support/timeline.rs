@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use ringfort::base::time;
+use ringfort::base::time::WallTime;
 use ringfort::diagnostics::logs::read_mark;
 use ringfort::observe::logline::Record;
 use ringfort::proto::diagnostics::stamp::Stamp;
@@ -32,7 +32,7 @@ pub fn chain(entries: &[Value], from: &Value) -> Vec<String> {
 }
 
 pub fn clock_ms(off_ms: i64) -> u64 {
-    time::wall_ms().saturating_add_signed(off_ms)
+    WallTime::now().as_millis().saturating_add_signed(off_ms)
 }
 
 /// Adds lines to a book of a stopped node, as a run whose clock was off by so much leaves them.

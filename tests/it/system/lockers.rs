@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use ringfort::base::time;
 use serde_json::json;
 
 use crate::support::apps::Vendor;
@@ -10,6 +9,7 @@ use crate::support::cluster::{Cluster, free_ports};
 use crate::support::examples::{EXAMPLES, Example, output_of, program, shell};
 use crate::support::manual::code_blocks;
 use crate::support::{call, ended, eventually, spawn_logged};
+use ringfort::base::time::WallTime;
 
 #[test]
 fn the_lockers_meet_each_need_while_a_machine_is_killed() {
@@ -83,7 +83,7 @@ async fn the_office_hears_of_a_command_that_was_given_while_the_clock_was_a_year
         let order = json!({ "class": "Locker", "id": locker, "method": "deposit", "argument": argument });
         call(&client, "POST", "/v1/app/call", &[], order.to_string()).await;
         let object = call(&client, "GET", &format!("/v1/kv/lockers/{locker}"), &[], "").await.json();
-        (object["state"]["doors"][0]["until"].as_u64()? > time::wall_ms() + 86_400_000).then_some(locker)
+        (object["state"]["doors"][0]["until"].as_u64()? > WallTime::now().as_millis() + 86_400_000).then_some(locker)
     })
     .await;
     let has = async |queue: &str, text: &str| {

@@ -4,12 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use ringfort::base::time;
-
 use crate::support::cluster::free_ports;
 use crate::support::examples::{EXAMPLES, Example, output_of, program, shell, sql};
 use crate::support::manual::code_blocks;
 use crate::support::{Ended, ended, eventually, spawn_logged};
+use ringfort::base::time::WallTime;
 
 /// The `sh` blocks of the tutorial.
 fn tutorial() -> Vec<String> {
@@ -56,7 +55,7 @@ async fn the_example_bills_each_reading_once_through_a_bad_release_a_fix_and_kil
     output_of(shell(&data, &fix));
     reach("meters.db", "SELECT count(*) FROM readings WHERE confirmed AND wh > 5000", 1).await;
     output_of(shell(&data, &kills));
-    let since = time::rfc3339(time::wall_ms());
+    let since = WallTime::now().rfc3339();
     let reporting = format!("SELECT count(DISTINCT meter) FROM readings WHERE confirmed AND at > '{since}'");
     reach("meters.db", &reporting, 12).await;
     reach("office.db", "SELECT count(DISTINCT tariff) FROM lines", 2).await;

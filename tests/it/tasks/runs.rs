@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ringfort::base::time;
+use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::Client;
 use ringfort::proto::tasks::schedule::Schedule;
 use rustix::process::Signal;
@@ -218,11 +218,11 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
     let mut errors_ms = Vec::new();
     cluster.cut("clock=86400@1");
     while began.elapsed() < Duration::from_secs(10) {
-        let asked_ms = time::wall_ms();
+        let asked_ms = WallTime::now().as_millis();
         let lease =
             ask(&client, "POST", "tasks/now/take?as=1.10000.worker&wait=9s&create=always", Value::Null).await.json();
         let tick_ms = time::parse_rfc3339(lease["tick"].as_str().unwrap()).unwrap();
-        errors_ms.push(tick_ms.abs_diff(tick_ms.clamp(asked_ms, time::wall_ms())));
+        errors_ms.push(tick_ms.abs_diff(tick_ms.clamp(asked_ms, WallTime::now().as_millis())));
         ask(&client, "POST", "tasks/now/done", json!({ "fence": lease["fence"], "outcome": "ok" })).await;
     }
     errors_ms.sort_unstable();
@@ -233,7 +233,7 @@ async fn a_busy_leader_with_a_wrong_clock_goes_by_the_clocks_of_the_others() {
 async fn tasks_go_on_and_their_latest_run_comes_first_after_the_clock_was_two_days_ahead() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client(0);
-    let tomorrow = time::rfc3339(time::wall_ms() + 86_400_000);
+    let tomorrow = (WallTime::now() + Duration::from_secs(86400)).rfc3339();
     let run_until = async |name: &str, is_ahead: bool| {
         eventually("a run by the present clock", async || {
             let taken =

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::base::time;
 use rustix::process::Signal;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
 use crate::support::watch::{change, done, watch};
 use crate::support::{Ask, call, eventually};
+use ringfort::base::time::WallTime;
 
 const TOPIC: &str = "/v1/kv/b?prefix=room-7/";
 
@@ -25,8 +25,11 @@ async fn keys_rise_although_the_clock_steps_back_and_a_retry_appends_once() {
     append().await;
     assert_eq!(change(&mut subscriber).await["value"], 0);
     let is_set_back = async || {
-        let receipt = writer.tell(Method::PUT, &format!("/v1/kv/b/clock-{}", time::wall_ms()), &json!(1)).await.ok()?;
-        (receipt["at"].as_str()? < time::rfc3339(time::wall_ms() - 10_000).as_str()).then_some(())
+        let receipt = writer
+            .tell(Method::PUT, &format!("/v1/kv/b/clock-{}", WallTime::now().as_millis()), &json!(1))
+            .await
+            .ok()?;
+        (receipt["at"].as_str()? < (WallTime::now() - Duration::from_secs(10)).rfc3339().as_str()).then_some(())
     };
     cluster.cut("clock=-60@3");
     eventually("the clock is set back", is_set_back).await;
@@ -62,7 +65,7 @@ async fn keys_follow_the_time_again_when_a_wrong_clock_is_corrected() {
     let writer = cluster.client(0);
     let is_ahead = async || {
         let key = done(&writer, "POST", TOPIC, 1).await["key"].as_str().unwrap().replace(['-', '/'], "");
-        u64::from_str_radix(&key["room7".len()..][..12], 16).unwrap() > time::wall_ms() + 60_000
+        u64::from_str_radix(&key["room7".len()..][..12], 16).unwrap() > WallTime::now().as_millis() + 60_000
     };
     cluster.cut("clock=31536000@1");
     eventually("a key under the wrong clock", async || is_ahead().await.then_some(())).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use super::{Files, InvalidFile, parse};
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::rejection::Reason;
@@ -114,7 +114,7 @@ fn checked(certificate: &[u8], key: &[u8]) -> Result<(String, CertificateView), 
         InvalidFile::Key(why) => format!("the key file {why}"),
     })?;
     let CertificateView { not_before_ms, not_after_ms, .. } = shown.view;
-    if !(not_before_ms..=not_after_ms).contains(&time::wall_ms()) {
+    if !(not_before_ms..=not_after_ms).contains(&WallTime::now().as_millis()) {
         return Err(format!(
             "the certificate is valid only from {} to {}",
             time::rfc3339(not_before_ms),

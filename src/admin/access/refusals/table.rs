@@ -13,7 +13,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Refusals;
-use ringfort_base::{checksum, message, schema, sort, time};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::{checksum, message, schema, sort};
 use ringfort_features::fleets::{NAME_PREFIX, jwt};
 use ringfort_observe::alarm::Moment;
 use ringfort_observe::refusals::{GROUPS_MAX, Group, Last, Row, TokenState};
@@ -175,13 +176,17 @@ impl Refusals {
     }
 
     pub(super) fn count_group(&self, group: &Group, last: Last) {
-        self.table.lock().count(group, last, Moment { steady_ms: time::steady_ms().0, wall_ms: time::wall_ms() });
+        self.table.lock().count(
+            group,
+            last,
+            Moment { steady_ms: SteadyTime::now().as_millis(), wall_ms: WallTime::now().as_millis() },
+        );
     }
 
     /// This node's groups of refusals. `wanted` selects groups by whether they keep failing.
     fn rows(&self, wanted: impl Fn(bool) -> bool) -> Vec<RefusalView> {
         let table = self.table.lock();
-        let steady_ms = time::steady_ms().0;
+        let steady_ms = SteadyTime::now().as_millis();
         let view = |(group, row): (&Group, &Row)| {
             // Cluster failures have their own alarms, and refusing a blocked device is what the admin intended.
             let is_exempt_from_alarm = is_cluster_failure(group.code) || group.code == "device_blocked";

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::access::Access;
 use ringfort_base::redact::Redacted;
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::maker::Maker;
 use ringfort_proto::control::{Command, Refused, State};
@@ -37,7 +38,7 @@ impl Link {
         let user = state.users.get(&self.user);
         self.until > time::mono()
             && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
-            && self.maker.still_authorizes(state, self.made_ms, time::wall_ms())
+            && self.maker.still_authorizes(state, self.made_ms, WallTime::now().as_millis())
     }
 }
 
@@ -50,7 +51,7 @@ pub struct SignInLink {
     /// Not stored.
     pub code: Redacted<String>,
     /// Wall clock time.
-    pub expires_ms: u64,
+    pub expires: WallTime,
 }
 
 impl Access {
@@ -64,7 +65,7 @@ impl Access {
             password_hash: known.password_hash.clone(),
             user_made_ms: known.made_ms,
             maker: caller.as_maker(&state)?,
-            made_ms: time::wall_ms(),
+            made_ms: WallTime::now().as_millis(),
             until: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);
@@ -81,8 +82,8 @@ impl Access {
         self.control
             .order_as(caller, AuditAction::Grant.on(ResourceKind::User, user), what, Command::NoteAccess)
             .await?;
-        let expires_ms = time::wall_ms().saturating_add(time::millis(ttl));
-        Ok(SignInLink { code: Redacted::new(code), expires_ms })
+        let expires = WallTime::now() + ttl;
+        Ok(SignInLink { code: Redacted::new(code), expires })
     }
 
     pub(crate) fn drop_invalid_links(&self) {

@@ -17,7 +17,8 @@ use tokio::time::timeout;
 use super::{Session, SignInError, signing_in};
 use crate::access::Access;
 use provider::{Failure, Person, Provider};
-use ringfort_base::{checksum, codec, time};
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::sign_on;
 use ringfort_proto::control::difference::private;
@@ -256,7 +257,7 @@ impl SignOn {
         if state.users.get(&name).is_none_or(|known| known.scopes != scopes) {
             // An older release would show the mark as a password.
             self.control.require_level(&caller, Level::TWO).await?;
-            let user = User { password_hash: mark.clone(), scopes, made_ms: time::wall_ms() };
+            let user = User { password_hash: mark.clone(), scopes, made_ms: WallTime::now().as_millis() };
             let command = Command::PutUser { name: name.clone(), user };
             self.change_user(&caller, command.in_words(), command).await?;
             self.access.close_claim();

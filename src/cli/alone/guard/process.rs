@@ -16,7 +16,7 @@ use crate::alone::guard::{Channel, Event, GUARD, Order, ROLE, copy};
 use crate::alone::{AloneArguments, Signals, descendants};
 use crate::output;
 use ringfort_base::limits::TASK_POLL;
-use ringfort_base::time;
+use ringfort_base::time::BootTime;
 use ringfort_diagnostics::supervisor;
 
 /// Does the work of a copy and returns its exit status; none in the process that the user started.
@@ -47,21 +47,22 @@ async fn guard(name: &str) -> io::Result<()> {
     let mut channel = Channel::new(io::stdin().as_fd().try_clone_to_owned()?.into())?;
     channel.send(&Event::Ready).await?;
     if let Some(Order::Start { command, fence, until_ms }) = channel.receive().await
-        && time::since_boot_ms() < until_ms
+        && let until = BootTime::from_millis(until_ms)
+        && BootTime::now() < until
     {
         let role = std::process::id().to_string();
         let child = copy(name, &role)?.args(command).env("RINGFORT_FENCE", fence.to_string()).stdin(input).spawn()?;
-        watch(channel, child_ended, Pid::from_child(&child), until_ms).await;
+        watch(channel, child_ended, Pid::from_child(&child), until).await;
     }
     Ok(())
 }
 
-async fn watch(mut channel: Channel, mut child_ended: unix::Signal, command: Pid, mut until_ms: u64) {
+async fn watch(mut channel: Channel, mut child_ended: unix::Signal, command: Pid, mut until: BootTime) {
     let mut command = Some(command);
-    while time::since_boot_ms() < until_ms {
+    while BootTime::now() < until {
         tokio::select! {
             order = channel.receive() => match order {
-                Some(Order::Extend { until_ms: later_ms }) => until_ms = later_ms,
+                Some(Order::Extend { until_ms }) => until = BootTime::from_millis(until_ms),
                 Some(Order::SignalAll(number)) => {
                     Signal::from_named_raw(number).into_iter().for_each(descendants::signal_all);
                 }

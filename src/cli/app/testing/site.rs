@@ -20,7 +20,7 @@ use ringfort_api::tasks::Tasks;
 use ringfort_apps::host::Api;
 use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_features::tasks::view::TaskView;
 use ringfort_net::client::full;
 use ringfort_proto::app::export_of;
@@ -113,9 +113,9 @@ impl Site {
         let before = self.ahead_seconds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let ahead = before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
 
-        let now_ms = time::wall_ms() + ahead * 1000;
+        let now_ms = WallTime::now().as_millis() + ahead * 1000;
         self.node.set_clock_ahead(ahead)?;
-        while self.node_second().await? < time::wall_ms() / 1000 + ahead {
+        while self.node_second().await? < WallTime::now().as_millis() / 1000 + ahead {
             sleep(POLL_EVERY).await;
         }
 

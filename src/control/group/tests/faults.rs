@@ -13,7 +13,7 @@ use crate::message::{Request, RequestFrame};
 use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
-use ringfort_base::time;
+use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Applied;
 use ringfort_store::journal::JournalError;
 
@@ -166,7 +166,7 @@ async fn a_leader_with_a_slow_disk_is_heard_for_two_seconds_and_says_then_that_i
     follower.handle(led.0.me, word(ballot)).await;
     assert!(follower.0.hears_leader());
     // What lasts for two seconds did not begin before the clock did.
-    eventually("time to stall", || (time::steady_ms().1 > 2001).then_some(())).await;
+    eventually("time to stall", || (Uptime::now().as_millis() > 2001).then_some(())).await;
     led.0.log.pretend_stalled(2001);
     assert!(!led.0.hears_leader());
     cluster.close();

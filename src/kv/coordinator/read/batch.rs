@@ -10,9 +10,10 @@ use crate::coordinator::batcher::Turn;
 use crate::coordinator::timer::Timer;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::quorum::read::Input;
 use ringfort_proto::message::{Request, Response, ResponseFrame, Why, WireKey};
-use ringfort_runtime::cluster::view::{Lane, Waiting, now_ms};
+use ringfort_runtime::cluster::view::{Lane, Waiting};
 use ringfort_runtime::worker;
 
 /// An owner reads the keys of a message one after the other, possibly from its disk.
@@ -54,18 +55,19 @@ impl Batch {
             let answers = tokio::select! {
                 biased;
                 Some(answers) = self.waits.next() => Some(answers),
-                () = timer.until(until_ms) => None,
+                () = timer.until(SteadyTime::from_millis(until_ms)) => None,
             };
             // The first answer usually ends most reads. The next batch must not wait for the rest.
             drop(turn.take());
-            let now_ms = now_ms();
+            let now = SteadyTime::now();
             match answers {
                 Some(answers) => {
                     for (at, answer) in answers {
-                        self.step(at, |run, kv| run.handle(kv, answer, now_ms));
+                        self.step(at, |run, kv| run.handle(kv, answer, now));
                     }
                 }
-                None => (0..self.reads.len()).for_each(|at| self.step(at, |run, _| run.core.handle_timeout(now_ms))),
+                None => (0..self.reads.len())
+                    .for_each(|at| self.step(at, |run, _| run.core.handle_timeout(now.as_millis()))),
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::disk::Disk;
 use crate::journal::log::{Fill, LARGE_GROUP_BYTES, Log, Segment};
 use crate::journal::{JournalError, Position, format, log};
 use ringfort_base::limits::GROUP_BYTES_MAX;
-use ringfort_base::time;
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::alarm::judge::sync_bucket;
 
 /// How long a group waits for the writers of the previous group to submit again. Measured: with 20 or more records in a
@@ -151,7 +151,7 @@ impl<D: Disk, W: Follower> Writer<D, W> {
             self.ask_for_next();
             let work = self.next_work();
             // Any step can hang on the disk, and every write then waits behind it.
-            self.shared.stats.began_ms.store(time::steady_ms().0.max(1), Ordering::Relaxed);
+            self.shared.stats.began_ms.store(SteadyTime::now().as_millis().max(1), Ordering::Relaxed);
             match work {
                 Work::Group(group) => self.commit(group)?,
                 Work::Mark => self.mark()?,

@@ -23,7 +23,7 @@ use crate::partition::{Store, StoreError};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::purge::Due;
 use ringfort_proto::cluster::purge::sweep::{DueRow, Lane};
 use ringfort_proto::kv::key::IndexKey;
@@ -51,7 +51,9 @@ impl Rows {
             self.0.extend(new.map(|row| (row, true)));
         } else {
             // A purge may have just failed on this change, so the next sweep must see the row again.
-            self.0.extend(new.filter(|row| row.second <= row.lane.due_until(time::wall_ms())).map(|row| (row, true)));
+            self.0.extend(
+                new.filter(|row| row.second <= row.lane.due_until(WallTime::now().as_millis())).map(|row| (row, true)),
+            );
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::partition::open::DiskStore;
 use crate::partition::scan::{end_of_partition, misfiled};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::time;
+use ringfort_base::time::WallTime;
 use ringfort_proto::cluster::summary::Summary;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::Partitions;
@@ -153,7 +153,7 @@ impl Summaries {
             None => Outcome::Rebuilt,
             Some(kept) if kept.agrees_with(&summary, exists) => Outcome::Verified,
             Some(_) => {
-                published.pass.mismatch = Some((partition, time::wall_ms()));
+                published.pass.mismatch = Some((partition, WallTime::now().as_millis()));
                 return Outcome::Mismatch;
             }
         };
@@ -161,7 +161,7 @@ impl Summaries {
 
         let pass = &mut published.pass;
         if pass.unchecked.contains(partition) && pass.unchecked.len() == 1 {
-            pass.completed_ms = Some(time::wall_ms());
+            pass.completed_ms = Some(WallTime::now().as_millis());
         }
         pass.unchecked.remove(partition);
         outcome

@@ -7,7 +7,6 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::base::time;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -16,6 +15,7 @@ use crate::support::examples::{EXAMPLES, output_of, pid, program, shell, sql};
 use crate::support::machines::Machines;
 use crate::support::update::{release, trusted};
 use crate::support::{Ask, Node, call, ended, eventually, spawn_logged};
+use ringfort::base::time::{self, WallTime};
 
 const PROGRAMS: [&str; 2] = ["meters", "office"];
 /// Longer than it takes the others to give a machine up, and than the office's lease.
@@ -138,7 +138,7 @@ impl Site {
 
     /// The new tariff takes effect in the middle of the next fault.
     async fn stage_tariff(&self, cents: usize) {
-        let from = time::rfc3339(time::wall_ms() + time::millis(FAULT) / 2);
+        let from = time::rfc3339(WallTime::now().as_millis() + time::millis(FAULT) / 2);
         let path = format!("/v1/documents/tariff?from={from}");
         let body = json!({ "cents_per_kwh": cents }).to_string();
         let put = async || call(&self.nodes[0].owner(), "PUT", &path, &[], body.clone()).await;
@@ -237,7 +237,7 @@ impl Site {
 
     /// Every meter must get a new reading confirmed, and no program may have ended.
     async fn recovers(&mut self) {
-        let since = time::rfc3339(time::wall_ms());
+        let since = WallTime::now().rfc3339();
         let count = format!("SELECT count(DISTINCT meter) FROM readings WHERE confirmed AND at > '{since}'");
         eventually("all meters report", async || {
             sleep(Duration::from_secs(2)).await;
