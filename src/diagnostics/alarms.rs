@@ -515,15 +515,15 @@ impl Alarms {
                 }
 
                 let why = self.membership.reach.why(*node);
- found.extend(links::broken_link(*node, member, seen, &own_label, &why));
-found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
-let heard = seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
-let trouble = self.membership.reach.trouble(*node);
-let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
-found.extend(members::down_findings(*node, member, seen, evidence));
-let breaks = self.membership.reach.breaks(*node);
-found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
-suspicions.insert(*node, self.membership.doubts(*node));
+                found.extend(links::broken_link(*node, member, seen, &own_label, &why));
+                found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
+                let heard = seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
+                let trouble = self.membership.reach.trouble(*node);
+                let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };
+                found.extend(members::down_findings(*node, member, seen, evidence));
+                let breaks = self.membership.reach.breaks(*node);
+                found.extend(links::flapping_link(*node, member, seen, &own_label, breaks));
+                suspicions.insert(*node, self.membership.doubts(*node));
             }
         }
 
