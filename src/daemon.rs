@@ -44,7 +44,7 @@ mod preflight;
 mod reload;
 mod rescue;
 
-use reload::{Reloader, SetLog};
+use reload::{Reloader, SetLogFilter};
 
 /// How long shutdown waits for the stop event to be written to the timeline, so that a hung disk cannot block it.
 const TIMELINE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,13 +91,13 @@ fn run(arguments: &Arguments) -> Result<u8, Failure> {
 }
 
 /// The callback that changes the log filter at a reload.
-fn set_log(logs: &Logs) -> SetLog {
+fn log_filter_setter(logs: &Logs) -> SetLogFilter {
     let logs = logs.clone();
     Box::new(move |filter| logs.set_filter(filter))
 }
 
 /// Records a fatal error for the crash report, because nobody may be watching the terminal.
-fn note_failure(failure: &Failure) {
+fn record_failure(failure: &Failure) {
     if !failure.message.is_empty() {
         let at = WallTime::now().rfc3339();
         let message = failure.message.replace('\n', " ");
@@ -107,14 +107,14 @@ fn note_failure(failure: &Failure) {
 
 /// `ringfort run` begins as the supervisor, which starts this binary again as the worker.
 fn run_node(run_args: &RunArguments) -> Result<u8, Failure> {
-    let supervisor_pid = started_by(WORKER_OF);
+    let supervisor_pid = parent_pid_from_env(WORKER_OF);
     if supervisor_pid.is_some() {
         flight::board();
     }
 
     let is_top_level = supervisor_pid.is_none() && std::env::var_os(node_rescue::RESCUE).is_none();
     run_process(run_args, supervisor_pid).map_err(|failure| {
-        note_failure(&failure);
+        record_failure(&failure);
         if is_top_level { report_refused_start(run_args, failure) } else { failure }
     })
 }
@@ -131,7 +131,7 @@ fn report_refused_start(run_args: &RunArguments, failure: Failure) -> Failure {
 }
 
 /// The pid of the parent, from the environment variable `name`.
-fn started_by(name: &str) -> Option<u32> {
+fn parent_pid_from_env(name: &str) -> Option<u32> {
     std::env::var(name).ok().and_then(|pid| pid.parse().ok())
 }
 
@@ -144,11 +144,11 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
 
     // Check this before any step that only a node takes, because a preflight process inherits a node's environment.
     if std::env::var_os(machine::PREFLIGHT).is_some() {
-        return preflight::process(&config);
+        return preflight::run(&config);
     }
 
-    let launcher = started_by(launch::LAUNCHED_BY);
-    if let Some(parent_pid) = supervisor_pid.or(launcher).or_else(|| started_by(supervisor::DIE_WITH)) {
+    let launcher = parent_pid_from_env(launch::LAUNCHER_PID_ENV);
+    if let Some(parent_pid) = supervisor_pid.or(launcher).or_else(|| parent_pid_from_env(supervisor::DIE_WITH)) {
         let alive = supervisor::die_with(parent_pid)
             .map_err(|error| Failure::io("tying this process to its parent", &error))?;
         if !alive {
@@ -157,16 +157,16 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     }
 
     if std::env::var_os(crash_sender::CRASH_SENDER).is_some() {
-        return crash_sender_process(config.data().as_path());
+        return run_crash_sender(config.data().as_path());
     }
     if let Ok(handover_text) = std::env::var(node_rescue::RESCUE) {
-        return rescue::process(&config, &logs, &handover_text);
+        return rescue::run(&config, &logs, &handover_text);
     }
     if let Some(reason) = file_size::forbids(file_size::limit()) {
         return Err(Failure::new(Exit::Denied, reason));
     }
     if supervisor_pid.is_some() {
-        return worker_process(run_args, &config, logs);
+        return run_worker(run_args, &config, logs);
     }
 
     launch::check_owner(&config.data())?;
@@ -190,7 +190,7 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
     })
 }
 
-fn worker_process(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
+fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
     let panics = panic_hook::note_all();
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
@@ -211,7 +211,7 @@ fn worker_process(run_args: &RunArguments, config: &Config, logs: Logs) -> Resul
 }
 
 /// A short-lived `ringfort run` that sends a crash report to other nodes.
-fn crash_sender_process(data: &Path) -> Result<u8, Failure> {
+fn run_crash_sender(data: &Path) -> Result<u8, Failure> {
     let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;
     Ok(runtime.block_on(crash_sender::run(data)).code())
@@ -243,7 +243,7 @@ fn remedy_suffix(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Ends the process when a journal can no longer be trusted. The supervisor restarts it.
-fn die_on_poison() -> OnPoison {
+fn exit_on_journal_failure() -> OnPoison {
     Box::new(|error| {
         let error = format!("{error}{}", remedy_suffix(error));
         tracing::error!(%error, "the journal failed; the process ends and starts anew");
@@ -288,7 +288,7 @@ fn open_failure(error: &NodeOpenError, is_torn: bool) -> Failure {
     Failure::new(exit, format!("{error}{hint}"))
 }
 
-fn options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
+fn node_options(run_args: &RunArguments, config: &Config) -> Result<NodeOptions, Failure> {
     Ok(NodeOptions {
         data: config.data(),
         name: config.name(),
@@ -311,19 +311,19 @@ async fn serve(
     panics: mpsc::Receiver<PanicRecord>,
 ) -> Result<Exit, Failure> {
     request_queue::begin();
-    pulse::begin().and_then(|()| heartbeat::begin()).map_err(|error| Failure::io("starting a thread", &error))?;
+    pulse::begin().and_then(|()| heartbeat::start()).map_err(|error| Failure::io("starting a thread", &error))?;
     // Listen before anything is opened, so that a signal during a long replay causes a clean stop after it.
     let mut signals = Signals::listen()?;
 
-    let options = options(run_args, config)?;
+    let options = node_options(run_args, config)?;
     let is_torn = data_dir::is_torn_copy(&options.data);
-    let opened = open::open(options, die_on_poison).await.map_err(|error| open_failure(&error, is_torn))?;
+    let opened = open::open(options, exit_on_journal_failure).await.map_err(|error| open_failure(&error, is_torn))?;
     let OpenNode { node, dir, way, said } = opened;
     // The join token is used up.
     let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
 
-    let reloader = Reloader::start(run_args, config, &node, set_log(logs));
+    let reloader = Reloader::start(run_args, config, &node, log_filter_setter(logs));
     let reloader = reloader.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
     let listeners = server::bind(&config.listen(), reloader.tls(), Some(&config.control_socket())).await;
     let listeners =
@@ -353,7 +353,7 @@ async fn serve(
     let listener_copies = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let served = served::assemble(node.clone(), route_sets());
-    node.app.connect(ringfort_http::nested::api(served.clone()));
+    node.app.set_api(ringfort_http::nested::api(served.clone()));
     let serving = worker::vital("serve", listeners.serve(served, Some(node.clone()), stopped));
 
     let exit = tokio::select! {
@@ -377,7 +377,7 @@ async fn serve(
     let _ended = serving.await;
     node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
-    node.restarts.share_view().await;
+    node.restarts.wait_for_peers_to_catch_up().await;
 
     node.closing.begin();
     let _ended = membership_task.await;

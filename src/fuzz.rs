@@ -37,7 +37,7 @@ use ringfort_net::wire::decode::Decoder;
 use ringfort_net::wire::hello::{Hello, Refusal};
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::member::{Membership, Setup};
-use ringfort_proto::control::{Applied, Birth, Command, State};
+use ringfort_proto::control::{Applied, ClusterIdentity, Command, State};
 use ringfort_proto::kv::causal::token;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
@@ -109,7 +109,7 @@ pub fn config(bytes: &[u8]) {
 /// refused changes nothing, and the state is read from a snapshot as it was.
 pub fn control_command(bytes: &[u8]) {
     const CONTEXT: &[u8] = b"fuzz";
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [1; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [1; 32] };
     let mut state = State::default();
     assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
     for one in pieces(bytes) {
@@ -192,8 +192,11 @@ pub fn control(bytes: &[u8]) {
 
 /// JSON documents of requests.
 pub fn documents(bytes: &[u8]) {
-    let refusals =
-        [bucket::read_document(bytes).err(), admin::read_documents(bytes).err(), batch::read_document(bytes).err()];
+    let refusals = [
+        bucket::fuzz_request_body(bytes).err(),
+        admin::fuzz_request_bodies(bytes).err(),
+        batch::fuzz_request_body(bytes).err(),
+    ];
     for refusal in refusals.into_iter().flatten() {
         assert!(refusal.status.is_client_error() && refusal.detail.contains("nothing was changed"));
     }
@@ -384,11 +387,11 @@ pub fn request(bytes: &[u8]) {
     if let Ok((_, key)) = path::bucket_and_key(uri.path()) {
         assert!(!key.as_bytes().is_empty() && key.as_bytes().len() <= limits::KEY_BYTES_MAX);
     }
-    let _names = (path::bucket(uri.path()), path::RESOURCE.of(&uri));
+    let _names = (path::bucket(uri.path()), path::RESOURCE.extract(&uri));
     if let Ok(query) = Query::parse(&uri, &["prefix", "after", "after_b64", "limit", "ttl", "w"]) {
         let _numbers = (query.number::<usize>("limit"), query.number::<u8>("w"));
         let ttl = query.ttl_ms("ttl");
         assert!(ttl.is_err() || ttl.is_ok_and(|ttl| ttl.is_none_or(|ms| ms > 0)));
     }
-    ringfort_api::fuzz::read_request(&uri, &headers);
+    ringfort_api::fuzz::parse_query_and_headers(&uri, &headers);
 }

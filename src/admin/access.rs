@@ -138,7 +138,7 @@ impl Access {
             made_ms,
             expires_ms: ttl_ms.map(|ttl| made_ms.saturating_add(ttl)),
         };
-        let applied = self.control.order(caller, Command::AddToken(token)).await?;
+        let applied = self.control.submit(caller, Command::AddToken(token)).await?;
         let id = if let Applied::TokenAdded(id) = applied { id } else { 0 };
         Ok((id, Redacted::new(secret)))
     }
@@ -151,7 +151,7 @@ impl Access {
         let found = by_number.or_else(by_name);
         let (id, token) = found.ok_or_else(|| NodeError::NotFound { what: "token", name: which.to_owned() })?;
         let what = format!("removes token {id}, `{}`", token.name);
-        self.control.order_with_text(caller, what, Command::RemoveToken { id: *id }).await?;
+        self.control.submit_with_text(caller, what, Command::RemoveToken { id: *id }).await?;
         Invites::new(&self.control.group).remove_revoked(caller).await;
         Ok(())
     }

@@ -126,7 +126,10 @@ impl Updates {
         // Download into a separate file, so that a slow vendor does not block an upload.
         let fetched = worker::block(RECEIVING, move || {
             let mut file = data_dir::unnamed(&data).map_err(io_error)?;
-            Ok(vendor.fetch(release::own(), channel, &mut file).map_err(NodeError::Unsuitable)?.map(|_release| file))
+            Ok(vendor
+                .fetch_newest_release(release::own(), channel, &mut file)
+                .map_err(NodeError::Unsuitable)?
+                .map(|_release| file))
         });
         let Some(mut file) = fetched.await? else { return Ok(None) };
         let _alone = self.receiving.lock().await;
@@ -151,7 +154,9 @@ impl Updates {
             }
             // In release 0.2.0 only `rollback` cancels.
             (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
-                control.note(caller, preview.record(AuditAction::CancelRelease), preview.cancellation_text()).await?;
+                control
+                    .record_audit(caller, preview.audit_record(AuditAction::CancelRelease), preview.cancellation_text())
+                    .await?;
                 return Ok(self.view());
             }
             (Order::Cancel, None) => return Err(NodeError::Control(Refused::Update("no release waits".to_owned()))),
@@ -161,7 +166,7 @@ impl Updates {
             (Order::RollBack, None) => UpdateCommand::RollBack { at_ms: WallTime::now().as_millis() },
             (Order::Finish, _) => UpdateCommand::Finish,
         };
-        control.order(caller, Command::Update(command)).await?;
+        control.submit(caller, Command::Update(command)).await?;
         Ok(self.view())
     }
 
@@ -217,7 +222,7 @@ impl Updates {
             .map_err(NodeError::Control)?
             .is_some()
         {
-            control.note(caller, preview.record(AuditAction::CheckRelease), preview.in_words()).await?;
+            control.record_audit(caller, preview.audit_record(AuditAction::CheckRelease), preview.in_words()).await?;
         }
         Ok(self.view())
     }
@@ -279,7 +284,7 @@ async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Pr
         control.require_level(caller, Level::ONE).await?;
     }
     let offer = UpdateCommand::Offer { release, file, at_ms: WallTime::now().as_millis(), waits: false };
-    control.order(caller, Command::Update(offer)).await.map(drop)
+    control.submit(caller, Command::Update(offer)).await.map(drop)
 }
 
 fn about(path: &Path) -> io::Result<ReleaseFile> {

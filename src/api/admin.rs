@@ -12,9 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_admin::access::TokenView;
 use ringfort_admin::access::users::UserView;
 use ringfort_base::limits::{PASSWORD_BYTES_MAX, PASSWORD_CHARS_MIN, SIGN_IN_LINK_TTL, TOKEN_AREAS_MAX};
@@ -30,12 +30,12 @@ use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_runtime::caller::Caller;
 
-const TOKEN_PARAM: Param = Param::at("/v1/tokens/{id}");
-const USER_PARAM: Param = Param::at("/v1/users/{name}");
+const TOKEN_PARAM: Param = Param::from_pattern("/v1/tokens/{id}");
+const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
 
 /// Matches a part of the data that a token can be limited to: `BUCKET`, `BUCKET/KEY_PREFIX`, `document:NAME` or
 /// `sink:NAME`.
-const AREA_PATTERN: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
+const TOKEN_AREA_PATTERN: &str = "^((document|sink):[a-z0-9][a-z0-9._-]{0,62}|[a-z0-9][a-z0-9._-]{0,62}(/.*)?)$";
 
 /// The longest lifetime that a caller may request for a sign-in link.
 const SIGN_IN_LINK_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -48,19 +48,19 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/tokens", Need::Admin, "Create a token; its secret is shown once", add_token).described(
                 || {
                     let request = json!({ "name": "line-3", "scopes": ["device:write"], "only": ["readings/site-7/"] });
-                    describe::made::<TokenDocument, TokenMade>(request).without(&[200])
+                    describe::create_or_update::<CreateTokenRequest, CreatedToken>(request).without_statuses(&[200])
                 },
             ),
             Route::delete("/v1/tokens/{id}", Need::Admin, "Remove a token by number or name", remove_token)
-                .described(describe::removed),
+                .described(describe::removal),
             Route::get("/v1/users", Need::Admin, "List users", list_users)
                 .described(|| describe::ok::<Users>("All users, sorted by name")),
             Route::put("/v1/users/{name}", Need::Admin, "Create or update a user", put_user).described(|| {
-                describe::made::<UserDocument, UserMade>(
+                describe::create_or_update::<PutUserRequest, PutUserResponse>(
                     json!({ "password": "correct horse battery", "scopes": ["admin"] }),
                 )
             }),
-            Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user).described(describe::removed),
+            Route::delete("/v1/users/{name}", Need::Admin, "Remove a user", remove_user).described(describe::removal),
             Route::post(
                 "/v1/users/me/password",
                 Need::SignedIn,
@@ -68,15 +68,19 @@ pub(crate) fn routes() -> Routes {
                 change_own_password,
             )
             .described(describe_own_password),
-            Route::post("/v1/sign-in-links", Need::Admin, "Create a one-time sign-in link", make_link).described(
-                || describe::made::<LinkDocument, LinkMade>(json!({ "user": "ann", "ttl": "10m" })).without(&[200]),
-            ),
+            Route::post("/v1/sign-in-links", Need::Admin, "Create a one-time sign-in link", create_sign_in_link)
+                .described(|| {
+                    describe::create_or_update::<SignInLinkRequest, CreatedSignInLink>(
+                        json!({ "user": "ann", "ttl": "10m" }),
+                    )
+                    .without_statuses(&[200])
+                }),
             Route::get("/v1/claim-code", Need::Owner, "Get the claim code for creating the first user", claim_code)
-                .described(|| describe::ok::<Claim>("The claim code, or null once a user exists")),
+                .described(|| describe::ok::<ClaimCodeResponse>("The claim code, or null once a user exists")),
         ],
         in_path: vec![
-            parameter::path("id", "The number or name of the token", Form::Text, "7"),
-            parameter::path("name", "The user", Form::NAME, "alice"),
+            parameter::path("id", "The number or name of the token", ParameterType::Text, "7"),
+            parameter::path("name", "The user", ParameterType::NAME, "alice"),
         ],
     }
 }
@@ -87,7 +91,8 @@ pub struct Tokens {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct TokenMade {
+#[schemars(rename = "TokenMade")]
+pub struct CreatedToken {
     pub id: u64,
     pub name: String,
     pub scopes: Vec<Scope>,
@@ -104,13 +109,15 @@ pub struct Users {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct UserMade {
+#[schemars(rename = "UserMade")]
+pub struct PutUserResponse {
     pub name: String,
     pub scopes: Vec<Scope>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct LinkMade {
+#[schemars(rename = "LinkMade")]
+pub struct CreatedSignInLink {
     #[serde(default)]
     pub url: String,
     pub path: String,
@@ -119,7 +126,8 @@ pub struct LinkMade {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct Claim {
+#[schemars(rename = "Claim")]
+pub struct ClaimCodeResponse {
     pub code: Option<String>,
     #[serde(default)]
     pub url: String,
@@ -128,29 +136,29 @@ pub struct Claim {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "TokenWish")]
-pub struct TokenDocument {
+pub struct CreateTokenRequest {
     #[schemars(transform = schema::name, extend("not" = { "pattern": "^[0-9]*$" }))]
     pub name: String,
     #[schemars(length(min = 1))]
     pub scopes: Vec<Scope>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(AREA_PATTERN)))]
+    #[schemars(length(max = TOKEN_AREAS_MAX), inner(pattern(TOKEN_AREA_PATTERN)))]
     pub only: Vec<String>,
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
 }
 
-impl TokenDocument {
+impl CreateTokenRequest {
     fn rights(&self) -> Result<Rights, Problem> {
         let invalid = |reason| Problem::unprocessable("out_of_range", format!("only: {reason}; nothing was changed"));
-        Rights::new(check_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(invalid)
+        Rights::new(normalize_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(invalid)
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "UserWish")]
-pub struct UserDocument {
+pub struct PutUserRequest {
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub password: Option<String>,
     #[serde(default, deserialize_with = "non_null", skip_serializing_if = "Option::is_none")]
@@ -167,7 +175,7 @@ fn non_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D:
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "PasswordWish")]
-pub struct PasswordDocument {
+pub struct ChangePasswordRequest {
     pub current: String,
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub new: String,
@@ -176,7 +184,7 @@ pub struct PasswordDocument {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "LinkWish")]
-pub struct LinkDocument {
+pub struct SignInLinkRequest {
     #[schemars(transform = schema::name)]
     pub user: String,
     #[schemars(transform = schema::duration)]
@@ -184,7 +192,7 @@ pub struct LinkDocument {
 }
 
 /// Sorts and deduplicates the scopes. Fails if there are none.
-fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
+fn normalize_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
     scopes.sort_unstable();
     scopes.dedup();
     if scopes.is_empty() {
@@ -196,11 +204,11 @@ fn check_scopes(mut scopes: Vec<Scope>) -> Result<Vec<Scope>, Problem> {
 }
 
 /// Parses and validates token and user requests without a node, for the fuzzer.
-pub fn read_documents(bytes: &[u8]) -> Result<(), Problem> {
+pub fn fuzz_request_bodies(bytes: &[u8]) -> Result<(), Problem> {
     let user =
-        body::from_json::<UserDocument>(bytes).and_then(|document| document.scopes.map(check_scopes).transpose());
-    let _password: Result<PasswordDocument, _> = body::from_json(bytes);
-    let token: TokenDocument = body::from_json(bytes)?;
+        body::from_json::<PutUserRequest>(bytes).and_then(|document| document.scopes.map(normalize_scopes).transpose());
+    let _password: Result<ChangePasswordRequest, _> = body::from_json(bytes);
+    let token: CreateTokenRequest = body::from_json(bytes)?;
     let _ttl_ms = token.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     token.rights().map(|_rights| ()).and(user.map(|_scopes| ()))
 }
@@ -213,9 +221,9 @@ pub async fn add_token(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<TokenMade>), Problem> {
+) -> Result<(StatusCode, Json<CreatedToken>), Problem> {
     let (parts, body) = request.into_parts();
-    let document: TokenDocument = body::document(&node, &parts.headers, body).await?;
+    let document: CreateTokenRequest = body::document(&node, &parts.headers, body).await?;
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let rights = document.rights()?;
     let scopes = rights.scopes.clone();
@@ -223,7 +231,7 @@ pub async fn add_token(
 
     let (id, secret) = node.access.add_token(&caller, &document.name, rights.clone(), ttl_ms).await?;
     let warnings = node.control.state().warnings_of_token(&rights);
-    let response = TokenMade { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
+    let response = CreatedToken { id, name: document.name, scopes, only, token: secret.reveal().clone(), warnings };
     Ok((StatusCode::CREATED, Json(response)))
 }
 
@@ -232,7 +240,7 @@ pub async fn remove_token(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_token(&caller, &TOKEN_PARAM.of(&uri)?).await?;
+    node.access.remove_token(&caller, &TOKEN_PARAM.extract(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -246,11 +254,11 @@ pub async fn put_user(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<UserMade>), Problem> {
+) -> Result<(StatusCode, Json<PutUserResponse>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = USER_PARAM.of(&parts.uri)?;
-    let document: UserDocument = body::document(&node, &parts.headers, body).await?;
-    let scopes = document.scopes.map(check_scopes).transpose()?;
+    let name = USER_PARAM.extract(&parts.uri)?;
+    let document: PutUserRequest = body::document(&node, &parts.headers, body).await?;
+    let scopes = document.scopes.map(normalize_scopes).transpose()?;
 
     let is_new = match (document.password.map(Redacted::new), scopes) {
         (Some(password), Some(scopes)) => node.access.put_user(&caller, &name, password, scopes).await?,
@@ -267,7 +275,7 @@ pub async fn put_user(
 
     let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-    Ok((status, Json(UserMade { name, scopes })))
+    Ok((status, Json(PutUserResponse { name, scopes })))
 }
 
 pub async fn remove_user(
@@ -275,7 +283,7 @@ pub async fn remove_user(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.access.remove_user(&caller, &USER_PARAM.of(&uri)?).await?;
+    node.access.remove_user(&caller, &USER_PARAM.extract(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -287,7 +295,7 @@ pub async fn change_own_password(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let document: PasswordDocument = body::document(&node, &parts.headers, body).await?;
+    let document: ChangePasswordRequest = body::document(&node, &parts.headers, body).await?;
     let current = Redacted::new(document.current);
     let new = Redacted::new(document.new);
 
@@ -297,13 +305,13 @@ pub async fn change_own_password(
     Ok((StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response())
 }
 
-pub async fn make_link(
+pub async fn create_sign_in_link(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<(StatusCode, Json<LinkMade>), Problem> {
+) -> Result<(StatusCode, Json<CreatedSignInLink>), Problem> {
     let (parts, body) = request.into_parts();
-    let document: LinkDocument = body::document(&node, &parts.headers, body).await?;
+    let document: SignInLinkRequest = body::document(&node, &parts.headers, body).await?;
     let ttl_ms = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let ttl = ttl_ms.map_or(SIGN_IN_LINK_TTL, Duration::from_millis);
     if ttl > SIGN_IN_LINK_TTL_MAX {
@@ -319,21 +327,24 @@ pub async fn make_link(
     let external =
         node.addresses.first_to_open().filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
     let url = external.unwrap_or(origin) + &path;
-    let made = LinkMade { url, path, expires: link.expires.rfc3339() };
+    let made = CreatedSignInLink { url, path, expires: link.expires.rfc3339() };
     Ok((StatusCode::CREATED, Json(made)))
 }
 
-pub async fn claim_code(State(node): State<Node>) -> Result<Json<Claim>, Problem> {
+pub async fn claim_code(State(node): State<Node>) -> Result<Json<ClaimCodeResponse>, Problem> {
     let code = node.access.claim_code()?;
     let url = node.addresses.first_to_open().unwrap_or_default() + "/";
-    Ok(Json(Claim { code: code.as_ref().map(Redacted::reveal).cloned(), url }))
+    Ok(Json(ClaimCodeResponse { code: code.as_ref().map(Redacted::reveal).cloned(), url }))
 }
 
-fn describe_own_password() -> Described {
+fn describe_own_password() -> OperationSpec {
     let example = json!({ "current": "correct horse battery", "new": "tall ships at dawn" });
-    describe::named_change().document::<PasswordDocument>(example).without(&[404, 409]).with(&[
-        (204, "The password was changed and all sessions ended; the response sets a new cookie", Content::Nothing),
-        (403, "The current password is wrong, or the request is cross-origin", Content::Problem),
-        (429, "Too many failed attempts; the password was not checked", Content::Problem),
-    ])
+    describe::resource_mutation()
+        .json_body::<ChangePasswordRequest>(example)
+        .without_statuses(&[404, 409])
+        .with_responses(&[
+            (204, "The password was changed and all sessions ended; the response sets a new cookie", Content::Nothing),
+            (403, "The current password is wrong, or the request is cross-origin", Content::Problem),
+            (429, "Too many failed attempts; the password was not checked", Content::Problem),
+        ])
 }

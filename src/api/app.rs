@@ -6,9 +6,9 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
 use ringfort_apps::servers::Address;
@@ -22,7 +22,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_runtime::caller::Caller;
 
-const SERVER_PARAM: Param = Param::at(SERVER);
+const SERVER_PARAM: Param = Param::from_pattern(SERVER_PATH);
 
 pub(crate) mod calls;
 pub mod objects;
@@ -33,14 +33,15 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/app", Need::Observe, "The app's versions and health", status)
                 .described(|| describe::ok::<AppStatus>("The app on every machine")),
             Route::put("/v1/app", Need::Admin, "Apply a package", apply).described(|| {
-                describe_package("What was done. The same package again changes nothing").taking(APPLY_PARAMETERS)
+                describe_package("What was done. The same package again changes nothing")
+                    .with_parameters(APPLY_PARAMETERS)
             }),
-            Route::delete("/v1/app", Need::Admin, "Stop the app; its data stays", remove).described(describe::removed),
+            Route::delete("/v1/app", Need::Admin, "Stop the app; its data stays", remove).described(describe::removal),
             Route::post("/v1/app/plan", Need::Admin, "What applying a package would do", plan)
                 .described(|| describe_package("The plan; nothing was changed")),
             Route::post("/v1/app/rollback", Need::Admin, "Go back one version", roll_back)
                 .described(|| {
-                    describe::change().taking(&[REVISION]).with(&[
+                    describe::mutation().with_parameters(&[REVISION_PARAMETER]).with_responses(&[
                         (200, "The app afterwards", Content::json::<AppStatus>()),
                         (404, "There is no app", Content::Problem),
                         (409, "No earlier version is kept, or the revision has changed", Content::Problem),
@@ -50,35 +51,40 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
             Route::post("/v1/app/start", Need::Admin, "Start the app after a restore", start)
                 .described(|| {
-                    describe::change().with(&[
+                    describe::mutation().with_responses(&[
                         (200, "The app afterwards", Content::json::<AppStatus>()),
                         (404, "There is no app", Content::Problem),
                     ])
                 })
                 .without_body(),
-            Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs)
-                .described(|| describe::ok::<LogView>("The last lines of every machine").taking(&[AFTER])),
-            Route::put(SERVER, Need::Admin, "Set the address of an app server", set_server).described(|| {
-                describe::named_change()
-                    .with(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
-                    .document::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
+            Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs).described(|| {
+                describe::ok::<LogView>("The last lines of every machine").with_parameters(&[AFTER_PARAMETER])
             }),
-            Route::delete(SERVER, Need::Admin, "Remove a server's address", remove_server).described(describe::removed),
+            Route::put(SERVER_PATH, Need::Admin, "Set the address of an app server", set_server).described(|| {
+                describe::resource_mutation()
+                    .with_responses(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
+                    .json_body::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
+            }),
+            Route::delete(SERVER_PATH, Need::Admin, "Remove a server's address", remove_server)
+                .described(describe::removal),
         ],
-        in_path: vec![parameter::path("name", "The server's name in app.toml", Form::NAME, "erp")],
+        in_path: vec![parameter::path("name", "The server's name in app.toml", ParameterType::NAME, "erp")],
     }
 }
 
-const SERVER: &str = "/v1/app/servers/{name}";
+const SERVER_PATH: &str = "/v1/app/servers/{name}";
 
-const REVISION: Parameter =
-    parameter::query("revision", "Only if the app still has this revision", Form::AtLeast(0), "3");
-const AFTER: Parameter = parameter::query("after", "The `next` of the last response", Form::Text, "1.7");
-const APPLY_PARAMETERS: &[Parameter] =
-    &[REVISION, parameter::query("no_rollback", "Keep this version even if it fails", Form::Flag, "false")];
+const REVISION_PARAMETER: Parameter =
+    parameter::query("revision", "Only if the app still has this revision", ParameterType::AtLeast(0), "3");
+const AFTER_PARAMETER: Parameter =
+    parameter::query("after", "The `next` of the last response", ParameterType::Text, "1.7");
+const APPLY_PARAMETERS: &[Parameter] = &[
+    REVISION_PARAMETER,
+    parameter::query("no_rollback", "Keep this version even if it fails", ParameterType::Flag, "false"),
+];
 
-fn describe_package(done: &'static str) -> Described {
-    describe::change().body("application/gzip", describe::BYTES, json!("")).with(&[
+fn describe_package(done: &'static str) -> OperationSpec {
+    describe::mutation().body("application/gzip", describe::BYTES_SCHEMA, json!("")).with_responses(&[
         (200, done, Content::json::<Plan>()),
         (408, "The body came too slowly", Content::Problem),
         (409, "The cluster has another app or revision, or an update or restore is unfinished", Content::Problem),
@@ -114,7 +120,7 @@ async fn roll_back(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<AppStatus>, Problem> {
-    let revision = parameter::parse(&uri, &[REVISION])?.number("revision")?;
+    let revision = parameter::parse(&uri, &[REVISION_PARAMETER])?.number("revision")?;
     Ok(Json(node.deployments.roll_back(&caller, revision).await?))
 }
 
@@ -128,7 +134,7 @@ async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) 
 }
 
 async fn logs(State(node): State<Node>, uri: Uri) -> Result<Json<LogView>, Problem> {
-    let after = log::parse_cursor(parameter::parse(&uri, &[AFTER])?.text("after")?.unwrap_or_default());
+    let after = log::parse_cursor(parameter::parse(&uri, &[AFTER_PARAMETER])?.text("after")?.unwrap_or_default());
     let after =
         after.ok_or_else(|| Problem::bad_request("bad_query", "`after` must be the `next` of an earlier response"))?;
     Ok(Json(node.app.log(after).await))
@@ -142,7 +148,7 @@ async fn set_server(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let address = body::document(&node, &headers, body).await?;
-    node.app_servers.set(&caller, &SERVER_PARAM.of(&uri)?, Some(address)).await?;
+    node.app_servers.set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -151,6 +157,6 @@ async fn remove_server(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.app_servers.set(&caller, &SERVER_PARAM.of(&uri)?, None).await?;
+    node.app_servers.set(&caller, &SERVER_PARAM.extract(&uri)?, None).await?;
     Ok(StatusCode::NO_CONTENT)
 }

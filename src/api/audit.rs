@@ -5,9 +5,9 @@ use axum::extract::State;
 use axum::http::Uri;
 
 use crate::describe;
-use crate::describe::Described;
+use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_admin::access::audit::AuditPage;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -32,7 +32,7 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
     let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all or access"))?;
     let after = query.number("after")?.unwrap_or(0);
-    let limit = crate::kv::limit(&query, AUDIT_PAGE_MAX)?;
+    let limit = crate::kv::parse_limit(&query, AUDIT_PAGE_MAX)?;
     Ok(Json(node.access.audit(chain, after, limit)))
 }
 
@@ -40,13 +40,13 @@ const LIST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "chain",
         "`access` selects changes to users, tokens and scopes, which have their own numbering and size limit",
-        Form::OneOf(&["all", "access"]),
+        ParameterType::OneOf(&["all", "access"]),
         "all",
     ),
-    parameter::query("after", "Only entries after this number", Form::AtLeast(0), "0"),
-    parameter::query("limit", "Maximum entries per page", Form::UpTo(AUDIT_PAGE_MAX), "100"),
+    parameter::query("after", "Only entries after this number", ParameterType::AtLeast(0), "0"),
+    parameter::query("limit", "Maximum entries per page", ParameterType::UpTo(AUDIT_PAGE_MAX), "100"),
 ];
 
-fn describe_audit() -> Described {
-    describe::ok::<AuditPage>("A page, oldest first, with hashes for verification").taking(LIST_PARAMETERS)
+fn describe_audit() -> OperationSpec {
+    describe::ok::<AuditPage>("A page, oldest first, with hashes for verification").with_parameters(LIST_PARAMETERS)
 }

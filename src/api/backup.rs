@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_backup::BackupFile;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::view::MachineBackups;
@@ -29,13 +29,13 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::disk::Pieces;
 
-const BACKUP_PARAM: Param = Param::at("/v1/backups/{name}");
+const BACKUP_PARAM: Param = Param::from_pattern("/v1/backups/{name}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/backup", Need::Admin, "Download a new backup of the cluster", make).described(|| {
-                describe::plain(&[
+            Route::get("/v1/backup", Need::Admin, "Download a new backup of the cluster", create_and_download).described(|| {
+                describe::from_responses(&[
                     (
                         200,
                         "Gzipped JSON lines, encrypted with age if `backup_key` is set. The backup is valid only with \
@@ -48,9 +48,9 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/backups", Need::Observe, "List automatic backups, local and cluster-wide", list).described(
                 || describe::ok::<Backups>("Backups, newest first; `backups` is null if this machine makes none"),
             ),
-            Route::get("/v1/backups/{name}", Need::Admin, "Download a backup from this machine", fetch).described(
+            Route::get("/v1/backups/{name}", Need::Admin, "Download a backup from this machine", download_stored).described(
                 || {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The backup file", Content::File),
                         (422, "There is no such backup", Content::Problem),
                     ])
@@ -59,7 +59,7 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
                 .described(describe_restore),
         ],
-        in_path: vec![parameter::path("name", "The file name from the list of backups", Form::Text, "backup.gz")],
+        in_path: vec![parameter::path("name", "The file name from the list of backups", ParameterType::Text, "backup.gz")],
     }
 }
 
@@ -72,7 +72,7 @@ pub struct Backups {
     pub unanswered: Vec<Unanswered>,
 }
 
-fn download(name: &str, chunks: Pieces) -> Response {
+fn download_response(name: &str, chunks: Pieces) -> Response {
     let body = Body::from_stream(stream::unfold(chunks, async |mut chunks| Some((chunks.recv().await?, chunks))));
     let media_type = if name.ends_with(backup::ENCRYPTED) { "application/octet-stream" } else { "application/gzip" };
     let disposition = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
@@ -84,23 +84,26 @@ fn download(name: &str, chunks: Pieces) -> Response {
     (headers, body).into_response()
 }
 
-pub async fn make(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Response, Problem> {
-    let made = node.backups.make(&caller).await?;
-    Ok(download(&made.name, made.pieces))
+pub async fn create_and_download(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, Problem> {
+    let made = node.backups.start_backup(&caller).await?;
+    Ok(download_response(&made.name, made.pieces))
 }
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
-    let (machines, unanswered) = node.backups.of_all_machines().await;
+    let (machines, unanswered) = node.backups.cluster_status().await;
     Ok(Json(Backups { backups: node.backups.list().await?, machines, unanswered }))
 }
 
-pub async fn fetch(
+pub async fn download_stored(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let name = BACKUP_PARAM.of(&uri)?;
-    Ok(download(&name, node.backups.read(&caller, &name).await?))
+    let name = BACKUP_PARAM.extract(&uri)?;
+    Ok(download_response(&name, node.backups.read(&caller, &name).await?))
 }
 
 pub async fn restore(
@@ -115,7 +118,7 @@ pub async fn restore(
         bucket: text("bucket")?,
         called: text("as")?,
         without_app: query.flag("without_app")?,
-        without: RestoreOptions::names_in(query.text("without")?.unwrap_or_default()),
+        without: RestoreOptions::parse_bucket_names(query.text("without")?.unwrap_or_default()),
         hold_app: query.flag("hold_app")?,
         key: None,
     };
@@ -124,27 +127,37 @@ pub async fn restore(
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }
-    Ok(Json(restore.finish().await?).into_response())
+    Ok(Json(restore.run_quietly().await?).into_response())
 }
 
 const RESTORE_PARAMETERS: &[Parameter] = &[
-    parameter::query("bucket", "Restore only this bucket", Form::TextUpTo(BUCKET_NAME_BYTES_MAX), "airports"),
+    parameter::query("bucket", "Restore only this bucket", ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX), "airports"),
     parameter::query(
         "as",
         "Restore the bucket under this name",
-        Form::TextUpTo(BUCKET_NAME_BYTES_MAX),
+        ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
     ),
-    parameter::query("without", "Comma-separated buckets to restore without data", Form::Text, "readings,bills"),
-    parameter::query("hold_app", "Keep the app stopped until `POST /v1/app/start`", Form::Flag, "false"),
-    parameter::query("without_app", "Skip the app, for example if its signature is rejected", Form::Flag, "false"),
+    parameter::query(
+        "without",
+        "Comma-separated buckets to restore without data",
+        ParameterType::Text,
+        "readings,bills",
+    ),
+    parameter::query("hold_app", "Keep the app stopped until `POST /v1/app/start`", ParameterType::Flag, "false"),
+    parameter::query(
+        "without_app",
+        "Skip the app, for example if its signature is rejected",
+        ParameterType::Flag,
+        "false",
+    ),
 ];
 
-fn describe_restore() -> Described {
+fn describe_restore() -> OperationSpec {
     let report = (200, "The restore report", Content::json::<RestoreReport>());
-    describe::named_change().with(&[report]).taking(RESTORE_PARAMETERS).body(
+    describe::resource_mutation().with_responses(&[report]).with_parameters(RESTORE_PARAMETERS).body(
         "application/gzip",
-        describe::BYTES,
+        describe::BYTES_SCHEMA,
         json!(""),
     )
 }

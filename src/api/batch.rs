@@ -17,7 +17,7 @@ use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
@@ -76,7 +76,7 @@ struct Ops<'a> {
 }
 
 impl<'a> Ops<'a> {
-    fn within_limit(&self) -> Result<&[Op<'a>], Problem> {
+    fn check_count(&self) -> Result<&[Op<'a>], Problem> {
         if self.count > BATCH_OPS_MAX {
             let detail = format!("{} operations; {BATCH_OPS_MAX} are possible; nothing was changed", self.count);
             return Err(Problem::unprocessable("too_many_operations", detail));
@@ -120,7 +120,7 @@ impl<'de> Visitor<'de> for OpsVisitor {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BatchOp")]
 struct Op<'a> {
-    op: Kind,
+    op: OpKind,
     bucket: String,
     key: Option<String>,
     #[schemars(transform = schema::base64)]
@@ -140,7 +140,7 @@ struct Op<'a> {
 #[derive(Deserialize, Clone, Copy, PartialEq, Eq, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(rename = "BatchOpKind")]
-enum Kind {
+enum OpKind {
     Get,
     Put,
     Delete,
@@ -150,24 +150,24 @@ enum Kind {
 /// One result per operation, in request order.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "BatchAnswers")]
-pub struct Answers {
-    results: Vec<Answer>,
+pub struct BatchResponse {
+    results: Vec<OpResult>,
 }
 
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 #[schemars(rename = "BatchAnswer")]
-enum Answer {
+enum OpResult {
     Read {
         status: u16,
         #[serde(flatten)]
-        value: Reading,
+        value: EncodedValue,
         #[serde(skip_serializing_if = "Vec::is_empty")]
         unavailable_fields: Vec<String>,
     },
     Several {
         status: u16,
-        siblings: Vec<Reading>,
+        siblings: Vec<EncodedValue>,
         context: String,
     },
     Written {
@@ -187,7 +187,7 @@ enum Answer {
 /// A value that was read. JSON is returned byte for byte as it is stored.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ListedValue")]
-pub struct Reading {
+pub struct EncodedValue {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Box<RawValue>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -205,8 +205,8 @@ pub struct Reading {
     pub etag: Option<String>,
 }
 
-impl Reading {
-    fn of(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
+impl EncodedValue {
+    fn from_sibling(sibling: &Sibling, now_ms: u64, is_json: impl Fn(&str) -> bool) -> Option<Self> {
         let (content_type, body) = sibling.live(now_ms)?;
         let json = if is_json(content_type) && sibling.coding().is_empty() { Some(&*body.0) } else { None };
         let value = json.and_then(|json| embed::Json::of(json).portable()).map(RawValue::to_owned);
@@ -223,8 +223,8 @@ impl Reading {
 
     /// Encodes a value for a list, as the change stream does: `value` if it is JSON, else `text` if it is UTF-8, else
     /// `value_b64`.
-    pub(crate) fn listed(sibling: &Sibling, now_ms: u64) -> Option<Self> {
-        let reading = Self::of(sibling, now_ms, coding::may_be_json)?;
+    pub(crate) fn for_listing(sibling: &Sibling, now_ms: u64) -> Option<Self> {
+        let reading = Self::from_sibling(sibling, now_ms, coding::may_be_json)?;
         if reading.value.is_some() || reading.content_encoding.is_some() {
             return Some(reading);
         }
@@ -239,27 +239,27 @@ pub async fn batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<Answers>, Problem> {
+) -> Result<Json<BatchResponse>, Problem> {
     let (parts, body) = request.into_parts();
     let whole = body::whole(&node, &parts.headers, body, BATCH_BYTES_MAX).await?;
     let batch: Batch = body::from_json(&whole.bytes)?;
-    let ops = batch.ops.within_limit()?;
+    let ops = batch.ops.check_count()?;
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::device_refusal(&node, why))?;
 
     let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
     let limit = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
     let budget = Mutex::new(ResponseBudget { limit, left: limit, share_usage });
-    let reads = Semaphore::new(if caller.share.is_some() { DEVICE_READS_MAX } else { ops.len() });
+    let reads = Semaphore::new(if caller.share.is_some() { DEVICE_CONCURRENT_READS_MAX } else { ops.len() });
 
     let results = join_all(ops.iter().map(|op| run_operation(&node, &caller, op, &reads, &budget))).await;
-    Ok(Json(Answers { results }))
+    Ok(Json(BatchResponse { results }))
 }
 
 /// Parses and validates a batch request without a node, for the fuzzer.
-pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
+pub fn fuzz_request_body(bytes: &[u8]) -> Result<(), Problem> {
     let batch: Batch = body::from_json(bytes)?;
-    for op in batch.ops.within_limit()? {
-        let _refused = (key(op).err(), action(op).err());
+    for op in batch.ops.check_count()? {
+        let _refused = (parse_key(op).err(), parse_action(op).err());
     }
     Ok(())
 }
@@ -270,49 +270,49 @@ async fn run_operation(
     op: &Op<'_>,
     reads: &Semaphore,
     budget: &Mutex<ResponseBudget>,
-) -> Answer {
+) -> OpResult {
     let done = match op.op {
-        Kind::Get => {
+        OpKind::Get => {
             let _permit = reads.acquire().await;
             read(node, caller, op, budget).await
         }
-        Kind::Put | Kind::Delete | Kind::Patch => write(node, caller, op).await,
+        OpKind::Put | OpKind::Delete | OpKind::Patch => write(node, caller, op).await,
     };
 
     let activity = match op.op {
-        Kind::Get => activity::READS,
-        Kind::Put | Kind::Patch => activity::WRITES,
-        Kind::Delete => DELETES,
+        OpKind::Get => activity::READS,
+        OpKind::Put | OpKind::Patch => activity::WRITES,
+        OpKind::Delete => DELETES,
     };
     let result = match &done {
-        Ok(Answer::Several { .. }) => "siblings",
+        Ok(OpResult::Several { .. }) => "siblings",
         Ok(_) => OK,
         Err(problem) => problem.code,
     };
     let token = if caller.via == Via::Token { &*caller.name } else { "" };
     let outcome = Outcome { token, ..Outcome::new(activity, ("bucket", &op.bucket), result) };
-    count::operation(node, caller, &outcome, done.as_ref().err());
+    count::record_batch_operation(node, caller, &outcome, done.as_ref().err());
 
     done.unwrap_or_else(|problem| {
         let Problem { status, code, detail, outcome, .. } = problem;
-        Answer::Refused { status: status.as_u16(), code, detail, outcome }
+        OpResult::Refused { status: status.as_u16(), code, detail, outcome }
     })
 }
 
 /// Returns the operation's key, after checking that the caller may access it.
 fn authorized_key(node: &Node, caller: &Caller, need: Need, op: &Op<'_>) -> Result<Key, Problem> {
     caller.check(need)?;
-    let key = key(op)?;
+    let key = parse_key(op)?;
     if !caller.may_at(need, &op.bucket, &key) {
         return Err(caller.out_of_reach("this key is outside").into());
     }
     ringfort_http::reach::check_rows(node, caller, need, &op.bucket).map(|()| key)
 }
 
-fn key(op: &Op<'_>) -> Result<Key, Problem> {
+fn parse_key(op: &Op<'_>) -> Result<Key, Problem> {
     let bytes = match (&op.key, &op.key_b64) {
         (Some(key), None) => key.clone().into_bytes(),
-        (None, Some(key)) => decode(key)?,
+        (None, Some(key)) => decode_base64(key)?,
         (Some(_), Some(_)) | (None, None) => {
             return Err(Problem::unprocessable("bad_document", "one of `key` and `key_b64` is needed"));
         }
@@ -320,35 +320,37 @@ fn key(op: &Op<'_>) -> Result<Key, Problem> {
     Ok(Key::new(bytes).map_err(NodeError::from)?)
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, Problem> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, Problem> {
     codec::from_base64(text).ok_or_else(|| Problem::unprocessable("bad_document", "a _b64 field is not base64"))
 }
 
 /// Reads one key. Fails if its values exceed the remaining budget of the response.
-async fn read(node: &Node, caller: &Caller, op: &Op<'_>, budget: &Mutex<ResponseBudget>) -> Result<Answer, Problem> {
+async fn read(node: &Node, caller: &Caller, op: &Op<'_>, budget: &Mutex<ResponseBudget>) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::ReadValues, op)?;
     let absent = || Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value");
     let found = node.keys.get(&op.bucket, &key, ReadOptions::default()).await?.ok_or_else(absent)?;
 
     let bytes: usize =
         found.object.live(found.now_ms).filter_map(|one| one.live(found.now_ms)).map(|(_, body)| body.0.len()).sum();
-    budget.lock().take(bytes)?;
+    budget.lock().charge(bytes)?;
 
-    let value = |sibling| Reading::of(sibling, found.now_ms, |content_type| content_type == "application/json");
-    let values: Vec<Reading> = found.object.live(found.now_ms).filter_map(value).collect();
-    match <[Reading; 1]>::try_from(values) {
+    let value =
+        |sibling| EncodedValue::from_sibling(sibling, found.now_ms, |content_type| content_type == "application/json");
+    let values: Vec<EncodedValue> = found.object.live(found.now_ms).filter_map(value).collect();
+    match <[EncodedValue; 1]>::try_from(values) {
         Ok([value]) => {
-            let value = Reading { context: Some(found.context), etag: Some(found.object.etag(found.now_ms)), ..value };
-            Ok(Answer::Read { status: 200, value, unavailable_fields: found.unavailable })
+            let value =
+                EncodedValue { context: Some(found.context), etag: Some(found.object.etag(found.now_ms)), ..value };
+            Ok(OpResult::Read { status: 200, value, unavailable_fields: found.unavailable })
         }
         Err(none) if none.is_empty() => Err(absent()),
-        Err(siblings) => Ok(Answer::Several { status: 300, siblings, context: found.context }),
+        Err(siblings) => Ok(OpResult::Several { status: 300, siblings, context: found.context }),
     }
 }
 
 /// The most concurrent reads in one batch from a device. Each read buffers its value from several replicas before it is
 /// charged to the response's budget.
-const DEVICE_READS_MAX: usize = 8;
+const DEVICE_CONCURRENT_READS_MAX: usize = 8;
 
 /// Limits the bytes of values in one response. If the caller has a share (a per-caller quota of the node's resources),
 /// the bytes also count against it.
@@ -359,7 +361,7 @@ struct ResponseBudget {
 }
 
 impl ResponseBudget {
-    fn take(&mut self, bytes: usize) -> Result<(), Problem> {
+    fn charge(&mut self, bytes: usize) -> Result<(), Problem> {
         let left = self.left.checked_sub(bytes).ok_or_else(|| {
             let detail =
                 format!("the values of one response have {} bytes at most; read this one separately", self.limit);
@@ -373,9 +375,9 @@ impl ResponseBudget {
     }
 }
 
-async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Answer, Problem> {
+async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
-    let action = action(op)?;
+    let action = parse_action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
     if let Some(share) = &caller.share {
         let decoded_bytes = op.value_b64.as_ref().map_or(0, |text| text.len() / 4 * 3);
@@ -385,19 +387,19 @@ async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<Answer, Prob
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let options = WriteOptions { context: op.context.clone(), ttl_ms, ..WriteOptions::default() };
     let receipt = node.keys.put(&op.bucket, key, action, options).await?;
-    Ok(Answer::Written { status: 200, receipt })
+    Ok(OpResult::Written { status: 200, receipt })
 }
 
-fn action(op: &Op<'_>) -> Result<Action, Problem> {
+fn parse_action(op: &Op<'_>) -> Result<Action, Problem> {
     match (op.op, op.value, &op.value_b64) {
-        (Kind::Delete, None, None) => Ok(Action::Delete),
-        (Kind::Patch, Some(value), None) => {
-            crate::maps::action(op.content_type.as_deref().unwrap_or_default(), value.get().as_bytes())
+        (OpKind::Delete, None, None) => Ok(Action::Delete),
+        (OpKind::Patch, Some(value), None) => {
+            crate::maps::parse_patch(op.content_type.as_deref().unwrap_or_default(), value.get().as_bytes())
         }
-        (Kind::Put, Some(value), None) => put("application/json", "", value.get().as_bytes().to_vec()),
-        (Kind::Put, None, Some(value)) => {
+        (OpKind::Put, Some(value), None) => put_action("application/json", "", value.get().as_bytes().to_vec()),
+        (OpKind::Put, None, Some(value)) => {
             let or_empty = |text: &'_ Option<String>| text.clone().unwrap_or_default();
-            put(&or_empty(&op.content_type), &or_empty(&op.content_encoding), decode(value)?)
+            put_action(&or_empty(&op.content_type), &or_empty(&op.content_encoding), decode_base64(value)?)
         }
         _ => Err(Problem::unprocessable(
             "bad_document",
@@ -406,7 +408,7 @@ fn action(op: &Op<'_>) -> Result<Action, Problem> {
     }
 }
 
-fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Problem> {
+fn put_action(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Problem> {
     if body.len() > VALUE_BYTES_MAX {
         let detail = format!("the value has {} bytes; {VALUE_BYTES_MAX} are possible", body.len());
         return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", detail));
@@ -418,20 +420,20 @@ fn put(content_type: &str, coding: &str, body: Vec<u8>) -> Result<Action, Proble
     Ok(Action::Put { content_type, body: Blob(body.into()), ttl_ms: None })
 }
 
-fn describe_batch() -> Described {
+fn describe_batch() -> OperationSpec {
     let example = json!({ "ops": [{ "op": "put", "bucket": "airports", "key": "EDDF", "value": { "iata": "FRA" } }] });
     let responses = [
-        (200, "One result per operation, in request order", Content::json::<Answers>()),
+        (200, "One result per operation, in request order", Content::json::<BatchResponse>()),
         (413, "The document is larger than 8 MiB", Content::Problem),
         (422, "A field is unknown or of a wrong type, or there are too many operations", Content::Problem),
     ];
 
-    describe::plain(&responses).document::<Batch>(example)
+    describe::from_responses(&responses).json_body::<Batch>(example)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BATCH_OPS_MAX, Batch, read_document};
+    use super::{BATCH_OPS_MAX, Batch, fuzz_request_body};
     use ringfort_http::body;
 
     fn document(count: usize, last: &str) -> String {
@@ -445,14 +447,14 @@ mod tests {
             let text = document(count, last);
             let batch: Batch = body::from_json(text.as_bytes()).unwrap();
             assert_eq!((batch.ops.kept.len(), batch.ops.count), (count.min(BATCH_OPS_MAX), count));
-            assert_eq!(batch.ops.within_limit().is_ok(), count <= BATCH_OPS_MAX);
+            assert_eq!(batch.ops.check_count().is_ok(), count <= BATCH_OPS_MAX);
         }
     }
 
     #[test]
     fn what_is_wrong_is_named_where_it_is_also_behind_the_limit() {
         let refused = |text: &str| {
-            let problem = read_document(text.as_bytes()).unwrap_err();
+            let problem = fuzz_request_body(text.as_bytes()).unwrap_err();
             (problem.status.as_u16(), problem.code, problem.detail)
         };
         let says = |text: &str, status, code, detail: &str| {
@@ -469,6 +471,6 @@ mod tests {
     fn an_oversized_response_names_the_limit_of_its_caller() {
         let mut budget = super::ResponseBudget { limit: 4711, left: 4711, share_usage: None };
 
-        assert!(format!("{:?}", budget.take(4712).unwrap_err()).contains("4711"));
+        assert!(format!("{:?}", budget.charge(4712).unwrap_err()).contains("4711"));
     }
 }

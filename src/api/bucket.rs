@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::schema;
 use ringfort_http::path::Param;
@@ -27,7 +27,7 @@ use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::buckets::BucketOptions;
 
-const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/buckets/{name}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -38,19 +38,24 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/buckets/{name}", Need::ReadData, "Get a bucket's definition", show)
                 .touching(Touches::Definition)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The bucket's definition", Content::json::<BucketView>()),
                         (400, "The name is invalid", Content::Problem),
                         (404, "There is no such bucket", Content::Problem),
                     ])
                 }),
-            Route::put("/v1/buckets/{name}", Need::Data, "Create or update a bucket", make).described(|| {
-                describe::made::<BucketDocument, BucketView>(json!({ "kind": "lww", "n": 3, "ttl": "30d" })).optional()
-            }),
+            Route::put("/v1/buckets/{name}", Need::Data, "Create or update a bucket", create_or_update).described(
+                || {
+                    describe::create_or_update::<PutBucketRequest, BucketView>(
+                        json!({ "kind": "lww", "n": 3, "ttl": "30d" }),
+                    )
+                    .optional_body()
+                },
+            ),
             Route::delete("/v1/buckets/{name}", Need::Data, "Remove a bucket with all its data", remove)
-                .described(describe::removed),
+                .described(describe::removal),
         ],
-        in_path: vec![parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
+        in_path: vec![parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports")],
     }
 }
 
@@ -88,7 +93,7 @@ pub enum Consistency {
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BucketWish")]
-pub struct BucketDocument {
+pub struct PutBucketRequest {
     #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: Option<String>,
     #[schemars(range(min = 1, max = REPLICAS_MAX))]
@@ -141,30 +146,30 @@ pub async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<BucketView>, Problem> {
-    let name = BUCKET_PARAM.of(&uri)?;
-    let bucket = node.control.bucket_view(&name).await?;
+    let name = BUCKET_PARAM.extract(&uri)?;
+    let bucket = node.control.find_bucket(&name).await?;
     Ok(Json(view(&node, &name, &bucket)))
 }
 
-pub async fn make(
+pub async fn create_or_update(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<(StatusCode, Json<BucketView>), Problem> {
     let (parts, body) = request.into_parts();
-    let name = BUCKET_PARAM.of(&parts.uri)?;
-    let options = options(body::document(&node, &parts.headers, body).await?)?;
+    let name = BUCKET_PARAM.extract(&parts.uri)?;
+    let options = parse_options(body::document(&node, &parts.headers, body).await?)?;
     let is_new = node.control.put_bucket(&caller, &name, options).await?;
-    let bucket = node.control.bucket_view(&name).await?;
+    let bucket = node.control.find_bucket(&name).await?;
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(view(&node, &name, &bucket))))
 }
 
 /// Parses and validates a bucket definition without a node, for the fuzzer.
-pub fn read_document(bytes: &[u8]) -> Result<(), Problem> {
-    options(body::from_json(bytes)?).map(|_options| ())
+pub fn fuzz_request_body(bytes: &[u8]) -> Result<(), Problem> {
+    parse_options(body::from_json(bytes)?).map(|_options| ())
 }
 
-fn options(document: BucketDocument) -> Result<BucketOptions, Problem> {
+fn parse_options(document: PutBucketRequest) -> Result<BucketOptions, Problem> {
     let kind = document.kind.as_deref().map(parse_kind).transpose()?;
     let ttl_ms = match document.ttl {
         None => None,
@@ -217,6 +222,6 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.keys.remove_bucket(&caller, &BUCKET_PARAM.of(&uri)?).await?;
+    node.keys.remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_diagnostics::bundle::history::Step;
 use ringfort_diagnostics::bundle::{Bundle, BundleOptions, BundleView};
 use ringfort_diagnostics::support::Destination;
@@ -23,29 +23,34 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
+const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
 /// The Content-Security-Policy of `report.html`, which quotes logs and has a script that searches them. The sandbox
 /// gives the report its own origin, so it cannot use the visitor's session.
-const REPORT_POLICY: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
+const REPORT_CSP: &str = "sandbox allow-scripts; default-src 'none'; style-src 'unsafe-inline'; \
      script-src 'unsafe-inline'; form-action 'none'; frame-ancestors 'none'; base-uri 'none'";
 
-const FETCH_PARAMETERS: &[Parameter] =
-    &[parameter::query("file", "Return only this file of the bundle, as text", Form::TextUpTo(256), "report.html")];
+const FETCH_PARAMETERS: &[Parameter] = &[parameter::query(
+    "file",
+    "Return only this file of the bundle, as text",
+    ParameterType::TextUpTo(256),
+    "report.html",
+)];
 
-const SEND_PARAMETERS: &[Parameter] = &[parameter::query("part", "Resend only this mail part", Form::UpTo(999), "1")];
+const SEND_PARAMETERS: &[Parameter] =
+    &[parameter::query("part", "Resend only this mail part", ParameterType::UpTo(999), "1")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle", make).described(|| {
+            Route::post("/v1/debug/bundle", Need::Observe, "Create a support bundle", create).described(|| {
                 let example = json!({ "small": false, "hide_names": true });
                 let responses = [
                     (201, "The bundle, kept in memory until two newer ones exist", Content::json::<BundleView>()),
                     (422, "A field is unknown, or the bundle would contain a secret", Content::Problem),
                 ];
 
-                describe::plain(&responses).document::<BundleOptions>(example).optional()
+                describe::from_responses(&responses).json_body::<BundleOptions>(example).optional_body()
             }),
             Route::get("/v1/debug/bundles", Need::Observe, "List this node's recent support bundles", list)
                 .described(|| describe::ok::<Bundles>("Bundles, newest first")),
@@ -55,7 +60,7 @@ pub(crate) fn routes() -> Routes {
                         (200, "The ZIP archive, or the text file that `file` selects", Content::Stored),
                         (404, "The bundle is no longer available", Content::Problem),
                     ];
-                    describe::plain(&responses).taking(FETCH_PARAMETERS)
+                    describe::from_responses(&responses).with_parameters(FETCH_PARAMETERS)
                 }),
             Route::post("/v1/debug/bundles/{id}/send", Need::Operate, "Send a support bundle to the vendor", send)
                 .described(|| {
@@ -64,7 +69,7 @@ pub(crate) fn routes() -> Routes {
                         (404, "The bundle is no longer available", Content::Problem),
                         (422, "Sending from here is not allowed, or delivery failed", Content::Problem),
                     ];
-                    describe::plain(&responses).taking(SEND_PARAMETERS)
+                    describe::from_responses(&responses).with_parameters(SEND_PARAMETERS)
                 })
                 .without_body(),
             Route::post("/v1/mail/test", Need::Operate, "Send a test mail to check alarm delivery", test_mail)
@@ -73,11 +78,11 @@ pub(crate) fn routes() -> Routes {
                         (204, "The relay accepted the mail", Content::Nothing),
                         (422, "Sending failed, or no relay is configured; see `detail`", Content::Problem),
                     ];
-                    describe::plain(&responses)
+                    describe::from_responses(&responses)
                 })
                 .without_body(),
         ],
-        in_path: vec![parameter::path("id", "The `id` of the bundle", Form::Text, "7")],
+        in_path: vec![parameter::path("id", "The `id` of the bundle", ParameterType::Text, "7")],
     }
 }
 
@@ -88,12 +93,12 @@ pub struct Bundles {
     pub sends_to: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::document`].
-pub(super) fn options(body: &[u8]) -> Result<BundleOptions, Problem> {
+/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::json_body`].
+pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }
 
-pub async fn make(
+pub async fn create(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -111,7 +116,7 @@ pub async fn send(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let part = parameter::parse(&uri, SEND_PARAMETERS)?.number("part")?;
-    node.mailer.send_bundle(&caller, &BUNDLE_PARAM.of(&uri)?, part).await?;
+    node.mailer.send_bundle(&caller, &BUNDLE_PARAM.extract(&uri)?, part).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -131,7 +136,7 @@ pub async fn fetch(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let id = BUNDLE_PARAM.of(&uri)?;
+    let id = BUNDLE_PARAM.extract(&uri)?;
     let bundle = node.bundles.get(&id)?;
     // Build the response first, so that the audit records only names of files that exist.
     let response = download_response(&bundle, &uri)?;
@@ -149,7 +154,7 @@ pub(super) fn download_response(bundle: &Bundle, uri: &Uri) -> Result<Response, 
             if name == "report.html" {
                 let headers = [
                     (header::CONTENT_TYPE, "text/html; charset=utf-8"),
-                    (header::CONTENT_SECURITY_POLICY, REPORT_POLICY),
+                    (header::CONTENT_SECURITY_POLICY, REPORT_CSP),
                     (header::REFERRER_POLICY, "no-referrer"),
                 ];
                 return Ok((headers, bytes).into_response());

@@ -10,13 +10,13 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use serde_json::json;
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{describe, headers, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
-use ringfort_features::cache::{Found, Lookup};
+use ringfort_features::cache::{CachedResult, Lookup};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::reach::Touches;
@@ -47,16 +47,16 @@ pub(crate) fn routes() -> Routes {
                 .described(describe_write),
             Route::delete(RESULT_PATH, Need::WriteValues, "Release a ticket; without one, drop the result", remove)
                 .touching(Touches::Key)
-                .described(|| described(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN])),
+                .described(|| describe_route(&[TICKET_HEADER], &[(204, "Done", Content::Nothing), OUTCOME_UNKNOWN])),
         ],
-        in_path: vec![parameter::path("id", "The result's id: the rest of the path", Form::KEY, "EDDF")],
+        in_path: vec![parameter::path("id", "The result's id: the rest of the path", ParameterType::KEY, "EDDF")],
     }
 }
 
-const OUTCOME_UNKNOWN: describe::Answer = (504, "Whether the request took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::ResponseSpec = (504, "Whether the request took effect is unknown", Content::Problem);
 
 /// Parses the query. GET, PUT and DELETE accept the same parameters, so that a client needs only one URL.
-fn query(uri: &Uri) -> Result<Query, Problem> {
+fn parse_query(uri: &Uri) -> Result<Query, Problem> {
     Query::parse_with_list(
         uri,
         READ_PARAMETERS.iter().chain([&TTL]).filter(|it| it.is_in_query()).map(|it| it.name),
@@ -81,7 +81,8 @@ fn lookup_response(lookup: &Lookup, request: &HeaderMap) -> Response {
             (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response()
         }
         Lookup::Hit(found, etag) => {
-            ([(header::ETAG, etag)], value::harmless(&found.content_type, &found.coding, &found.body)).into_response()
+            ([(header::ETAG, etag)], value::non_executable_response(&found.content_type, &found.coding, &found.body))
+                .into_response()
         }
         Lookup::Miss(None) => miss("there is no current result, and this token may not store one").into_response(),
         Lookup::Miss(Some(ticket)) => {
@@ -110,13 +111,13 @@ async fn read(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
-    let query = query(&uri)?;
+    let query = parse_query(&uri)?;
     let wait = long_poll::wanted(&query, &headers)?.or(query.bytes("wait").is_none().then_some(WAIT_DEFAULT));
     // Validate `ttl` already on the GET, so that the caller does not compute a result that the PUT would reject.
     query.ttl_ms("ttl")?;
     let sources = query.all("of").map(parse_source).collect::<Result<_, _>>()?;
 
-    let request = node.cache.question(&caller, result_key, sources).await?;
+    let request = node.cache.prepare_query(&caller, result_key, sources).await?;
     let lookup = node.cache.look_up(&request).await?;
     let immediate = lookup_response(&lookup, &headers);
     let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(immediate) };
@@ -126,7 +127,7 @@ async fn read(
             lookup = node.cache.wait(&request, job, wait) => lookup?,
             dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| Lookup::Computing(job))?,
         };
-        node.control.recheck(&caller)?;
+        node.control.recheck_access(&caller)?;
         Ok(lookup_response(&lookup, &headers))
     }))
 }
@@ -139,8 +140,8 @@ async fn write(
     body: Body,
 ) -> Result<Json<Receipt>, Problem> {
     let result_key = path::bucket_and_id(uri.path())?;
-    let ttl_ms = query(&uri)?.ttl_ms("ttl")?;
-    headers::check_whole(&headers)?;
+    let ttl_ms = parse_query(&uri)?.ttl_ms("ttl")?;
+    headers::reject_content_range(&headers)?;
     let Some(ticket) = headers::text(&headers, &TICKET)? else {
         let detail = "a result needs the header Ringfort-Ticket of a GET that missed; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "ticket_needed", detail));
@@ -155,10 +156,12 @@ async fn write(
     check_content_type(&content_type).map_err(NodeError::from)?;
     let coding = headers::text(&headers, &header::CONTENT_ENCODING)?.unwrap_or_default().to_owned();
 
-    let redeemed = node.cache.redeem(&caller, result_key, ticket).await?;
+    let redeemed = node.cache.redeem_ticket(&caller, result_key, ticket).await?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
-    let stored =
-        node.cache.store(redeemed, Found { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms).await?;
+    let stored = node
+        .cache
+        .store(redeemed, CachedResult { content_type, coding, body: Blob(sent.bytes.clone()) }, ttl_ms)
+        .await?;
     let changed =
         "a source has changed or the result was dropped since the ticket was issued; nothing was stored; try again";
     stored.map(Json).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "sources_changed", changed))
@@ -171,20 +174,20 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     let (bucket, id) = path::bucket_and_id(uri.path())?;
-    let _validated = query(&uri)?;
+    let _validated = parse_query(&uri)?;
     match headers::text(&headers, &TICKET)? {
-        Some(ticket) => node.cache.give_back(node.cache.redeem(&caller, (bucket, id), ticket).await?).await,
+        Some(ticket) => node.cache.release_ticket(node.cache.redeem_ticket(&caller, (bucket, id), ticket).await?).await,
         None => node.cache.drop_result(&caller, (bucket, id)).await?,
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
 const TICKET_HEADER: Parameter =
-    parameter::header("Ringfort-Ticket", "The ticket from the cache miss", Form::TextUpTo(12 * 1024), "AQEG");
-const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", Form::DURATION, "1h");
+    parameter::header("Ringfort-Ticket", "The ticket from the cache miss", ParameterType::TextUpTo(12 * 1024), "AQEG");
+const TTL: Parameter = parameter::query("ttl", "Time to live [default: the bucket's]", ParameterType::DURATION, "1h");
 
 /// Describes a cache route, adding the error responses that all cache routes have.
-fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
+fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "The id, a parameter or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
@@ -196,14 +199,14 @@ fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Descri
             Content::Problem,
         ),
     ];
-    describe::plain(&refusals).with(responses).taking(parameters)
+    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "of",
         "A source key as BUCKET/KEY; repeat the parameter for each source",
-        Form::Other(|| {
+        ParameterType::Other(|| {
             let source = json!({ "type": "string", "pattern": "^[a-z0-9][a-z0-9._-]{0,62}/.+$" });
             json!({ "type": "array", "maxItems": SOURCES_MAX, "items": source })
         }),
@@ -212,18 +215,18 @@ const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "wait",
         "How long to wait for another caller's result, up to 5m [default: 45s]",
-        Form::DURATION,
+        ParameterType::DURATION,
         "1s",
     ),
     parameter::header(
         "If-None-Match",
         "The ETag that the client has",
-        Form::TextUpTo(4096),
+        ParameterType::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
 ];
 
-fn describe_read() -> Described {
+fn describe_read() -> OperationSpec {
     let responses = [
         (200, "The result; its sources are unchanged", Content::Stored),
         (304, "The result still matches `If-None-Match`", Content::Nothing),
@@ -235,10 +238,10 @@ fn describe_read() -> Described {
         ),
         (503, "`still_computing`: the wait timed out; or the node is unavailable", Content::Problem),
     ];
-    described(READ_PARAMETERS, &responses)
+    describe_route(READ_PARAMETERS, &responses)
 }
 
-fn describe_write() -> Described {
+fn describe_write() -> OperationSpec {
     let responses = [
         (200, "The result is stored on disk", Content::json::<Receipt>()),
         (408, "Reading the request body timed out", Content::Problem),
@@ -248,5 +251,5 @@ fn describe_write() -> Described {
         OUTCOME_UNKNOWN,
         (507, "The disk is full; nothing was stored", Content::Problem),
     ];
-    described(&[TICKET_HEADER, TTL], &responses).value()
+    describe_route(&[TICKET_HEADER, TTL], &responses).value_body()
 }

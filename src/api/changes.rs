@@ -7,9 +7,9 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{describe, value};
 use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_features::watch::subscription::EventId;
@@ -24,7 +24,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::caller::Caller;
 
-const BUCKET_PARAM: Param = Param::at("/v1/changes/{bucket}");
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/changes/{bucket}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -43,7 +43,7 @@ async fn changes(
     headers: HeaderMap,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let bucket = BUCKET_PARAM.of(&uri)?;
+    let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, CHANGES_PARAMETERS)?;
     let with_values = query.flag("values")?;
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
@@ -60,19 +60,19 @@ async fn changes(
 }
 
 fn value_response(found: Option<&Value>, request: &HeaderMap) -> Result<Response, Problem> {
-    found.map_or_else(|| Ok(value::absent().into_response()), |value| value::read_response(value, request))
+    found.map_or_else(|| Ok(value::no_such_key().into_response()), |value| value::read_response(value, request))
 }
 
 /// Long-polls one key for `GET /v1/kv/{bucket}/{key}?wait=`. If the key cannot be watched, the request fails when
 /// `is_required` is set. A wait from the `Prefer` header is optional, and is skipped instead.
-pub(crate) async fn poll(
+pub(crate) async fn long_poll_key(
     node: Node,
     caller: Caller,
     (bucket, key): (String, Key),
     headers: HeaderMap,
     (wait, is_required): (Duration, bool),
 ) -> Result<Response, Problem> {
-    node.control.view_with(&bucket).await?.named(&bucket)?;
+    node.control.view_with_bucket(&bucket).await?.named(&bucket)?;
     let waiter = match node.watches.waiter(&caller, &bucket, &key).await {
         Err(error) if is_required => return Err(error.into()),
         waiter => waiter.ok(),
@@ -98,28 +98,28 @@ pub(crate) async fn poll(
             // already read, to avoid thousands of reads; each client reads again at another node.
             dismissed = node.watches.dismissed(&caller) => dismissed.map(|()| found.clone())?,
         };
-        node.control.recheck(&caller)?;
+        node.control.recheck_access(&caller)?;
         value_response(found.as_ref(), &headers)
     }))
 }
 
 const CHANGES_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(KEY_BYTES_MAX), "ED"),
     parameter::query(
         "values",
         "Add each value up to 64 KiB, as `value`, `text` or `value_b64`",
-        Form::TRUE_OR_FALSE,
+        ParameterType::TRUE_OR_FALSE,
         "true",
     ),
     parameter::header(
         "Last-Event-ID",
         "Resume after this event, if this node still can",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "3f9c-42",
     ),
 ];
 
-fn describe_changes() -> Described {
+fn describe_changes() -> OperationSpec {
     let events = "Server-sent events. `change` has `key` (or `key_b64`), `etag`, `deleted`, `size`, and optionally \
         `expires` and `siblings`. `reset` is sent first, and whenever a change may have been missed. `beat` is sent \
         every 5 s. `end` is the last event, and has a `reason`";
@@ -128,5 +128,5 @@ fn describe_changes() -> Described {
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files, an update is not finished, or too many buckets are watched", Content::Problem),
     ];
-    describe::plain(&responses).taking(CHANGES_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(CHANGES_PARAMETERS)
 }

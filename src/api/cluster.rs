@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::describe;
 use crate::describe::Content;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
 use ringfort_cluster::find::FoundView;
@@ -29,8 +29,8 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-const INVITE_PARAM: Param = Param::at("/v1/invites/{id}");
-const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
+const INVITE_PARAM: Param = Param::from_pattern("/v1/invites/{id}");
+const MEMBER_PARAM: Param = Param::from_pattern("/v1/members/{id}");
 
 /// The default lifetime of an invite: a working day and a night.
 const INVITE_TTL_DEFAULT: Duration = Duration::from_secs(24 * 3600);
@@ -48,22 +48,38 @@ pub(crate) fn routes() -> Routes {
                         (
                             200,
                             "The node at each address; a member found there is contacted there from now on",
-                            Content::json::<Found>(),
+                            Content::json::<FindMembersResponse>(),
                         ),
                         (422, "An address is invalid, or the list is empty or too long", Content::Problem),
                     ];
-                    describe::plain(&responses).document::<SearchDocument>(example)
+                    describe::from_responses(&responses).json_body::<FindMembersRequest>(example)
                 },
             ),
-            Route::post("/v1/invites", Need::Admin, "Create an invite for one machine; it is shown once", invite)
-                .described(|| describe::made::<InviteDocument, Invitation>(json!({ "ttl": "24h" })).without(&[200])),
+            Route::post(
+                "/v1/invites",
+                Need::Admin,
+                "Create an invite for one machine; it is shown once",
+                create_invite,
+            )
+            .described(|| {
+                describe::create_or_update::<CreateInviteRequest, Invitation>(json!({ "ttl": "24h" }))
+                    .without_statuses(&[200])
+            }),
             Route::get("/v1/invites", Need::Admin, "List open invites, without their secrets", list_invites)
                 .described(|| describe::ok::<Invites>("Open invites, oldest first")),
             Route::delete("/v1/invites/{id}", Need::Admin, "Remove an invite by number", remove_invite).described(
-                || describe::removed().without(&[409]).with(&[(422, "The invite was already used", Content::Problem)]),
+                || {
+                    describe::removal().without_statuses(&[409]).with_responses(&[(
+                        422,
+                        "The invite was already used",
+                        Content::Problem,
+                    )])
+                },
             ),
             Route::post("/v1/members/{id}/leave", Need::Operate, "Hand off a node's data, then remove it", leave)
-                .described(|| describe::ordered::<MemberChange>(200, "The node is leaving, or has already left"))
+                .described(|| {
+                    describe::topology_change::<MemberChange>(200, "The node is leaving, or has already left")
+                })
                 .without_body(),
             Route::post("/v1/members/{id}/remove", Need::Operate, "Remove a permanently lost node", remove).described(
                 || {
@@ -71,31 +87,34 @@ pub(crate) fn routes() -> Routes {
                     let conflict = "The node is up, is restarting, or was seen within the last hour and \
                         `gone_for_good` is not set; or acknowledged writes would be lost, or too few voters would \
                         remain; nothing was changed";
-                    describe::ordered::<MemberChange>(200, "The node is removed, or already was")
-                        .with(&[(409, conflict, Content::Problem)])
-                        .document::<Removal>(example)
-                        .optional()
+                    describe::topology_change::<MemberChange>(200, "The node is removed, or already was")
+                        .with_responses(&[(409, conflict, Content::Problem)])
+                        .json_body::<Removal>(example)
+                        .optional_body()
                 },
             ),
             Route::post("/v1/members/{id}/replace", Need::Operate, "Replace a node with a new one", replace).described(
                 || {
-                    describe::ordered::<MemberChange>(200, "The new node takes over the old node's partitions")
-                        .document::<ReplacementDocument>(json!({ "by": 4 }))
+                    describe::topology_change::<MemberChange>(200, "The new node takes over the old node's partitions")
+                        .json_body::<ReplaceMemberRequest>(json!({ "by": 4 }))
                 },
             ),
             Route::post("/v1/members/{id}/drain", Need::Operate, "Drain a node; it keeps its partitions", drain)
                 .described(|| {
                     let example = json!({ "reason": "a new power supply", "for": "1h" });
-                    describe::ordered::<MemberChange>(200, "Devices are directed to other nodes, or already were")
-                        .document::<DrainDocument>(example)
-                        .optional()
+                    describe::topology_change::<MemberChange>(
+                        200,
+                        "Devices are directed to other nodes, or already were",
+                    )
+                    .json_body::<DrainRequest>(example)
+                    .optional_body()
                 }),
             Route::post("/v1/members/{id}/undrain", Need::Operate, "Let devices use a drained node again", undrain)
-                .described(|| describe::ordered::<MemberChange>(200, "The node is not drained"))
+                .described(|| describe::topology_change::<MemberChange>(200, "The node is not drained"))
                 .without_body(),
-            Route::get("/v1/members/{id}/inside", Need::Observe, "Inspect the internals of a node", inside).described(
-                || {
-                    describe::plain(&[
+            Route::get("/v1/members/{id}/inside", Need::Observe, "Inspect the internals of a node", show_internals)
+                .described(|| {
+                    describe::from_responses(&[
                         (
                             200,
                             "Process, tasks, disk and configuration; for a lost node, its last recorded minutes",
@@ -105,10 +124,14 @@ pub(crate) fn routes() -> Routes {
                         (404, "There is no such node", Content::Problem),
                         (503, "The node does not respond, and no other node has a record of it", Content::Problem),
                     ])
-                },
-            ),
+                }),
         ],
-        in_path: vec![parameter::path("id", "The node's number or name, or the invite's number", Form::Text, "7")],
+        in_path: vec![parameter::path(
+            "id",
+            "The node's number or name, or the invite's number",
+            ParameterType::Text,
+            "7",
+        )],
     }
 }
 
@@ -118,7 +141,8 @@ pub struct Members {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct Found {
+#[schemars(rename = "Found")]
+pub struct FindMembersResponse {
     pub addresses: Vec<FoundView>,
 }
 
@@ -130,7 +154,7 @@ pub struct Invites {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "InviteWish")]
-pub struct InviteDocument {
+pub struct CreateInviteRequest {
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
     pub replaces: Option<String>,
@@ -141,14 +165,14 @@ pub struct InviteDocument {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Search")]
-pub struct SearchDocument {
+pub struct FindMembersRequest {
     pub addresses: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Replacement")]
-pub struct ReplacementDocument {
+pub struct ReplaceMemberRequest {
     pub by: NodeId,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gone_for_good: bool,
@@ -157,7 +181,7 @@ pub struct ReplacementDocument {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "DrainWish")]
-pub struct DrainDocument {
+pub struct DrainRequest {
     pub reason: Option<String>,
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
@@ -169,20 +193,20 @@ pub async fn members(State(node): State<Node>) -> Json<Members> {
     Json(Members { members })
 }
 
-pub async fn find(State(node): State<Node>, request: Request) -> Result<Json<Found>, Problem> {
+pub async fn find(State(node): State<Node>, request: Request) -> Result<Json<FindMembersResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let SearchDocument { addresses } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(Found { addresses: node.membership.find_members(&addresses).await? }))
+    let FindMembersRequest { addresses } = body::document(&node, &parts.headers, body).await?;
+    Ok(Json(FindMembersResponse { addresses: node.membership.find_members(&addresses).await? }))
 }
 
 /// `POST /v1/invites` creates an invite. Only this response contains its secret.
-pub async fn invite(
+pub async fn create_invite(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<(StatusCode, Json<Invitation>), Problem> {
     let (parts, body) = request.into_parts();
-    let document: InviteDocument = body::document(&node, &parts.headers, body).await?;
+    let document: CreateInviteRequest = body::document(&node, &parts.headers, body).await?;
     let ttl = document.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;
     let ttl = ttl.map_or(INVITE_TTL_DEFAULT, Duration::from_millis);
 
@@ -199,7 +223,7 @@ pub async fn remove_invite(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.joins.invites().remove(&caller, &INVITE_PARAM.of(&uri)?).await?;
+    node.joins.invites().remove(&caller, &INVITE_PARAM.extract(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -208,7 +232,7 @@ pub async fn leave(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(node.ring.leave(&caller, &MEMBER_PARAM.of(&uri)?).await?))
+    Ok(Json(node.ring.leave(&caller, &MEMBER_PARAM.extract(&uri)?).await?))
 }
 
 pub async fn remove(
@@ -218,7 +242,7 @@ pub async fn remove(
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
     let removal: Removal = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.remove(&caller, &MEMBER_PARAM.of(&parts.uri)?, removal).await?))
+    Ok(Json(node.ring.remove(&caller, &MEMBER_PARAM.extract(&parts.uri)?, removal).await?))
 }
 
 pub async fn replace(
@@ -227,8 +251,8 @@ pub async fn replace(
     request: Request,
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
-    let ReplacementDocument { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
-    Ok(Json(node.ring.replace(&caller, &MEMBER_PARAM.of(&parts.uri)?, by, gone_for_good).await?))
+    let ReplaceMemberRequest { by, gone_for_good } = body::document(&node, &parts.headers, body).await?;
+    Ok(Json(node.ring.replace(&caller, &MEMBER_PARAM.extract(&parts.uri)?, by, gone_for_good).await?))
 }
 
 pub async fn drain(
@@ -237,10 +261,10 @@ pub async fn drain(
     request: Request,
 ) -> Result<Json<MemberChange>, Problem> {
     let (parts, body) = request.into_parts();
-    let DrainDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
+    let DrainRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
-    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&parts.uri)?, Some((reason, lasts))).await?))
+    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.extract(&parts.uri)?, Some((reason, lasts))).await?))
 }
 
 pub async fn undrain(
@@ -248,11 +272,11 @@ pub async fn undrain(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<MemberChange>, Problem> {
-    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.of(&uri)?, None).await?))
+    Ok(Json(node.ring.divert(&caller, &MEMBER_PARAM.extract(&uri)?, None).await?))
 }
 
 /// `GET /v1/members/{id}/inside`. Any node can report on any other. For a lost node, it returns the last recorded
 /// minutes.
-pub async fn inside(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
-    Ok(Json(node.last_minutes.inside(&MEMBER_PARAM.of(&uri)?).await?))
+pub async fn show_internals(State(node): State<Node>, uri: Uri) -> Result<Json<InsideView>, Problem> {
+    Ok(Json(node.last_minutes.inside(&MEMBER_PARAM.extract(&uri)?).await?))
 }

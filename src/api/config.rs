@@ -27,14 +27,14 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe::ok::<Configuration>("All configuration keys, and the HTTPS certificate")),
             Route::post("/v1/config/reload", Need::Admin, "Reload the configuration and certificate", reload)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The changes that the reload found", Content::json::<Reloaded>()),
                         (422, "The configuration or certificate is invalid; nothing was changed", Content::Problem),
                     ])
                 })
                 .without_body(),
-            Route::get("/v1/ca", Need::Nothing, "Get the cluster's CA certificate", authority).described(|| {
-                describe::plain(&[(
+            Route::get("/v1/ca", Need::Nothing, "Get the cluster's CA certificate", ca_certificates).described(|| {
+                describe::from_responses(&[(
                     200,
                     "The CA certificate in PEM; during a replacement, the other CA's certificate follows",
                     Content::Pem,
@@ -43,31 +43,32 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/ca/status", Need::Observe, "Get the CA's pins and replacement status", status)
                 .described(|| describe::ok::<AuthorityStatus>("The status as this machine knows it")),
             Route::post("/v1/ca/prepare", Need::Admin, "Create a new CA and trust both CAs", |node, caller| {
-                replace(node, caller, Step::Prepare)
+                run_ca_replacement_step(node, caller, Step::Prepare)
             })
-            .described(describe_step)
+            .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/switch", Need::Admin, "Switch to the new CA", |node, caller| {
-                replace(node, caller, Step::Switch)
+                run_ca_replacement_step(node, caller, Step::Switch)
             })
-            .described(describe_step)
+            .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/finish", Need::Admin, "Stop trusting the old CA", |node, caller| {
-                replace(node, caller, Step::Finish)
+                run_ca_replacement_step(node, caller, Step::Finish)
             })
-            .described(describe_step)
+            .described(describe_ca_replacement_step)
             .without_body(),
             Route::post("/v1/ca/cancel", Need::Admin, "Discard the prepared CA", |node, caller| {
-                replace(node, caller, Step::Cancel)
+                run_ca_replacement_step(node, caller, Step::Cancel)
             })
-            .described(describe_step)
+            .described(describe_ca_replacement_step)
             .without_body(),
-            Route::get("/v1/ca/new", Need::Observe, "Get only the newest CA certificate", newest).described(|| {
-                describe::plain(&[
-                    (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
-                    (422, "This machine has not received the certificate yet", Content::Problem),
-                ])
-            }),
+            Route::get("/v1/ca/new", Need::Observe, "Get only the newest CA certificate", newest_ca_certificate)
+                .described(|| {
+                    describe::from_responses(&[
+                        (200, "The prepared certificate in PEM, or else the one in use", Content::Pem),
+                        (422, "This machine has not received the certificate yet", Content::Problem),
+                    ])
+                }),
         ],
         in_path: Vec::new(),
     }
@@ -100,14 +101,14 @@ pub async fn reload(State(node): State<Node>, Extension(caller): Extension<Calle
 }
 
 /// `GET /v1/ca` returns the CA certificate, for clients to add to their trust stores.
-pub async fn authority(State(node): State<Node>) -> Response {
+pub async fn ca_certificates(State(node): State<Node>) -> Response {
     let authority = node.authority.now();
     let pem = authority.pem.clone() + authority.other.as_deref().unwrap_or_default();
     ([(header::CONTENT_TYPE, "application/x-pem-file")], pem).into_response()
 }
 
 /// Returns the newest CA certificate alone, because some trust stores import only the first certificate of a file.
-async fn newest(State(node): State<Node>) -> Result<Response, Problem> {
+async fn newest_ca_certificate(State(node): State<Node>) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/x-pem-file")], node.trust.newest().await?).into_response())
 }
 
@@ -116,7 +117,7 @@ async fn status(State(node): State<Node>) -> Json<AuthorityStatus> {
     Json(node.trust.status())
 }
 
-async fn replace(
+async fn run_ca_replacement_step(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     step: Step,
@@ -124,8 +125,8 @@ async fn replace(
     Ok(Json(Box::pin(node.trust.order(&caller, step)).await?))
 }
 
-fn describe_step() -> describe::Described {
-    describe::change().with(&[
+fn describe_ca_replacement_step() -> describe::OperationSpec {
+    describe::mutation().with_responses(&[
         (200, "The step has begun. It is complete if `waiting_for` is empty", Content::json::<AuthorityStatus>()),
         (409, "The step is out of order, or a machine has not finished the previous step", Content::Problem),
         (500, "The new key cannot be stored", Content::Problem),

@@ -6,9 +6,9 @@ use axum::http::Uri;
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_diagnostics::crashes::view::CrashesView;
 use ringfort_http::crashes;
 use ringfort_http::path::Param;
@@ -18,21 +18,21 @@ use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_proto::access::scope::Need;
 
-const REPORT_PARAM: Param = Param::at("/v1/crashes/{id}");
+const REPORT_PARAM: Param = Param::from_pattern("/v1/crashes/{id}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/crashes", Need::Observe, "List crash reports of all nodes", list).described(describe_list),
             Route::get("/v1/crashes/{id}", Need::Observe, "Get a crash report", show).described(|| {
-                describe::plain(&[
+                describe::from_responses(&[
                     (200, "The report", Content::json::<Report>()),
                     (400, "The id is invalid", Content::Problem),
                     (404, "No reachable node has this report", Content::Problem),
                 ])
             }),
         ],
-        in_path: vec![parameter::path("id", "The `id` of the report", Form::Text, "7")],
+        in_path: vec![parameter::path("id", "The `id` of the report", ParameterType::Text, "7")],
     }
 }
 
@@ -42,19 +42,29 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<CrashesView
 }
 
 pub async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(node.crash_reports.report(&REPORT_PARAM.of(&uri)?).await?))
+    Ok(Json(node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await?))
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
-    parameter::query("kind", "Only reports of this kind", Form::Other(|| json!({ "enum": Kind::ALL })), "panic"),
-    parameter::query("node", "Only reports from the node with this number or name", Form::Text, "n2"),
-    parameter::query("since", "Start time: a date, a timestamp, or a duration before now", Form::Text, "2026-11-29"),
-    parameter::query("until", "End time; a date includes that whole day", Form::Text, "2026-11-29"),
-    parameter::query("text", "Only reports that contain this text, ignoring case", Form::Text, "journal"),
-    parameter::query("regex", "Only reports with a line that matches this regex", Form::Text, "sync(ed)?$"),
+    parameter::query(
+        "kind",
+        "Only reports of this kind",
+        ParameterType::Other(|| json!({ "enum": Kind::ALL })),
+        "panic",
+    ),
+    parameter::query("node", "Only reports from the node with this number or name", ParameterType::Text, "n2"),
+    parameter::query(
+        "since",
+        "Start time: a date, a timestamp, or a duration before now",
+        ParameterType::Text,
+        "2026-11-29",
+    ),
+    parameter::query("until", "End time; a date includes that whole day", ParameterType::Text, "2026-11-29"),
+    parameter::query("text", "Only reports that contain this text, ignoring case", ParameterType::Text, "journal"),
+    parameter::query("regex", "Only reports with a line that matches this regex", ParameterType::Text, "sync(ed)?$"),
 ];
 
-fn describe_list() -> Described {
+fn describe_list() -> OperationSpec {
     describe::ok::<CrashesView>("Crash reports, newest first, and the nodes that did not respond")
-        .taking(LIST_PARAMETERS)
+        .with_parameters(LIST_PARAMETERS)
 }

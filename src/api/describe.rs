@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use crate::parameter::Parameter;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
-pub(crate) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+pub(crate) type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 
-pub(crate) const ANY: SchemaOf = |_| json_schema!({});
-pub(crate) const TEXT: SchemaOf = |_| json_schema!({ "type": "string" });
-pub(crate) const BYTES: SchemaOf = |_| json_schema!({ "type": "string", "format": "binary" });
+pub(crate) const ANY_SCHEMA: SchemaFn = |_| json_schema!({});
+pub(crate) const TEXT_SCHEMA: SchemaFn = |_| json_schema!({ "type": "string" });
+pub(crate) const BYTES_SCHEMA: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary" });
 
 /// The kind of body that a response has.
 #[derive(Clone, Copy)]
@@ -18,12 +18,12 @@ pub enum Content {
     Nothing,
     Problem,
     /// JSON with this schema.
-    Json(SchemaOf),
+    Json(SchemaFn),
     Text,
     Pem,
     Events,
     /// JSON, or server-sent events if the request has `follow=true`.
-    JsonOrEvents(SchemaOf),
+    JsonOrEvents(SchemaFn),
     /// NDJSON or CSV.
     Rows,
     File,
@@ -31,7 +31,7 @@ pub enum Content {
     Stored,
 }
 
-pub(crate) const fn schema<T: JsonSchema>() -> SchemaOf {
+pub(crate) const fn schema<T: JsonSchema>() -> SchemaFn {
     SchemaGenerator::subschema_for::<T>
 }
 
@@ -42,47 +42,47 @@ impl Content {
 }
 
 /// One documented response: its status code, description and kind of body.
-pub type Answer = (u16, &'static str, Content);
+pub type ResponseSpec = (u16, &'static str, Content);
 
-const TOO_SLOW: Answer = (408, "Reading the request body timed out", Content::Problem);
+const BODY_TIMEOUT_RESPONSE: ResponseSpec = (408, "Reading the request body timed out", Content::Problem);
 
 /// An OpenAPI operation, except for the parts that [`crate::openapi`] derives from the route's path and required scope.
 #[derive(Default)]
-pub(crate) struct Described {
+pub(crate) struct OperationSpec {
     pub parameters: Vec<Parameter>,
     /// Media type, schema and example of each form of the request's body.
-    pub bodies: Vec<(&'static str, SchemaOf, Value)>,
+    pub bodies: Vec<(&'static str, SchemaFn, Value)>,
     pub is_body_optional: bool,
     /// If two responses have the same status code, the later one wins.
-    pub responses: Vec<Answer>,
+    pub responses: Vec<ResponseSpec>,
 }
 
-impl Described {
-    pub(crate) fn taking(mut self, parameters: &[Parameter]) -> Self {
+impl OperationSpec {
+    pub(crate) fn with_parameters(mut self, parameters: &[Parameter]) -> Self {
         self.parameters.extend(parameters);
         self
     }
 
-    pub(crate) fn with(mut self, responses: &[Answer]) -> Self {
+    pub(crate) fn with_responses(mut self, responses: &[ResponseSpec]) -> Self {
         self.responses.extend(responses);
         self
     }
 
-    pub(crate) fn without(mut self, statuses: &[u16]) -> Self {
+    pub(crate) fn without_statuses(mut self, statuses: &[u16]) -> Self {
         self.responses.retain(|(status, ..)| !statuses.contains(status));
         self
     }
 
-    pub(crate) fn body(mut self, media: &'static str, schema: SchemaOf, example: Value) -> Self {
+    pub(crate) fn body(mut self, media: &'static str, schema: SchemaFn, example: Value) -> Self {
         self.bodies.push((media, schema, example));
         self
     }
 
     /// Declares a JSON request body, and adds the error responses for a body that cannot be read or parsed.
-    pub(crate) fn document<T: JsonSchema>(mut self, example: Value) -> Self {
+    pub(crate) fn json_body<T: JsonSchema>(mut self, example: Value) -> Self {
         let refusals = [
             (400, "The body is not valid JSON", Content::Problem),
-            TOO_SLOW,
+            BODY_TIMEOUT_RESPONSE,
             (413, "The document is larger than 64 KiB", Content::Problem),
             (422, "A field is unknown or has the wrong type", Content::Problem),
         ];
@@ -91,40 +91,40 @@ impl Described {
     }
 
     /// Declares a request body that is stored as a value.
-    pub(crate) fn value(self) -> Self {
-        let value: SchemaOf = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
-        self.body("application/octet-stream", value, json!("hello")).optional()
+    pub(crate) fn value_body(self) -> Self {
+        let value: SchemaFn = |_| json_schema!({ "type": "string", "format": "binary", "maxLength": VALUE_BYTES_MAX });
+        self.body("application/octet-stream", value, json!("hello")).optional_body()
     }
 
     /// Marks the request body as optional.
-    pub(crate) fn optional(self) -> Self {
+    pub(crate) fn optional_body(self) -> Self {
         Self { is_body_optional: true, ..self }
     }
 }
 
-pub(crate) fn plain(responses: &[Answer]) -> Described {
-    Described::default().with(responses)
+pub(crate) fn from_responses(responses: &[ResponseSpec]) -> OperationSpec {
+    OperationSpec::default().with_responses(responses)
 }
 
 /// Describes a route that responds with 200 and a JSON `T`.
-pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> Described {
-    plain(&[(200, meaning, Content::json::<T>())])
+pub(crate) fn ok<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
+    from_responses(&[(200, meaning, Content::json::<T>())])
 }
 
 /// The error responses that routes which write have in common: an unknown outcome and a full disk.
-pub(crate) fn change() -> Described {
-    plain(&[
+pub(crate) fn mutation() -> OperationSpec {
+    from_responses(&[
         (504, "Whether the change took effect is unknown", Content::Problem),
         (507, "The disk is full; nothing was changed", Content::Problem),
     ])
 }
 
 /// The error responses of a route that changes a named resource, such as a bucket or a user.
-pub(crate) fn named_change() -> Described {
-    change().with(&[
+pub(crate) fn resource_mutation() -> OperationSpec {
+    mutation().with_responses(&[
         (400, "The body is not JSON, or the name is invalid", Content::Problem),
         (404, "The resource was removed concurrently", Content::Problem),
-        TOO_SLOW,
+        BODY_TIMEOUT_RESPONSE,
         (409, "The request conflicts with the current state, or a limit is reached", Content::Problem),
         (422, "A field or the name is unknown or out of range", Content::Problem),
         (500, "Internal error", Content::Problem),
@@ -132,16 +132,16 @@ pub(crate) fn named_change() -> Described {
 }
 
 /// Describes a route that creates or updates a resource from a JSON `Request`, and responds with its `View`.
-pub(crate) fn made<Request: JsonSchema, View: JsonSchema>(example: Value) -> Described {
+pub(crate) fn create_or_update<Request: JsonSchema, View: JsonSchema>(example: Value) -> OperationSpec {
     let view = Content::json::<View>();
-    named_change()
-        .with(&[(200, "Updated, or already up to date", view), (201, "Created", view)])
-        .document::<Request>(example)
+    resource_mutation()
+        .with_responses(&[(200, "Updated, or already up to date", view), (201, "Created", view)])
+        .json_body::<Request>(example)
 }
 
 /// The responses of a route that deletes a named resource.
-pub(crate) fn removed() -> Described {
-    change().with(&[
+pub(crate) fn removal() -> OperationSpec {
+    mutation().with_responses(&[
         (204, "Removed", Content::Nothing),
         (400, "The name is invalid", Content::Problem),
         (404, "The resource does not exist", Content::Problem),
@@ -152,8 +152,8 @@ pub(crate) fn removed() -> Described {
 
 /// The responses of a route that changes the cluster's membership or partition ownership. `status` and `done` describe
 /// the success response.
-pub(crate) fn ordered<View: JsonSchema>(status: u16, done: &'static str) -> Described {
-    change().with(&[
+pub(crate) fn topology_change<View: JsonSchema>(status: u16, done: &'static str) -> OperationSpec {
+    mutation().with_responses(&[
         (status, done, Content::json::<View>()),
         (400, "The body is not JSON, or the name is invalid", Content::Problem),
         (404, "There is no such node", Content::Problem),

@@ -13,10 +13,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::headers::header_value;
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{describe, headers, value};
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::schema;
@@ -35,11 +35,11 @@ use ringfort_proto::tasks::schedule::tick_text;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const DOCUMENT_PARAM: Param = Param::at(DOCUMENT_PATH);
+const DOCUMENT_PARAM: Param = Param::from_pattern(DOCUMENT_PATH);
 
-const FROM: HeaderName = HeaderName::from_static("ringfort-from");
-const NEXT: HeaderName = HeaderName::from_static("ringfort-next");
-const FINAL: HeaderName = HeaderName::from_static("ringfort-final");
+const FROM_HEADER: HeaderName = HeaderName::from_static("ringfort-from");
+const NEXT_HEADER: HeaderName = HeaderName::from_static("ringfort-next");
+const FINAL_HEADER: HeaderName = HeaderName::from_static("ringfort-final");
 
 const DOCUMENT_PATH: &str = "/v1/documents/{name}";
 const VERSION_PATH: &str = "/v1/documents/{name}/versions/{number}";
@@ -54,7 +54,7 @@ pub(crate) fn routes() -> Routes {
                 .described(describe_read),
             Route::put(DOCUMENT_PATH, Need::Data, "Add a document version that takes effect now or later", write)
                 .touching(Touches::Document)
-                .described(|| describe_write().body("*/*", describe::ANY, json!({ "cents_per_kwh": 31 }))),
+                .described(|| describe_write().body("*/*", describe::ANY_SCHEMA, json!({ "cents_per_kwh": 31 }))),
             Route::delete(DOCUMENT_PATH, Need::Data, "Remove a document, keeping its history", remove)
                 .touching(Touches::Document)
                 .described(describe_remove),
@@ -72,7 +72,7 @@ pub(crate) fn routes() -> Routes {
                 .described(describe_diff),
             Route::post("/v1/seal/reset", Need::Admin, "Reset the document seal after a clock error", reset_seal)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (204, "The seal is reset to the present", Content::Nothing),
                         (409, "An update is not finished", Content::Problem),
                         (504, "Whether the request took effect is unknown", Content::Problem),
@@ -81,8 +81,8 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
         ],
         in_path: vec![
-            parameter::path("name", "The document", Form::BUCKET_NAME, "tariff"),
-            parameter::path("number", "The version", Form::AtLeast(1), "43"),
+            parameter::path("name", "The document", ParameterType::BUCKET_NAME, "tariff"),
+            parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
         ],
     }
 }
@@ -103,16 +103,16 @@ pub struct DocumentReceipt {
 }
 
 /// The document that the path addresses. `/v1/routes` addresses the document that holds the routing table.
-fn name(uri: &Uri) -> Result<String, Problem> {
-    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.of(uri) }
+fn document_name(uri: &Uri) -> Result<String, Problem> {
+    if uri.path().starts_with("/v1/routes") { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.extract(uri) }
 }
 
-fn number(uri: &Uri) -> Result<u64, Problem> {
+fn version_number(uri: &Uri) -> Result<u64, Problem> {
     let last = uri.path().rsplit('/').next().unwrap_or_default();
     last.parse().map_err(|_none| Problem::bad_request("bad_name", "a version is a number"))
 }
 
-pub(crate) fn time_of(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
+pub(crate) fn parse_time_parameter(query: &Query, name: &'static str) -> Result<Option<u64>, Problem> {
     Ok(query.text(name)?.map(|text| parse_time(name, text)).transpose().map_err(NodeError::from)?)
 }
 
@@ -130,9 +130,9 @@ pub(crate) async fn read(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let name = name(&uri)?;
+    let name = document_name(&uri)?;
     let query = parameter::parse(&uri, READ_PARAMETERS)?;
-    let at_ms = time_of(&query, "at")?;
+    let at_ms = parse_time_parameter(&query, "at")?;
     let wait = long_poll::wanted(&query, &headers)?;
     if at_ms.is_some() && query.text("wait")?.is_some() {
         return Err(Problem::bad_request("bad_parameter", "give `at` or `wait`, not both"));
@@ -143,7 +143,7 @@ pub(crate) async fn read(
     let is_final = found.is_final;
     let mut response = in_force_response(&node, &name, found, &headers).await?;
     if at_ms.is_some() {
-        response.headers_mut().insert(FINAL, header_value(&is_final.to_string()));
+        response.headers_mut().insert(FINAL_HEADER, header_value(&is_final.to_string()));
         return Ok(response);
     }
 
@@ -157,7 +157,7 @@ pub(crate) async fn read(
     };
     Ok(long_poll::answer(&node.clone(), &caller.clone(), response, async move {
         node.documents.changed(&caller, &name, seen, wait).await;
-        node.control.recheck(&caller)?;
+        node.control.recheck_access(&caller)?;
         in_force_response(&node, &name, node.documents.in_force(&caller, &name, None).await?, &headers).await
     }))
 }
@@ -173,7 +173,7 @@ async fn in_force_response(node: &Node, name: &str, found: InForce, request: &He
         .into_response(),
     };
     if let Some((number, from_ms)) = found.next {
-        response.headers_mut().insert(NEXT, header_value(&format!("{number} at {}", tick_text(from_ms))));
+        response.headers_mut().insert(NEXT_HEADER, header_value(&format!("{number} at {}", tick_text(from_ms))));
     }
     Ok(response)
 }
@@ -183,10 +183,12 @@ async fn version_response(node: &Node, version: &Version, request: &HeaderMap) -
     let mut response = match &version.content {
         None => return Err(Problem::new(StatusCode::NOT_FOUND, "no_version", "this version removes the document")),
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(content) => value::harmless(&content.content_type, "", &node.documents.body(content).await?),
+        Some(content) => {
+            value::non_executable_response(&content.content_type, "", &node.documents.body(content).await?)
+        }
     };
     response.headers_mut().insert(header::ETAG, header_value(&etag));
-    response.headers_mut().insert(FROM, header_value(&tick_text(version.from_ms)));
+    response.headers_mut().insert(FROM_HEADER, header_value(&tick_text(version.from_ms)));
     Ok(response)
 }
 
@@ -196,12 +198,17 @@ pub(crate) async fn read_version(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    version_response(&node, &node.documents.version(&caller, &name(&uri)?, number(&uri)?).await?, &headers).await
+    version_response(
+        &node,
+        &node.documents.version(&caller, &document_name(&uri)?, version_number(&uri)?).await?,
+        &headers,
+    )
+    .await
 }
 
 /// Parses when a change takes effect (`from`) and which version it must be based on (`If-Match`). `If-None-Match: *`
 /// yields version 0.
-fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
+fn parse_change_terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
     let bad = || {
         Problem::bad_request(
             "bad_condition",
@@ -217,7 +224,7 @@ fn terms(query: &Query, headers: &HeaderMap) -> Result<Terms, Problem> {
         (None, Some("*")) => Some(0),
         (_, Some(_)) => return Err(bad()),
     };
-    Ok(Terms { from_ms: time_of(query, "from")?, based_on })
+    Ok(Terms { from_ms: parse_time_parameter(query, "from")?, based_on })
 }
 
 pub(crate) async fn write(
@@ -227,10 +234,10 @@ pub(crate) async fn write(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let name = name(&uri)?;
-    let query = parameter::parse(&uri, &[FROM_TIME, EMPTY])?;
+    let name = document_name(&uri)?;
+    let query = parameter::parse(&uri, &[FROM_TIME, ALLOW_EMPTY_PARAMETER])?;
     caller.check(ringfort_features::documents::need_to_change(&name))?;
-    headers::check_whole(&headers)?;
+    headers::reject_content_range(&headers)?;
     if headers::text(&headers, &header::CONTENT_ENCODING)?.is_some_and(|coding| coding != "identity") {
         return Err(Problem::bad_request(
             "bad_header",
@@ -238,7 +245,7 @@ pub(crate) async fn write(
         ));
     }
 
-    let terms = terms(&query, &headers)?;
+    let terms = parse_change_terms(&query, &headers)?;
     let sent_type = headers::text(&headers, &header::CONTENT_TYPE)?.unwrap_or_default();
     let sent = body::whole(&node, &headers, body, content::sent_bytes_max(&name)).await?;
     let content = content::check(&name, sent_type, &sent.bytes, query.text("empty")? == Some("yes"))?;
@@ -270,7 +277,14 @@ pub(crate) async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
-    node.documents.put(&caller, &name(&uri)?, None, terms(&parameter::parse(&uri, &[FROM_TIME])?, &headers)?).await?;
+    node.documents
+        .put(
+            &caller,
+            &document_name(&uri)?,
+            None,
+            parse_change_terms(&parameter::parse(&uri, &[FROM_TIME])?, &headers)?,
+        )
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -284,7 +298,7 @@ pub(crate) async fn versions(
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {LIST_PAGE_MAX}")));
     }
-    Ok(Json(node.documents.versions(&caller, &name(&uri)?, query.number("before")?, limit).await?))
+    Ok(Json(node.documents.versions(&caller, &document_name(&uri)?, query.number("before")?, limit).await?))
 }
 
 pub(crate) async fn cancel(
@@ -292,7 +306,7 @@ pub(crate) async fn cancel(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.documents.cancel(&caller, &name(&uri)?, number(&uri)?).await?;
+    node.documents.cancel(&caller, &document_name(&uri)?, version_number(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -302,7 +316,7 @@ pub(crate) async fn diff(
     uri: Uri,
 ) -> Result<String, Problem> {
     let query = parameter::parse(&uri, DIFF_PARAMETERS)?;
-    Ok(node.documents.diff(&caller, &name(&uri)?, query.number("old")?, query.number("new")?).await?)
+    Ok(node.documents.diff(&caller, &document_name(&uri)?, query.number("old")?, query.number("new")?).await?)
 }
 
 async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {
@@ -310,27 +324,32 @@ async fn reset_seal(State(node): State<Node>, Extension(caller): Extension<Calle
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn describe_get(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
+fn describe_get(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "A parameter is invalid", Content::Problem),
         (404, "There is no such document or version", Content::Problem),
         (422, "A time has no zone, or a parameter is out of range", Content::Problem),
     ];
-    describe::plain(&refusals).with(responses).taking(parameters)
+    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
 }
 
 const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "at",
         "Read the version in force at this time. `Ringfort-Final` indicates whether the result can still change",
-        Form::TIME,
+        ParameterType::TIME,
         "2026-12-18T14:05:00Z",
     ),
-    parameter::query("wait", "Wait up to 5m for a version that differs from `If-None-Match`", Form::DURATION, "1s"),
-    parameter::header("If-None-Match", "The ETag that the client has", Form::TextUpTo(64), "\"42\""),
+    parameter::query(
+        "wait",
+        "Wait up to 5m for a version that differs from `If-None-Match`",
+        ParameterType::DURATION,
+        "1s",
+    ),
+    parameter::header("If-None-Match", "The ETag that the client has", ParameterType::TextUpTo(64), "\"42\""),
 ];
 
-pub(crate) fn describe_read() -> Described {
+pub(crate) fn describe_read() -> OperationSpec {
     let found = (
         200,
         "The document. `ETag` is its version, `Ringfort-From` its start, `Ringfort-Next` the next staged version",
@@ -339,16 +358,16 @@ pub(crate) fn describe_read() -> Described {
     describe_get(READ_PARAMETERS, &[found, (304, "The client's version is still in force", Content::Nothing)])
 }
 
-pub(crate) fn describe_version() -> Described {
+pub(crate) fn describe_version() -> OperationSpec {
     describe_get(&[], &[(200, "The body of this version", Content::Stored)])
 }
 
 const VERSIONS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` from the previous page", Form::AtLeast(1), "42"),
-    parameter::query("limit", "Maximum versions per page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("before", "`next` from the previous page", ParameterType::AtLeast(1), "42"),
+    parameter::query("limit", "Maximum versions per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
 ];
 
-pub(crate) fn describe_versions() -> Described {
+pub(crate) fn describe_versions() -> OperationSpec {
     describe_get(
         VERSIONS_PARAMETERS,
         &[(200, "A page of versions, highest number first", Content::json::<VersionsView>())],
@@ -356,31 +375,44 @@ pub(crate) fn describe_versions() -> Described {
 }
 
 const DIFF_PARAMETERS: &[Parameter] = &[
-    parameter::query("old", "The base version [default: the one that `new` replaces]", Form::AtLeast(1), "42"),
-    parameter::query("new", "The version to compare [default: the highest not cancelled]", Form::AtLeast(1), "43"),
+    parameter::query("old", "The base version [default: the one that `new` replaces]", ParameterType::AtLeast(1), "42"),
+    parameter::query(
+        "new",
+        "The version to compare [default: the highest not cancelled]",
+        ParameterType::AtLeast(1),
+        "43",
+    ),
 ];
 
-pub(crate) fn describe_diff() -> Described {
+pub(crate) fn describe_diff() -> OperationSpec {
     describe_get(DIFF_PARAMETERS, &[(200, "A unified diff; empty if the versions are equal", Content::Text)])
 }
 
-pub(crate) fn describe_cancel() -> Described {
-    describe::removed().with(&[(409, "The version has already taken effect", Content::Problem)])
+pub(crate) fn describe_cancel() -> OperationSpec {
+    describe::removal().with_responses(&[(409, "The version has already taken effect", Content::Problem)])
 }
 
-const FROM_TIME: Parameter =
-    parameter::query("from", "When the change takes effect [default: at once]", Form::TIME, "2036-12-20T01:00:00Z");
+const FROM_TIME: Parameter = parameter::query(
+    "from",
+    "When the change takes effect [default: at once]",
+    ParameterType::TIME,
+    "2036-12-20T01:00:00Z",
+);
 const IF_MATCH: Parameter = parameter::header(
     "If-Match",
     "The version in force, or the latest staged version. Required while a version is staged",
-    Form::TextUpTo(64),
+    ParameterType::TextUpTo(64),
     "\"42\"",
 );
-const EMPTY: Parameter =
-    parameter::query("empty", "Confirms an empty body, or a table without rules", Form::OneOf(&["yes"]), "yes");
+const ALLOW_EMPTY_PARAMETER: Parameter = parameter::query(
+    "empty",
+    "Confirms an empty body, or a table without rules",
+    ParameterType::OneOf(&["yes"]),
+    "yes",
+);
 
-pub(crate) fn describe_remove() -> Described {
-    describe::removed().taking(&[FROM_TIME, IF_MATCH]).with(&[
+pub(crate) fn describe_remove() -> OperationSpec {
+    describe::removal().with_parameters(&[FROM_TIME, IF_MATCH]).with_responses(&[
         (409, "A limit is reached, an update is not finished, or the seal lies in the future", Content::Problem),
         (412, "`If-Match` names another version", Content::Problem),
         (422, "The name, the time or the body is not valid", Content::Problem),
@@ -388,8 +420,8 @@ pub(crate) fn describe_remove() -> Described {
     ])
 }
 
-pub(crate) fn describe_write() -> Described {
-    describe_remove().taking(&[EMPTY]).without(&[204]).with(&[
+pub(crate) fn describe_write() -> OperationSpec {
+    describe_remove().with_parameters(&[ALLOW_EMPTY_PARAMETER]).without_statuses(&[204]).with_responses(&[
         (200, "The new version, or the existing version with the same body", Content::json::<DocumentReceipt>()),
         (201, "The first version", Content::json::<DocumentReceipt>()),
         (408, "Reading the request body timed out", Content::Problem),

@@ -1,6 +1,6 @@
 //! The types with which each handler module declares its routes and their OpenAPI descriptions.
 
-use crate::describe::Described;
+use crate::describe::OperationSpec;
 use crate::parameter::Parameter;
 use ringfort_http::route::Route;
 
@@ -14,18 +14,18 @@ pub(crate) struct Routes {
 /// A route, with the function that builds its OpenAPI description.
 pub(crate) struct Endpoint {
     pub(crate) route: Route,
-    pub(crate) describe: fn() -> Described,
+    pub(crate) describe: fn() -> OperationSpec,
     /// A `PUT` or `POST` must describe a body, unless this is false.
     takes_body: bool,
 }
 
 pub(crate) trait Describe {
     /// Adds the route's part of the OpenAPI document.
-    fn described(self, describe: fn() -> Described) -> Endpoint;
+    fn described(self, describe: fn() -> OperationSpec) -> Endpoint;
 }
 
 impl Describe for Route {
-    fn described(self, describe: fn() -> Described) -> Endpoint {
+    fn described(self, describe: fn() -> OperationSpec) -> Endpoint {
         Endpoint { route: self, describe, takes_body: true }
     }
 }
@@ -43,6 +43,6 @@ impl Endpoint {
 /// Whether `path` is another route's path with an empty wildcard, such as `/v1/kv/{bucket}/` or `/app`. The router
 /// needs such paths, but the OpenAPI document omits them.
 #[must_use]
-pub fn is_empty_key(path: &str) -> bool {
-    path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP)
+pub fn is_empty_key_path(path: &str) -> bool {
+    path.ends_with("/{bucket}/") || matches!(path, "/app" | ringfort_http::path::APP_PREFIX)
 }

@@ -13,9 +13,9 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_diagnostics::events::{EventId, Following};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -36,9 +36,9 @@ pub(crate) fn routes() -> Routes {
 }
 
 /// How long a client waits before it connects again, in milliseconds.
-const RETRY_MS: u32 = 2000;
+const RECONNECT_DELAY_MS: u32 = 2000;
 
-struct Stream {
+struct EventStream {
     node: Node,
     caller: Caller,
     after: Option<EventId>,
@@ -70,7 +70,8 @@ pub async fn events(
 
     let events = node.timeline.new_events();
     let beat = node.sampler.beat();
-    let stream = Stream { node, caller, after, events, beat, follows, begun: false, ended: false, _permit: permit };
+    let stream =
+        EventStream { node, caller, after, events, beat, follows, begun: false, ended: false, _permit: permit };
     let chunks = stream::unfold(stream, |mut stream| async {
         let chunk = stream.next().await?;
         Some((Ok::<Bytes, Infallible>(chunk.into()), stream))
@@ -78,7 +79,7 @@ pub async fn events(
     Ok(sse::answer(Body::from_stream(chunks)))
 }
 
-impl Stream {
+impl EventStream {
     /// Waits for the next chunk to send. Returns `None` at the end of the stream.
     async fn next(&mut self) -> Option<String> {
         if self.ended {
@@ -99,16 +100,16 @@ impl Stream {
 
         self.events.mark_unchanged();
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
+        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RECONNECT_DELAY_MS}\n\n") };
         self.begun = true;
         let following = self.node.timeline.events_after(self.after);
         self.after = Some(following.last);
-        write(&following, &mut chunk);
+        append_events(&following, &mut chunk);
         Some(chunk)
     }
 }
 
-fn write(following: &Following, chunk: &mut String) {
+fn append_events(following: &Following, chunk: &mut String) {
     if following.missed {
         let text = "events before these are not known here: they are no longer retained, or came from another node or \
             from before a restart; read /v1/members, /v1/ring and /v1/status for the current state";
@@ -121,16 +122,21 @@ fn write(following: &Following, chunk: &mut String) {
 }
 
 const EVENTS_PARAMETERS: &[Parameter] = &[
-    parameter::query("follow", "If false, end the stream after the retained events", Form::TRUE_OR_FALSE, "false"),
+    parameter::query(
+        "follow",
+        "If false, end the stream after the retained events",
+        ParameterType::TRUE_OR_FALSE,
+        "false",
+    ),
     parameter::header(
         "Last-Event-ID",
         "Only events after this one [default: all retained events]",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "1.3.42",
     ),
 ];
 
-fn describe_events() -> Described {
+fn describe_events() -> OperationSpec {
     let description = "Server-sent events. Each has an `id`, its kind as `event`, and JSON `data` with `id`, `kind`, \
         `at`, `node` (null if it concerns no node), `code` (for alarms) and `text`. Kinds: node_started, \
         member_joined, member_moved, member_up, member_suspect, member_down, member_stopping, member_gone, \
@@ -142,5 +148,5 @@ fn describe_events() -> Described {
         (200, description, Content::Events),
         (503, "Too many streams are open, or the node is stopping", Content::Problem),
     ];
-    describe::plain(&responses).taking(EVENTS_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(EVENTS_PARAMETERS)
 }

@@ -12,14 +12,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::headers::members;
-use crate::parameter::{self, Form, Parameter};
+use crate::headers::comma_separated;
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{headers, kv, lists};
 use ringfort_base::{codec, schema, time};
 use ringfort_features::files::{FileBucket, FileRef, UPLOAD_STALL_TIMEOUT, UploadOptions};
-use ringfort_http::count::Remark;
+use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -33,7 +33,7 @@ use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
-const BUCKET_PARAM: Param = Param::at("/v1/files/{bucket}");
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/files/{bucket}");
 
 const FILE_PATH: &str = "/v1/files/{bucket}/{*key}";
 
@@ -45,7 +45,7 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Key)
                 .described(download::describe),
             Route::put(FILE_PATH, Need::WriteValues, "Upload a file; responds when it is on disk", upload)
-                .taking_a_file()
+                .with_file_body()
                 .touching(Touches::Key)
                 .described(describe_upload),
             Route::delete(FILE_PATH, Need::WriteValues, "Delete a file", remove)
@@ -60,7 +60,7 @@ pub(crate) fn routes() -> Routes {
         in_path: vec![parameter::path(
             "key",
             "Everything after the bucket's slash, percent-decoded once: 1 to 1000 bytes of any kind",
-            Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
+            ParameterType::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": KEY_BYTES_MAX })),
             "meter.img",
         )],
     }
@@ -96,7 +96,7 @@ pub struct FileList {
 }
 
 impl FileView {
-    fn of(file: &FileRef, version: Version) -> Self {
+    fn from_version(file: &FileRef, version: Version) -> Self {
         let (key, key_b64) = lists::text_or_base64(file.key().as_bytes().to_vec());
         Self {
             key,
@@ -110,7 +110,7 @@ impl FileView {
     }
 }
 
-async fn bucket_of(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
+async fn resolve_bucket(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> {
     node.files.bucket(name).await.map_err(|error| {
         if !matches!(error, NodeError::NoSuchBucket { .. }) {
             return Problem::from(error);
@@ -122,21 +122,24 @@ async fn bucket_of(node: &Node, name: &str) -> Result<Arc<FileBucket>, Problem> 
     })
 }
 
-async fn file_of(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
+async fn resolve_file(node: &Node, uri: &Uri) -> Result<FileRef, Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
-    Ok(bucket_of(node, &bucket).await?.file(key))
+    Ok(resolve_bucket(node, &bucket).await?.file(key))
 }
 
-fn if_match(headers: &HeaderMap) -> Precondition {
-    Precondition { if_match: Some(members(headers, "if-match")).filter(|etags| !etags.is_empty()), if_absent: false }
+fn parse_if_match(headers: &HeaderMap) -> Precondition {
+    Precondition {
+        if_match: Some(comma_separated(headers, "if-match")).filter(|etags| !etags.is_empty()),
+        if_absent: false,
+    }
 }
 
 pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem> {
-    let none_match = members(headers, "if-none-match");
+    let none_match = comma_separated(headers, "if-none-match");
     if none_match.iter().any(|etag| etag != "*") {
         return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
     }
-    Ok(Precondition { if_absent: !none_match.is_empty(), ..if_match(headers) })
+    Ok(Precondition { if_absent: !none_match.is_empty(), ..parse_if_match(headers) })
 }
 
 /// Parses the expected digests of an upload from `?sha256=` and from the headers of RFC 9530, 3230 and 1864. A digest
@@ -144,7 +147,7 @@ pub(crate) fn precondition(headers: &HeaderMap) -> Result<Precondition, Problem>
 pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
     let bad_digest = |why: &str| Problem::bad_request("bad_digest", format!("{why}; nothing was changed"));
     let mut sha256 = Vec::new();
-    if let Some(hex) = parameter::parse(uri, &[SHA256])?.text("sha256")? {
+    if let Some(hex) = parameter::parse(uri, &[SHA256_PARAMETER])?.text("sha256")? {
         sha256.push(
             codec::from_hex(&hex.to_ascii_lowercase())
                 .ok_or_else(|| bad_digest("`sha256` must have 64 hexadecimal digits"))?,
@@ -153,11 +156,11 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     for name in ["content-digest", "repr-digest"].into_iter().filter(|name| headers.contains_key(*name)) {
         let read =
             |member: &String| codec::from_base64(member.strip_prefix("sha-256=:")?.split_once(':')?.0)?.try_into().ok();
-        let digest = members(headers, name).iter().rev().find_map(read);
+        let digest = comma_separated(headers, name).iter().rev().find_map(read);
         sha256.push(digest.ok_or_else(|| bad_digest(&format!("the header {name} must have `sha-256=:BASE64:`")))?);
     }
 
-    let legacy = members(headers, "digest");
+    let legacy = comma_separated(headers, "digest");
     let values_of = |algorithm| {
         let pairs = legacy.iter().filter_map(|member| member.split_once('='));
         Vec::from_iter(
@@ -170,8 +173,9 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     if !legacy.is_empty() && legacy_sha256.is_empty() && legacy_md5.is_empty() {
         return Err(unreadable());
     }
-    sha256.extend(decode_all(&legacy_sha256).ok_or_else(unreadable)?);
-    let mut md5 = decode_all(&[legacy_md5, members(headers, "content-md5")].concat()).ok_or_else(unreadable)?;
+    sha256.extend(decode_digests(&legacy_sha256).ok_or_else(unreadable)?);
+    let mut md5 =
+        decode_digests(&[legacy_md5, comma_separated(headers, "content-md5")].concat()).ok_or_else(unreadable)?;
 
     sha256.dedup();
     md5.dedup();
@@ -181,14 +185,14 @@ pub(crate) fn expected_digests(uri: &Uri, headers: &HeaderMap) -> Result<UploadO
     Ok(UploadOptions { sha256: sha256.pop(), md5: md5.pop(), ..UploadOptions::default() })
 }
 
-fn decode_all<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
+fn decode_digests<const N: usize>(base64: &[String]) -> Option<Vec<[u8; N]>> {
     base64.iter().map(|text| codec::from_base64(text)?.try_into().ok()).collect()
 }
 
 fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Problem> {
-    headers::check_whole(headers)?;
+    headers::reject_content_range(headers)?;
     // Reject encoded uploads: a client would decode the download, so ranges and digests would not match its bytes.
-    if members(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
+    if comma_separated(headers, "content-encoding").iter().any(|coding| !coding.eq_ignore_ascii_case("identity")) {
         let detail = "a file is stored as it is sent; leave Content-Encoding out; nothing was changed";
         return Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoded_file", detail));
     }
@@ -209,7 +213,7 @@ fn upload_options(uri: &Uri, headers: &HeaderMap) -> Result<UploadOptions, Probl
 }
 
 /// Converts a write error. The default timeout message recommends an `Idempotency-Key`, which files do not support.
-fn write_problem(error: NodeError) -> Problem {
+fn problem_from_write_error(error: NodeError) -> Problem {
     let mut problem = Problem::from(error);
     if problem.status == StatusCode::GATEWAY_TIMEOUT {
         problem.detail = "too few machines confirmed this in time; it may or may not take effect; repeat it".to_owned();
@@ -225,7 +229,7 @@ async fn upload(
     let (parts, body) = request.into_parts();
     let begin = async {
         let options = upload_options(&parts.uri, &parts.headers)?;
-        let file = file_of(&node, &parts.uri).await?;
+        let file = resolve_file(&node, &parts.uri).await?;
         Ok::<_, Problem>((node.files.begin_upload(&caller, file.clone(), options).await?, file))
     };
 
@@ -238,9 +242,9 @@ async fn upload(
         }
     };
 
-    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(write_problem)?;
+    let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(problem_from_write_error)?;
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
-    Ok(([(header::ETAG, version.etag())], Json(FileView::of(&file, version))).into_response())
+    Ok(([(header::ETAG, version.etag())], Json(FileView::from_version(&file, version))).into_response())
 }
 
 /// Records an operator's change, such as new firmware, in the timeline. Changes by programs and devices are too
@@ -260,35 +264,42 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     parameter::parse(&uri, &[])?;
-    node.files.delete(&file_of(&node, &uri).await?, precondition(&headers)?).await.map_err(write_problem)?;
+    node.files
+        .delete(&resolve_file(&node, &uri).await?, precondition(&headers)?)
+        .await
+        .map_err(problem_from_write_error)?;
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
-    let (range, limit) = kv::range(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
-    let bucket = bucket_of(&node, &BUCKET_PARAM.of(&uri)?).await?;
+    let (range, limit) = kv::parse_range_and_limit(&parameter::parse(&uri, LIST_PARAMETERS)?)?;
+    let bucket = resolve_bucket(&node, &BUCKET_PARAM.extract(&uri)?).await?;
     let page = node.files.list(&bucket, range, limit).await?;
 
     let (next, next_b64) = page.next.map(lists::text_or_base64).unwrap_or_default();
-    let remark = Remark::empty_if(page.files.is_empty());
-    let files = page.files.into_iter().map(|(file, version)| FileView::of(&file, version)).collect();
+    let remark = OutcomeOverride::empty_if(page.files.is_empty());
+    let files = page.files.into_iter().map(|(file, version)| FileView::from_version(&file, version)).collect();
     Ok((remark, Json(FileList { files, next, next_b64 })))
 }
 
-const LIST_PARAMETERS: &[Parameter] = &[kv::PREFIX, kv::AFTER, kv::AFTER_B64, kv::LIMIT];
+const LIST_PARAMETERS: &[Parameter] = &[kv::PREFIX, kv::AFTER_KEY, kv::AFTER_KEY_B64, kv::PAGE_LIMIT];
 const EXAMPLE_ETAG: &str = "\"2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824\"";
-const SHA256: Parameter = parameter::query(
+const SHA256_PARAMETER: Parameter = parameter::query(
     "sha256",
     "Store the file only if it has this SHA-256",
-    Form::Other(|| json!({ "type": "string", "pattern": "^[0-9a-fA-F]{64}$" })),
+    ParameterType::Other(|| json!({ "type": "string", "pattern": "^[0-9a-fA-F]{64}$" })),
     "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824",
 );
-const IF_MATCH: Parameter =
-    parameter::header("If-Match", "Only if the file has one of these ETags", Form::TextUpTo(4096), EXAMPLE_ETAG);
+const IF_MATCH: Parameter = parameter::header(
+    "If-Match",
+    "Only if the file has one of these ETags",
+    ParameterType::TextUpTo(4096),
+    EXAMPLE_ETAG,
+);
 
-fn describe_bucket() -> Described {
-    describe::plain(&[
+fn describe_bucket() -> OperationSpec {
+    describe::from_responses(&[
         (400, "The key, a parameter or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (422, "The bucket is not of kind `file`", Content::Problem),
@@ -296,49 +307,54 @@ fn describe_bucket() -> Described {
     ])
 }
 
-fn describe_file() -> Described {
-    describe_bucket().taking(&[IF_MATCH]).with(&[
+fn describe_file() -> OperationSpec {
+    describe_bucket().with_parameters(&[IF_MATCH]).with_responses(&[
         (412, "The condition does not hold; nothing was changed", Content::Problem),
         (414, "The key is longer than 1 KiB", Content::Problem),
     ])
 }
 
-fn describe_upload() -> Described {
+fn describe_upload() -> OperationSpec {
     let digest = "sha-256=:LPJNul+wow4m6DsqxbninhsWHlwfp0JecwQzYpOLmCQ=:";
     let parameters = [
-        SHA256,
+        SHA256_PARAMETER,
         parameter::header(
             "Content-Digest",
             "Like `sha256`, by RFC 9530. `Digest` and `Content-MD5` are checked too",
-            Form::TextUpTo(4096),
+            ParameterType::TextUpTo(4096),
             digest,
         ),
-        parameter::header("If-None-Match", "`*`: only if there is no such file", Form::TextUpTo(16), "*"),
+        parameter::header("If-None-Match", "`*`: only if there is no such file", ParameterType::TextUpTo(16), "*"),
     ];
 
-    let described = describe_file().taking(&parameters).with(&describe::change().responses).with(&[
-        (200, "The file is on disk, and is the current version", Content::json::<FileView>()),
-        (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
-        (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
-        (413, "The file is larger than 1 GiB", Content::Problem),
-        (415, "The request has a `Content-Encoding`, or is a form", Content::Problem),
-        (
-            422,
-            "The digest differs, the key or the size is out of range, or the bucket is not of kind `file`",
-            Content::Problem,
-        ),
-    ]);
-    described.body("application/octet-stream", describe::BYTES, json!("hello")).optional()
+    let described =
+        describe_file().with_parameters(&parameters).with_responses(&describe::mutation().responses).with_responses(&[
+            (200, "The file is on disk, and is the current version", Content::json::<FileView>()),
+            (400, "The key or a header is invalid, or the body is incomplete", Content::Problem),
+            (409, "The file has too many unfinished uploads, or this one was dropped", Content::Problem),
+            (413, "The file is larger than 1 GiB", Content::Problem),
+            (415, "The request has a `Content-Encoding`, or is a form", Content::Problem),
+            (
+                422,
+                "The digest differs, the key or the size is out of range, or the bucket is not of kind `file`",
+                Content::Problem,
+            ),
+        ]);
+    described.body("application/octet-stream", describe::BYTES_SCHEMA, json!("hello")).optional_body()
 }
 
-fn describe_remove() -> Described {
-    describe_file().with(&describe::change().responses).with(&[(
+fn describe_remove() -> OperationSpec {
+    describe_file().with_responses(&describe::mutation().responses).with_responses(&[(
         204,
         "The file is deleted, or did not exist",
         Content::Nothing,
     )])
 }
 
-fn describe_list() -> Described {
-    describe_bucket().taking(LIST_PARAMETERS).with(&[(200, "A page, in byte order", Content::json::<FileList>())])
+fn describe_list() -> OperationSpec {
+    describe_bucket().with_parameters(LIST_PARAMETERS).with_responses(&[(
+        200,
+        "A page, in byte order",
+        Content::json::<FileList>(),
+    )])
 }

@@ -9,9 +9,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_http::body;
 use ringfort_http::path::Param;
@@ -23,12 +23,12 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
 
-const FLEET_PARAM: Param = Param::at(FLEET_PATH);
-const DEVICE_PARAM: Param = Param::at("/v1/fleets/{name}/devices/{id}");
+const FLEET_PARAM: Param = Param::from_pattern(FLEET_PATH);
+const DEVICE_PARAM: Param = Param::from_pattern("/v1/fleets/{name}/devices/{id}");
 
 const FLEET_PATH: &str = "/v1/fleets/{name}";
-const AFTER: Parameter =
-    parameter::query("after", "`next` from the previous page", Form::TextUpTo(ID_BYTES_MAX), "meter-7");
+const AFTER_PARAMETER: Parameter =
+    parameter::query("after", "`next` from the previous page", ParameterType::TextUpTo(ID_BYTES_MAX), "meter-7");
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
 
@@ -41,25 +41,28 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe_read::<FleetView>("The fleet's public keys and access patterns")),
             Route::put(FLEET_PATH, Need::Admin, "Create or replace a fleet; blocked devices stay blocked", define)
                 .described(|| {
-                    describe::made::<Document, FleetView>(
+                    describe::create_or_update::<Document, FleetView>(
                         json!({ "keys": [EXAMPLE_KEY], "read": ["config/{id}/"], "write": ["readings/{id}/"] }),
                     )
                 }),
             Route::delete(FLEET_PATH, Need::Admin, "Remove a fleet, keeping its data", remove)
-                .described(describe::removed),
-            Route::post("/v1/fleets/{name}/block", Need::Admin, "Block devices", block).described(describe_block),
-            Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Unblock devices", block).described(describe_block),
-            Route::get("/v1/fleets/{name}/blocked", Need::Admin, "List blocked device ids", blocked)
-                .described(|| describe_read::<BlockedDevices>("Up to 1,000 ids, sorted").taking(&[AFTER])),
-            Route::get("/v1/fleets/{name}/devices/{id}", Need::Admin, "Get a device's keys and status", device)
+                .described(describe::removal),
+            Route::post("/v1/fleets/{name}/block", Need::Admin, "Block devices", block_or_unblock)
+                .described(describe_block),
+            Route::post("/v1/fleets/{name}/unblock", Need::Admin, "Unblock devices", block_or_unblock)
+                .described(describe_block),
+            Route::get("/v1/fleets/{name}/blocked", Need::Admin, "List blocked device ids", list_blocked).described(
+                || describe_read::<BlockedDevices>("Up to 1,000 ids, sorted").with_parameters(&[AFTER_PARAMETER]),
+            ),
+            Route::get("/v1/fleets/{name}/devices/{id}", Need::Admin, "Get a device's keys and status", show_device)
                 .described(|| {
                     describe_read::<DeviceView>("The device, and whether it is present or blocked; any valid id works")
-                        .with(&[(422, "The device id is invalid", Content::Problem)])
+                        .with_responses(&[(422, "The device id is invalid", Content::Problem)])
                 }),
         ],
         in_path: vec![
-            parameter::path("name", "The fleet", Form::BUCKET_NAME, "meters"),
-            parameter::path("id", "The device", Form::Text, "meter-7"),
+            parameter::path("name", "The fleet", ParameterType::BUCKET_NAME, "meters"),
+            parameter::path("id", "The device", ParameterType::Text, "meter-7"),
         ],
     }
 }
@@ -82,8 +85,8 @@ pub struct DeviceIds {
     pub ids: Vec<String>,
 }
 
-fn name(uri: &Uri) -> Result<String, Problem> {
-    FLEET_PARAM.of(uri)
+fn fleet_name(uri: &Uri) -> Result<String, Problem> {
+    FLEET_PARAM.extract(uri)
 }
 
 async fn list(State(node): State<Node>) -> Json<Fleets> {
@@ -91,7 +94,7 @@ async fn list(State(node): State<Node>) -> Json<Fleets> {
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<FleetView>, Problem> {
-    Ok(Json(node.fleets.view(&name(&uri)?).await?))
+    Ok(Json(node.fleets.view(&fleet_name(&uri)?).await?))
 }
 
 async fn define(
@@ -101,7 +104,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<FleetView>), Problem> {
-    let is_new = node.fleets.put(&caller, &name(&uri)?, &body::document(&node, &headers, body).await?).await?;
+    let is_new = node.fleets.put(&caller, &fleet_name(&uri)?, &body::document(&node, &headers, body).await?).await?;
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, show(State(node), uri).await?))
 }
 
@@ -110,11 +113,11 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.fleets.remove(&caller, &name(&uri)?).await?;
+    node.fleets.remove(&caller, &fleet_name(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn block(
+async fn block_or_unblock(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
@@ -122,29 +125,30 @@ async fn block(
     body: Body,
 ) -> Result<Json<FleetView>, Problem> {
     let DeviceIds { ids } = body::document(&node, &headers, body).await?;
-    node.fleets.set_blocked(&caller, &name(&uri)?, ids, uri.path().ends_with("/block")).await?;
+    node.fleets.set_blocked(&caller, &fleet_name(&uri)?, ids, uri.path().ends_with("/block")).await?;
     show(State(node), uri).await
 }
 
-async fn blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
-    let query = parameter::parse(&uri, &[AFTER])?;
-    let (ids, more) = node.fleets.blocked(&name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
+async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<BlockedDevices>, Problem> {
+    let query = parameter::parse(&uri, &[AFTER_PARAMETER])?;
+    let (ids, more) =
+        node.fleets.blocked(&fleet_name(&uri)?, query.text("after")?.unwrap_or_default(), IDS_AT_ONCE).await?;
     let next = if more { ids.last().cloned() } else { None };
     Ok(Json(BlockedDevices { ids, next }))
 }
 
-async fn device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
-    Ok(Json(node.fleets.device(&name(&uri)?, &DEVICE_PARAM.of(&uri)?).await?))
+async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
+    Ok(Json(node.fleets.device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?))
 }
 
-fn describe_read<T: JsonSchema>(meaning: &'static str) -> Described {
-    describe::plain(&[
+fn describe_read<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
+    describe::from_responses(&[
         (200, meaning, Content::json::<T>()),
         (400, "A name or a parameter is invalid", Content::Problem),
         (404, "There is no such fleet", Content::Problem),
     ])
 }
 
-fn describe_block() -> Described {
-    describe::made::<DeviceIds, FleetView>(json!({ "ids": ["meter-7"] })).without(&[201])
+fn describe_block() -> OperationSpec {
+    describe::create_or_update::<DeviceIds, FleetView>(json!({ "ids": ["meter-7"] })).without_statuses(&[201])
 }

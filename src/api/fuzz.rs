@@ -7,13 +7,13 @@ use ringfort_http::etag;
 use ringfort_runtime::caller::Caller;
 
 use crate::headers::{content_type, header_value};
-use crate::kv::{WRITE_PARAMETERS, options};
+use crate::kv::{WRITE_PARAMETERS, parse_write_options};
 use crate::value::is_executable;
 
 /// Parses a request's query and headers as the handlers do, without a node.
-pub fn read_request(uri: &Uri, headers: &HeaderMap) {
+pub fn parse_query_and_headers(uri: &Uri, headers: &HeaderMap) {
     let _options = parameter::parse(uri, WRITE_PARAMETERS)
-        .and_then(|query| options(&query, headers, Some(&Caller::anonymous(None))));
+        .and_then(|query| parse_write_options(&query, headers, Some(&Caller::anonymous(None))));
     let _known = etag::is_known(headers, b"\"\"");
     let _range = ringfort_http::range::wanted(headers, b"\"\"", 1000);
     let _condition = crate::files::precondition(headers);

@@ -28,7 +28,7 @@ pub(crate) fn content_type(headers: &HeaderMap) -> Result<String, Problem> {
     coding::join(content_type, coding).map_err(|bad| Problem::bad_request("bad_header", bad.to_string()))
 }
 
-pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
+pub(crate) fn reject_content_range(headers: &HeaderMap) -> Result<(), Problem> {
     if headers.contains_key(header::CONTENT_RANGE) {
         let detail = "a value is written whole: send all of it, without Content-Range; nothing was changed";
         return Err(Problem::bad_request("partial_value", detail));
@@ -38,7 +38,7 @@ pub(crate) fn check_whole(headers: &HeaderMap) -> Result<(), Problem> {
 
 /// Returns the `Idempotency-Key` prefixed with the caller's identity, so that different callers' keys never collide.
 /// The prefix includes the authentication method, because a user and a token may have the same name.
-pub(crate) fn idempotency(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
+pub(crate) fn scoped_idempotency_key(headers: &HeaderMap, caller: Option<&Caller>) -> Result<Option<Vec<u8>>, Problem> {
     // `caller` comes from the request's extensions, where `http::gate` has inserted it.
     let (Some(key), Some(caller)) = (headers.get(&IDEMPOTENCY_KEY), caller) else { return Ok(None) };
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_BYTES_MAX {
@@ -61,7 +61,7 @@ pub(crate) fn header_value(text: &str) -> HeaderValue {
 }
 
 /// Returns the items of a comma-separated header, from all its occurrences.
-pub(crate) fn members(headers: &HeaderMap, name: &str) -> Vec<String> {
+pub(crate) fn comma_separated(headers: &HeaderMap, name: &str) -> Vec<String> {
     let all = headers.get_all(name).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     all.map(|member| String::from_utf8_lossy(member.trim_ascii()).into_owned()).collect()
 }

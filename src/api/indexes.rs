@@ -16,14 +16,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_http::path::Param;
 use ringfort_proto::kv::index::Definition;
 
-const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
-const INDEX_PARAM: Param = Param::at(INDEX_PATH);
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/buckets/{name}");
+const INDEX_PARAM: Param = Param::from_pattern(INDEX_PATH);
 
 const INDEXES_PATH: &str = "/v1/buckets/{name}/indexes";
 const INDEX_PATH: &str = "/v1/buckets/{name}/indexes/{index}";
@@ -38,13 +38,15 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Definition)
                 .described(describe_read::<IndexView>),
             Route::put(INDEX_PATH, Need::Data, "Create or replace an index; it is built in the background", define)
-                .described(|| describe::made::<Definition, IndexView>(json!({ "field": "/country", "type": "text" }))),
+                .described(|| {
+                    describe::create_or_update::<Definition, IndexView>(json!({ "field": "/country", "type": "text" }))
+                }),
             Route::delete(INDEX_PATH, Need::Data, "Remove an index, keeping the values", remove)
-                .described(describe::removed),
+                .described(describe::removal),
         ],
         in_path: vec![
-            parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
-            parameter::path("index", "The index", Form::Text, "country"),
+            parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports"),
+            parameter::path("index", "The index", ParameterType::Text, "country"),
         ],
     }
 }
@@ -54,16 +56,16 @@ pub struct Indexes {
     pub indexes: Vec<IndexView>,
 }
 
-fn names(uri: &Uri) -> Result<(String, String), Problem> {
-    Ok((BUCKET_PARAM.of(uri)?, INDEX_PARAM.of(uri)?))
+fn bucket_and_index_names(uri: &Uri) -> Result<(String, String), Problem> {
+    Ok((BUCKET_PARAM.extract(uri)?, INDEX_PARAM.extract(uri)?))
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<Indexes>, Problem> {
-    Ok(Json(Indexes { indexes: node.indexes.views(&BUCKET_PARAM.of(&uri)?).await? }))
+    Ok(Json(Indexes { indexes: node.indexes.views(&BUCKET_PARAM.extract(&uri)?).await? }))
 }
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<IndexView>, Problem> {
-    let (bucket, name) = names(&uri)?;
+    let (bucket, name) = bucket_and_index_names(&uri)?;
     Ok(Json(node.indexes.view(&bucket, &name).await?))
 }
 
@@ -74,7 +76,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<IndexView>), Problem> {
-    let (bucket, name) = names(&uri)?;
+    let (bucket, name) = bucket_and_index_names(&uri)?;
     let definition = body::document(&node, &headers, body).await?;
     let Defined { is_new, warnings } = node.indexes.put(&caller, &bucket, &name, definition).await?;
     let index = IndexView { warnings, ..node.indexes.view(&bucket, &name).await? };
@@ -86,13 +88,13 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    let (bucket, name) = names(&uri)?;
+    let (bucket, name) = bucket_and_index_names(&uri)?;
     node.indexes.remove(&caller, &bucket, &name).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn describe_read<T: JsonSchema>() -> Described {
-    describe::plain(&[
+fn describe_read<T: JsonSchema>() -> OperationSpec {
+    describe::from_responses(&[
         (200, "The definition of each index, and its build progress on each machine", Content::json::<T>()),
         (400, "A name is invalid", Content::Problem),
         (404, "There is no such bucket or index", Content::Problem),

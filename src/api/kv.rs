@@ -8,11 +8,13 @@ use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
 use serde_json::json;
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::headers::{CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, check_whole, content_type, header_value, idempotency, text};
-use crate::parameter::{self, Form, Parameter};
-use crate::value::{AGE_MS, Siblings, absent, read_response, sibling_response, siblings};
+use crate::headers::{
+    CONTEXT, IDEMPOTENCY_KEY_BYTES_MAX, content_type, header_value, reject_content_range, scoped_idempotency_key, text,
+};
+use crate::parameter::{self, Parameter, ParameterType};
+use crate::value::{AGE_MS, Siblings, no_such_key, read_response, sibling_response, siblings};
 use crate::{changes, describe, ranges};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
@@ -35,40 +37,46 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
 /// A value's path, as axum matches it.
-pub(crate) const KV_KEY: &str = "/v1/kv/{bucket}/{*key}";
-/// The path of an empty key, which [`KV_KEY`] does not match.
-pub(crate) const KV_EMPTY: &str = "/v1/kv/{bucket}/";
+pub(crate) const KEY_PATH: &str = "/v1/kv/{bucket}/{*key}";
+/// The path of an empty key, which [`KEY_PATH`] does not match.
+pub(crate) const EMPTY_KEY_PATH: &str = "/v1/kv/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(KV_KEY, Need::ReadValues, "Read a value", read)
+            Route::get(KEY_PATH, Need::ReadValues, "Read a value", read)
                 .counted_as(Operation::Get)
                 .touching(Touches::Key)
-                .answered_by(|node, request| Box::pin(read(State(node), request).map(IntoResponse::into_response)))
+                .with_direct_handler(|node, request| {
+                    Box::pin(read(State(node), request).map(IntoResponse::into_response))
+                })
                 .described(describe_read),
-            Route::put(KV_KEY, Need::WriteValues, "Store a value; responds once it is on disk", write)
+            Route::put(KEY_PATH, Need::WriteValues, "Store a value; responds once it is on disk", write)
                 .counted_as(Operation::Put)
                 .touching(Touches::Key)
-                .answered_by(|node, request| Box::pin(write(State(node), request).map(IntoResponse::into_response)))
+                .with_direct_handler(|node, request| {
+                    Box::pin(write(State(node), request).map(IntoResponse::into_response))
+                })
                 .described(describe_write),
-            Route::delete(KV_KEY, Need::WriteValues, "Delete a value; responds once the deletion is on disk", remove)
+            Route::delete(KEY_PATH, Need::WriteValues, "Delete a value; responds once the deletion is on disk", remove)
                 .counted_as(Operation::Delete)
                 .touching(Touches::Key)
-                .answered_by(|node, request| Box::pin(remove(State(node), request).map(IntoResponse::into_response)))
+                .with_direct_handler(|node, request| {
+                    Box::pin(remove(State(node), request).map(IntoResponse::into_response))
+                })
                 .described(describe_delete),
-            Route::get(KV_EMPTY, Need::ReadValues, "An empty key is refused", read)
+            Route::get(EMPTY_KEY_PATH, Need::ReadValues, "An empty key is refused", read)
                 .counted_as(Operation::Get)
                 .touching(Touches::Nothing)
-                .described(Described::default),
-            Route::put(KV_EMPTY, Need::WriteValues, "An empty key is refused", write)
+                .described(OperationSpec::default),
+            Route::put(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", write)
                 .counted_as(Operation::Put)
                 .touching(Touches::Nothing)
-                .described(Described::default),
-            Route::delete(KV_EMPTY, Need::WriteValues, "An empty key is refused", remove)
+                .described(OperationSpec::default),
+            Route::delete(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", remove)
                 .counted_as(Operation::Delete)
                 .touching(Touches::Nothing)
-                .described(Described::default),
+                .described(OperationSpec::default),
         ],
         in_path: Vec::new(),
     }
@@ -92,7 +100,8 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
         let caller = request.extensions().get::<Caller>().cloned();
         match caller {
             Some(caller) if is_plain => {
-                return Box::pin(changes::poll(node, caller, (bucket, key), headers, (wait, is_required))).await;
+                return Box::pin(changes::long_poll_key(node, caller, (bucket, key), headers, (wait, is_required)))
+                    .await;
             }
             _ if is_required => {
                 return Err(Problem::bad_request("bad_parameter", "`wait` goes with no other parameter"));
@@ -102,7 +111,7 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
     }
 
     let found = node.keys.get(&bucket, &key, options).await?;
-    let Some(value) = found else { return Err(absent()) };
+    let Some(value) = found else { return Err(no_such_key()) };
     let mut response = match query.number::<usize>("sibling")? {
         Some(number) => sibling_response(&value, number)?,
         None => read_response(&value, request.headers())?,
@@ -118,9 +127,10 @@ pub async fn read(State(node): State<Node>, request: Request) -> Result<Response
 pub async fn write(State(node): State<Node>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options = options(&parameter::parse(&parts.uri, WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options =
+        parse_write_options(&parameter::parse(&parts.uri, WRITE_PARAMETERS)?, &parts.headers, parts.extensions.get())?;
     let content_type = content_type(&parts.headers)?;
-    check_whole(&parts.headers)?;
+    reject_content_range(&parts.headers)?;
 
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
@@ -166,12 +176,19 @@ async fn with_siblings(problem: Problem, node: &Node, bucket: &str, key: &Key) -
 
 pub async fn remove(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (bucket, key) = path::bucket_and_key(request.uri().path())?;
-    let options =
-        options(&parameter::parse(request.uri(), WRITE_PARAMETERS)?, request.headers(), request.extensions().get())?;
+    let options = parse_write_options(
+        &parameter::parse(request.uri(), WRITE_PARAMETERS)?,
+        request.headers(),
+        request.extensions().get(),
+    )?;
     Ok(Json(node.keys.put(&bucket, key, Action::Delete, options).await?))
 }
 
-pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller>) -> Result<WriteOptions, Problem> {
+pub(crate) fn parse_write_options(
+    query: &Query,
+    headers: &HeaderMap,
+    caller: Option<&Caller>,
+) -> Result<WriteOptions, Problem> {
     let if_none_match = text(headers, &header::IF_NONE_MATCH)?;
     if if_none_match.is_some_and(|value| value.trim() != "*") {
         return Err(Problem::bad_request("bad_condition", "a write takes `If-None-Match: *` only"));
@@ -183,14 +200,14 @@ pub(crate) fn options(query: &Query, headers: &HeaderMap, caller: Option<&Caller
         context: text(headers, &CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
         if_match: etags,
-        idempotency: idempotency(headers, caller)?,
+        idempotency: scoped_idempotency_key(headers, caller)?,
         ttl_ms: query.ttl_ms("ttl")?,
         w: query.number("w")?,
     })
 }
 
 /// Parses the key range and the page size of a list request.
-pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
+pub(crate) fn parse_range_and_limit(query: &Query) -> Result<(Range, usize), Problem> {
     let after = match (query.bytes("after"), query.text("after_b64")?) {
         (Some(_), Some(_)) => return Err(Problem::bad_request("bad_parameter", "give after or after_b64, not both")),
         (None, Some(text)) => {
@@ -199,11 +216,11 @@ pub(crate) fn range(query: &Query) -> Result<(Range, usize), Problem> {
         (after, None) => after.unwrap_or_default().to_vec(),
     };
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
-    Ok((Range { prefix, after, way: Way::Forward }, limit(query, LIST_PAGE_MAX)?))
+    Ok((Range { prefix, after, way: Way::Forward }, parse_limit(query, LIST_PAGE_MAX)?))
 }
 
 /// Parses the page size `limit`, which must be 1 to `max` and defaults to `max`.
-pub(crate) fn limit(query: &Query, max: usize) -> Result<usize, Problem> {
+pub(crate) fn parse_limit(query: &Query, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(max);
     if !(1..=max).contains(&limit) {
         return Err(Problem::bad_request("bad_parameter", format!("limit is 1 to {max}")));
@@ -215,31 +232,36 @@ const READ_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "r",
         "Read quorum; may only raise the bucket's `r`. A strong bucket ignores it",
-        Form::REPLICAS,
+        ParameterType::REPLICAS,
         "2",
     ),
     parameter::query(
         "consistency",
         "Which replicas must agree; `local` is this node alone. Ignored by strong buckets, which are linearizable",
-        Form::OneOf(&["local", "quorum", "all"]),
+        ParameterType::OneOf(&["local", "quorum", "all"]),
         "quorum",
     ),
-    parameter::query("sibling", "Select one of several concurrent values, counted from 0", Form::AtLeast(0), "0"),
+    parameter::query(
+        "sibling",
+        "Select one of several concurrent values, counted from 0",
+        ParameterType::AtLeast(0),
+        "0",
+    ),
     parameter::query(
         "wait",
         "Wait up to 5m for a value that differs from `If-None-Match`, or for any value if that header is absent",
-        Form::DURATION,
+        ParameterType::DURATION,
         "1s",
     ),
     parameter::header(
         "If-None-Match",
         "Respond with 304 if one of these ETags matches",
-        Form::TextUpTo(4096),
+        ParameterType::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
 ];
 
-fn describe_read() -> Described {
+fn describe_read() -> OperationSpec {
     let responses = [
         (
             200,
@@ -260,58 +282,58 @@ fn describe_read() -> Described {
         (422, "A parameter is out of range", Content::Problem),
         (500, "The stored data for this key is corrupt", Content::Problem),
     ];
-    ranges::describe(describe::plain(&responses).taking(READ_PARAMETERS))
+    ranges::describe(describe::from_responses(&responses).with_parameters(READ_PARAMETERS))
 }
 
-pub(crate) fn describe_write() -> Described {
-    written().taking(WRITE_PARAMETERS).value()
+pub(crate) fn describe_write() -> OperationSpec {
+    describe_write_responses().with_parameters(WRITE_PARAMETERS).value_body()
 }
 
-fn describe_delete() -> Described {
-    written().taking(WRITE_PARAMETERS).without(&[408])
+fn describe_delete() -> OperationSpec {
+    describe_write_responses().with_parameters(WRITE_PARAMETERS).without_statuses(&[408])
 }
 
-pub(crate) const W: Parameter = parameter::query(
+pub(crate) const WRITE_QUORUM: Parameter = parameter::query(
     "w",
     "Write quorum; may only raise the bucket's `w`, and not in a strong bucket",
-    Form::REPLICAS,
+    ParameterType::REPLICAS,
     "2",
 );
 pub(crate) const TTL: Parameter =
-    parameter::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", Form::DURATION, "1h");
+    parameter::query("ttl", "Time to live, from 1ms to 3660d; not in a strong bucket", ParameterType::DURATION, "1h");
 pub(crate) const CONTEXT_HEADER: Parameter = parameter::header(
     "Ringfort-Context",
     "The causal context of the read that this write is based on. A strong bucket ignores it",
-    Form::TextUpTo(12 * 1024),
+    ParameterType::TextUpTo(12 * 1024),
     "AQEB",
 );
-pub(crate) const ONCE: Parameter = parameter::header(
+pub(crate) const IDEMPOTENCY_KEY_HEADER: Parameter = parameter::header(
     "Idempotency-Key",
     "Identifies the operation; send the same key with every retry",
-    Form::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX })),
+    ParameterType::Other(|| json!({ "type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_BYTES_MAX })),
     "order-1",
 );
 pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
-    W,
+    WRITE_QUORUM,
     TTL,
     CONTEXT_HEADER,
-    ONCE,
+    IDEMPOTENCY_KEY_HEADER,
     parameter::header(
         "If-Match",
         "Write only if one of these ETags matches. This is a cluster-wide compare-and-set only in a strong bucket",
-        Form::TextUpTo(4096),
+        ParameterType::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
     parameter::header(
         "If-None-Match",
         "`*`: write only if the key has no value. Only a strong bucket ensures one winner across all nodes",
-        Form::TextUpTo(16),
+        ParameterType::TextUpTo(16),
         "*",
     ),
 ];
 
-pub(crate) fn written() -> Described {
-    describe::plain(&[
+pub(crate) fn describe_write_responses() -> OperationSpec {
+    describe::from_responses(&[
         (200, "The write is on disk. In a strong bucket, a PUT returns the new `ETag`", Content::json::<Receipt>()),
         (400, "The key, the context or a header is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
@@ -339,14 +361,14 @@ pub(crate) fn written() -> Described {
 }
 
 pub(crate) const PREFIX: Parameter =
-    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(1024), "ED");
-pub(crate) const AFTER: Parameter =
-    parameter::query("after", "Only keys after this one, in byte order", Form::TextUpTo(1024), "EDDF");
-pub(crate) const AFTER_B64: Parameter = parameter::query(
+    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(1024), "ED");
+pub(crate) const AFTER_KEY: Parameter =
+    parameter::query("after", "Only keys after this one, in byte order", ParameterType::TextUpTo(1024), "EDDF");
+pub(crate) const AFTER_KEY_B64: Parameter = parameter::query(
     "after_b64",
     "`after` in base64, for keys that are not UTF-8; cannot be combined with `after`",
-    Form::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
+    ParameterType::Other(|| json!({ "type": "string", "pattern": "^([A-Za-z0-9+/]{4}){0,340}$" })),
     "RURE",
 );
-pub(crate) const LIMIT: Parameter =
-    parameter::query("limit", "Maximum keys per page", Form::UpTo(LIST_PAGE_MAX), "100");
+pub(crate) const PAGE_LIMIT: Parameter =
+    parameter::query("limit", "Maximum keys per page", ParameterType::UpTo(LIST_PAGE_MAX), "100");

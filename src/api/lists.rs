@@ -24,12 +24,12 @@ use ringfort_runtime::telemetry::Operation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::batch::Reading;
-use crate::describe::{self, Content, Described};
+use crate::batch::EncodedValue;
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::kv;
-use crate::parameter::{self, Form, Parameter};
-use ringfort_http::count::Remark;
+use crate::parameter::{self, Parameter, ParameterType};
+use ringfort_http::count::OutcomeOverride;
 use ringfort_observe::outcomes::{EMPTY, NOTHING_NEW};
 
 mod page;
@@ -71,11 +71,11 @@ pub struct ListRow {
     /// The time until the first of the key's values expires. Present only with `values=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row again as a `Reading`.
+    // Serde cannot deserialize raw JSON through `flatten`. To get the value, parse the same row again as a `EncodedValue`.
     #[serde(flatten, skip_deserializing)]
-    pub value: Option<Reading>,
+    pub value: Option<EncodedValue>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub siblings: Vec<Reading>,
+    pub siblings: Vec<EncodedValue>,
 }
 
 /// Returns `(text, None)` if the bytes are UTF-8, and otherwise `(None, base64)`.
@@ -84,8 +84,8 @@ pub(crate) fn text_or_base64(bytes: Vec<u8>) -> (Option<String>, Option<String>)
         .map_or_else(|bytes| (None, Some(codec::base64(bytes.as_bytes()))), |text| (Some(text), None))
 }
 
-fn row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
-    let mut values = object.iter().flat_map(|it| &it.siblings).filter_map(|it| Reading::listed(it, now_ms));
+fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_ms: u64) -> ListRow {
+    let mut values = object.iter().flat_map(|it| &it.siblings).filter_map(|it| EncodedValue::for_listing(it, now_ms));
     let (value, siblings) = match (values.next(), values.next()) {
         (Some(first), Some(second)) => (None, [first, second].into_iter().chain(values).collect()),
         (only, _) => (only, Vec::new()),
@@ -104,11 +104,11 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     // Take the time before the read, so that no value expires between being read and being rendered.
     let now_ms = WallTime::now().as_millis();
     let (found, (next, next_b64)) = if let Some(index) = query.text("index")? {
-        let mut found = node.indexes.query(&bucket, &by_index(index, &query)?).await?;
+        let mut found = node.indexes.query(&bucket, &parse_index_query(index, &query)?).await?;
         let next = found.next.take().map(|position| codec::base64url(&position));
         (found, (next, None))
     } else {
-        let mut found = by_key(&node, &bucket, &query).await?;
+        let mut found = list_by_key(&node, &bucket, &query).await?;
         let next = found.next.take().map(text_or_base64).unwrap_or_default();
         (found, next)
     };
@@ -116,7 +116,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     // An empty page after a cursor is normal (the end of a list, or a poll for new keys), so it is counted separately.
     let has_cursor = ["after", "after_b64"].iter().any(|name| query.bytes(name).is_some_and(|after| !after.is_empty()));
     let index = query.text("index")?;
-    let remark = Remark {
+    let remark = OutcomeOverride {
         activity: index.map(|_| "queries"),
         result: found.rows.is_empty().then_some(if has_cursor { NOTHING_NEW } else { EMPTY }),
         detail: index.map(|name| format!("(index `{name}`)")).unwrap_or_default(),
@@ -126,7 +126,7 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     Ok((Extension(remark), [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json))
 }
 
-async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
+async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {
     if query.bytes("equals").or(query.bytes("starts")).is_some() {
         return Err(Problem::bad_request(
             "bad_parameter",
@@ -134,7 +134,7 @@ async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Probl
         ));
     }
 
-    let (mut range, limit) = kv::range(query)?;
+    let (mut range, limit) = kv::parse_range_and_limit(query)?;
     if query.flag("reverse")? {
         let after = if range.after.is_empty() { vec![u8::MAX; KEY_BYTES_MAX + 1] } else { range.after };
         range = Range { after, way: Way::Back, ..range };
@@ -144,7 +144,7 @@ async fn by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Probl
     Ok(node.keys.list_between(bucket, range, Bounds { from, before }, limit, query.flag("values")?).await?)
 }
 
-fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
+fn parse_index_query(index: &str, query: &Query) -> Result<query::Query, Problem> {
     let bad_cursor =
         || Problem::bad_request("bad_parameter", "with an `index`, `after` is the `next` of the page before");
     let cursor =
@@ -168,45 +168,57 @@ fn by_index(index: &str, query: &Query) -> Result<query::Query, Problem> {
         prefix: query.bytes("prefix").unwrap_or_default().to_vec(),
         after,
         reverse: query.flag("reverse")?,
-        limit: kv::limit(query, LIST_PAGE_MAX)?,
+        limit: kv::parse_limit(query, LIST_PAGE_MAX)?,
         with_values: query.flag("values")?,
     })
 }
 
 const PARAMETERS: &[Parameter] = &[
     kv::PREFIX,
-    kv::AFTER,
-    kv::AFTER_B64,
-    kv::LIMIT,
+    kv::AFTER_KEY,
+    kv::AFTER_KEY_B64,
+    kv::PAGE_LIMIT,
     parameter::query(
         "from",
         "Inclusive lower bound on keys, or on values with `index`",
-        Form::TextUpTo(KEY_BYTES_MAX),
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
         "EDDA",
     ),
     parameter::query(
         "before",
         "Exclusive upper bound on keys, or on values with `index`",
-        Form::TextUpTo(KEY_BYTES_MAX),
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
         "EDDZ",
     ),
-    parameter::query("reverse", "List in descending order", Form::TRUE_OR_FALSE, "false"),
-    parameter::query("values", "Include values; a page then ends after 4 MiB of them", Form::TRUE_OR_FALSE, "true"),
+    parameter::query("reverse", "List in descending order", ParameterType::TRUE_OR_FALSE, "false"),
+    parameter::query(
+        "values",
+        "Include values; a page then ends after 4 MiB of them",
+        ParameterType::TRUE_OR_FALSE,
+        "true",
+    ),
     parameter::query(
         "index",
         "Find keys by this index, sorted by indexed value. `after` then takes `next` from the previous page",
-        Form::TextUpTo(KEY_BYTES_MAX),
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
         "country",
     ),
-    parameter::query("equals", "With `index`: only this value", Form::TextUpTo(KEY_BYTES_MAX), "DE"),
-    parameter::query("starts", "With a text `index`: only values with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "D"),
+    parameter::query("equals", "With `index`: only this value", ParameterType::TextUpTo(KEY_BYTES_MAX), "DE"),
+    parameter::query(
+        "starts",
+        "With a text `index`: only values with this prefix",
+        ParameterType::TextUpTo(KEY_BYTES_MAX),
+        "D",
+    ),
 ];
 
-fn describe_list() -> Described {
-    describe::ok::<ListPage>("A page of keys, in byte order or index order").taking(PARAMETERS).with(&[
-        (404, "There is no such bucket or index", Content::Problem),
-        (409, "The bucket holds files", Content::Problem),
-        (422, "The index is numeric, but a condition is not a number", Content::Problem),
-        (500, "The stored data is corrupt", Content::Problem),
-    ])
+fn describe_list() -> OperationSpec {
+    describe::ok::<ListPage>("A page of keys, in byte order or index order").with_parameters(PARAMETERS).with_responses(
+        &[
+            (404, "There is no such bucket or index", Content::Problem),
+            (409, "The bucket holds files", Content::Problem),
+            (422, "The index is numeric, but a condition is not a number", Content::Problem),
+            (500, "The stored data is corrupt", Content::Problem),
+        ],
+    )
 }

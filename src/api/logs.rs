@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_SEARCH_BYTES_MAX};
 use ringfort_base::schema;
 use ringfort_diagnostics::crashes::view::SilentNode;
@@ -33,7 +33,7 @@ use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
 
 /// How often the nodes are polled for new lines while a client follows the log.
-const LOG_FOLLOW_EVERY: Duration = Duration::from_secs(1);
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -47,13 +47,13 @@ pub(crate) fn routes() -> Routes {
                         (
                             200,
                             "The new level; `refused` lists nodes that did not apply it",
-                            Content::json::<LevelChanged>(),
+                            Content::json::<SetLogLevelResponse>(),
                         ),
                         (400, "The body is not JSON, or the node is invalid", Content::Problem),
                         (422, "The target, level or duration is out of range", Content::Problem),
                     ];
 
-                    describe::plain(&responses).document::<LevelDocument>(example)
+                    describe::from_responses(&responses).json_body::<SetLogLevelRequest>(example)
                 }),
         ],
         in_path: Vec::new(),
@@ -61,7 +61,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct LevelChanged {
+#[schemars(rename = "LevelChanged")]
+pub struct SetLogLevelResponse {
     pub target: String,
     pub level: Level,
     pub for_ms: u64,
@@ -69,17 +70,17 @@ pub struct LevelChanged {
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct SilentEvent {
+pub struct UnresponsiveNodesEvent {
     pub silent: Vec<SilentView>,
 }
 
 /// How long a client waits before it connects again, in milliseconds.
-const RETRY_MS: u32 = 2000;
+const RECONNECT_DELAY_MS: u32 = 2000;
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "LevelWish")]
-pub struct LevelDocument {
+pub struct SetLogLevelRequest {
     pub target: String,
     #[schemars(with = "Level")]
     pub level: String,
@@ -90,7 +91,7 @@ pub struct LevelDocument {
     pub node: Option<Value>,
 }
 
-struct Stream {
+struct LogStream {
     node: Node,
     caller: Caller,
     follower: Follower,
@@ -124,7 +125,7 @@ fn follow(node: Node, caller: Caller, headers: &HeaderMap, log_query: LogQuery) 
     let last = headers.get("last-event-id").and_then(|id| Key::parse(id.to_str().ok()?));
     let permit = node.permits.enter_events(&caller)?;
     let follower = Follower::new(LogQuery { after: last.or(log_query.after), before: None, ..log_query });
-    let stream = Stream { node, caller, follower, begun: false, silent: Vec::new(), _permit: permit };
+    let stream = LogStream { node, caller, follower, begun: false, silent: Vec::new(), _permit: permit };
 
     let chunks = stream::unfold(stream, |mut stream| async {
         let chunk = stream.next().await?;
@@ -133,11 +134,11 @@ fn follow(node: Node, caller: Caller, headers: &HeaderMap, log_query: LogQuery) 
     Ok(sse::answer(Body::from_stream(chunks)))
 }
 
-impl Stream {
+impl LogStream {
     async fn next(&mut self) -> Option<String> {
         if self.begun {
             tokio::select! {
-                () = tokio::time::sleep(LOG_FOLLOW_EVERY) => {}
+                () = tokio::time::sleep(FOLLOW_POLL_INTERVAL) => {}
                 () = self.node.stopping.begun() => return None,
             }
         }
@@ -147,16 +148,16 @@ impl Stream {
 
         let page = self.follower.next(&self.node.log_search).await;
         // The SSE comment `: beat` serves as a keep-alive.
-        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RETRY_MS}\n\n") };
+        let mut chunk = if self.begun { ": beat\n\n".to_owned() } else { format!("retry: {RECONNECT_DELAY_MS}\n\n") };
         self.begun = true;
-        self.write(&page, &mut chunk);
+        self.append_events(&page, &mut chunk);
         Some(chunk)
     }
 
-    fn write(&mut self, page: &LogPage, chunk: &mut String) {
+    fn append_events(&mut self, page: &LogPage, chunk: &mut String) {
         if page.silent != self.silent {
             self.silent.clone_from(&page.silent);
-            let data = json!(SilentEvent { silent: page.silent.clone() });
+            let data = json!(UnresponsiveNodesEvent { silent: page.silent.clone() });
             chunk.push_str(&format!("event: silent\ndata: {data}\n\n"));
         }
         for line in &page.lines {
@@ -170,9 +171,9 @@ pub async fn set_level(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<LevelChanged>, Problem> {
+) -> Result<Json<SetLogLevelResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let document: LevelDocument = body::document(&node, &parts.headers, body).await?;
+    let document: SetLogLevelRequest = body::document(&node, &parts.headers, body).await?;
     let level = Level::parse(&document.level).ok_or_else(|| {
         Problem::unprocessable("out_of_range", "level: one of error, warn, info, debug and trace; nothing was changed")
     })?;
@@ -192,55 +193,65 @@ pub async fn set_level(
     })?;
 
     let refused = refused.into_iter().map(|(node, reason)| SilentNode { node, reason }).collect();
-    Ok(Json(LevelChanged { target: document.target, level, for_ms, refused }))
+    Ok(Json(SetLogLevelResponse { target: document.target, level, for_ms, refused }))
 }
 
 const SHOW_PARAMETERS: &[Parameter] = &[
-    parameter::query("node", "Only this node, by number or name [default: all]", Form::TextUpTo(64), "2"),
-    parameter::query("level", "The minimum severity", Form::Other(|| json!({ "enum": Level::ALL })), "warn"),
+    parameter::query("node", "Only this node, by number or name [default: all]", ParameterType::TextUpTo(64), "2"),
+    parameter::query("level", "The minimum severity", ParameterType::Other(|| json!({ "enum": Level::ALL })), "warn"),
     parameter::query(
         "target",
         "Only this module and its submodules",
-        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        ParameterType::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "ringfort::store",
     ),
     parameter::query(
         "text",
         "Lines with this text in the message, a field or a span",
-        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        ParameterType::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "lease",
     ),
     parameter::query(
         "regex",
         "Lines whose message, field or span matches this regex",
-        Form::TextUpTo(LOG_SEARCH_BYTES_MAX),
+        ParameterType::TextUpTo(LOG_SEARCH_BYTES_MAX),
         "no (lease|leader)",
     ),
-    parameter::query("since", "Start time: a timestamp, or a duration before now", Form::TextUpTo(32), "10m"),
-    parameter::query("until", "End time, in the format of `since`", Form::TextUpTo(32), "2026-11-20T15:36:30Z"),
+    parameter::query("since", "Start time: a timestamp, or a duration before now", ParameterType::TextUpTo(32), "10m"),
+    parameter::query(
+        "until",
+        "End time, in the format of `since`",
+        ParameterType::TextUpTo(32),
+        "2026-11-20T15:36:30Z",
+    ),
     parameter::query(
         "after",
         "Return the oldest lines after this cursor, which is a page's `next` or `newest`",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
     parameter::query(
         "before",
         "Return the newest lines before this cursor, which is a page's `next`",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
-    parameter::query("limit", "Maximum lines per page", Form::UpTo(LOG_PAGE_LINES_MAX), "100"),
-    parameter::query("follow", "If true, stream new lines as server-sent events", Form::TRUE_OR_FALSE, "false"),
+    parameter::query("limit", "Maximum lines per page", ParameterType::UpTo(LOG_PAGE_LINES_MAX), "100"),
+    parameter::query(
+        "follow",
+        "If true, stream new lines as server-sent events",
+        ParameterType::TRUE_OR_FALSE,
+        "false",
+    ),
     parameter::header(
         "Last-Event-ID",
         "With `follow`: resume after this line",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "019ac2d56b000001.3.17",
     ),
 ];
 
-fn describe_logs() -> Described {
+fn describe_logs() -> OperationSpec {
     let responses = [
         (
             200,
@@ -251,5 +262,5 @@ fn describe_logs() -> Described {
         ),
         (503, "Too many streams are open, or the node is stopping", Content::Problem),
     ];
-    describe::plain(&responses).taking(SHOW_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(SHOW_PARAMETERS)
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::describe::{self, Content};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -20,21 +20,21 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::certificate::CertificateView;
 
-const MEMBER_PARAM: Param = Param::at("/v1/members/{id}");
+const MEMBER_PARAM: Param = Param::from_pattern("/v1/members/{id}");
 
-const CERTIFICATE: &str = "/v1/certificate";
+const CERTIFICATE_PATH: &str = "/v1/certificate";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::put(CERTIFICATE, Need::Admin, "Upload an HTTPS certificate for this machine", upload).described(
+            Route::put(CERTIFICATE_PATH, Need::Admin, "Upload an HTTPS certificate for this machine", upload).described(
                 || {
                     let example = json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "" });
-                    describe::made::<CertificateDocument, CertificateView>(example).without(&[201, 404])
+                    describe::create_or_update::<UploadCertificateRequest, CertificateView>(example).without_statuses(&[201, 404])
                 },
             ),
-            Route::delete(CERTIFICATE, Need::Admin, "Remove the uploaded certificate of this machine", remove)
-                .described(describe::removed),
+            Route::delete(CERTIFICATE_PATH, Need::Admin, "Remove the uploaded certificate of this machine", remove)
+                .described(describe::removal),
             Route::post(
                 "/v1/members/{id}/restart",
                 Need::Operate,
@@ -42,7 +42,7 @@ pub(crate) fn routes() -> Routes {
                 restart,
             )
             .described(|| {
-                describe::plain(&[
+                describe::from_responses(&[
                     (204, "The restart has begun", Content::Nothing),
                     (400, "The name is invalid", Content::Problem),
                     (404, "There is no such machine", Content::Problem),
@@ -56,14 +56,14 @@ pub(crate) fn routes() -> Routes {
             })
             .without_body(),
         ],
-        in_path: vec![parameter::path("id", "The number or name of the machine", Form::Text, "7")],
+        in_path: vec![parameter::path("id", "The number or name of the machine", ParameterType::Text, "7")],
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "CertificateWish")]
-pub struct CertificateDocument {
+pub struct UploadCertificateRequest {
     pub certificate: String,
     #[serde(default)]
     pub key: String,
@@ -75,7 +75,7 @@ async fn upload(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<CertificateView>, Problem> {
-    let CertificateDocument { certificate, key } = body::document(&node, &headers, body).await?;
+    let UploadCertificateRequest { certificate, key } = body::document(&node, &headers, body).await?;
     Ok(Json(node.uploads.put(&caller, certificate.as_bytes(), key.as_bytes()).await?))
 }
 
@@ -89,6 +89,6 @@ async fn restart(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.restarts.order(&caller, node.control.node_named(&MEMBER_PARAM.of(&uri)?)?).await?;
+    node.restarts.restart_node(&caller, node.control.node_named(&MEMBER_PARAM.extract(&uri)?)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }

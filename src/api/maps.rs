@@ -23,27 +23,29 @@ use ringfort_runtime::telemetry::Operation;
 use schemars::JsonSchema;
 use serde_json::{Map, Value, json};
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::headers;
-use crate::kv::{self, KV_EMPTY, KV_KEY};
+use crate::kv::{self, EMPTY_KEY_PATH, KEY_PATH};
 use crate::parameter::{self, Parameter};
 
-const PARAMETERS: &[Parameter] = &[kv::W, kv::TTL, kv::CONTEXT_HEADER, kv::ONCE];
+const PARAMETERS: &[Parameter] = &[kv::WRITE_QUORUM, kv::TTL, kv::CONTEXT_HEADER, kv::IDEMPOTENCY_KEY_HEADER];
 const MERGE_PATCH: &str = "application/merge-patch+json";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::patch(KV_KEY, Need::WriteValues, "Change fields of a record in a map bucket", patch)
+            Route::patch(KEY_PATH, Need::WriteValues, "Change fields of a record in a map bucket", patch)
                 .counted_as(Operation::Put)
                 .touching(Touches::Key)
-                .answered_by(|node, request| Box::pin(patch(State(node), request).map(IntoResponse::into_response)))
+                .with_direct_handler(|node, request| {
+                    Box::pin(patch(State(node), request).map(IntoResponse::into_response))
+                })
                 .described(describe_patch),
-            Route::patch(KV_EMPTY, Need::WriteValues, "An empty key is refused", patch)
+            Route::patch(EMPTY_KEY_PATH, Need::WriteValues, "An empty key is refused", patch)
                 .counted_as(Operation::Put)
                 .touching(Touches::Nothing)
-                .described(Described::default),
+                .described(OperationSpec::default),
         ],
         in_path: Vec::new(),
     }
@@ -51,7 +53,7 @@ pub(crate) fn routes() -> Routes {
 
 /// Parses a patch according to its content type. An unknown type is read as field operations, because `curl -d` sends
 /// the content type of a form.
-pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
+pub(crate) fn parse_patch(content_type: &str, body: &[u8]) -> Result<Action, Problem> {
     let patch = match content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase().as_str() {
         MERGE_PATCH => Patch::of_merge_patch(body),
         "application/json-patch+json" => {
@@ -65,33 +67,37 @@ pub(crate) fn action(content_type: &str, body: &[u8]) -> Result<Action, Problem>
 async fn patch(State(node): State<Node>, request: Request) -> Result<Json<Receipt>, Problem> {
     let (parts, body) = request.into_parts();
     let (bucket, key) = path::bucket_and_key(parts.uri.path())?;
-    let options = kv::options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
+    let options =
+        kv::parse_write_options(&parameter::parse(&parts.uri, PARAMETERS)?, &parts.headers, parts.extensions.get())?;
 
     let whole = body::whole(&node, &parts.headers, body, VALUE_BYTES_MAX).await?;
-    let action = action(headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
+    let action = parse_patch(headers::text(&parts.headers, &header::CONTENT_TYPE)?.unwrap_or_default(), &whole.bytes)?;
     if let Some(caller) = parts.extensions.get::<Caller>() {
         caller.check_bounds(&action, &bucket, &key)?;
     }
     Ok(Json(node.keys.put(&bucket, key, action, options).await?))
 }
 
-fn describe_patch() -> Described {
+fn describe_patch() -> OperationSpec {
     let operations = json!({ "visits": { "add": 1 }, "tags": { "put": ["vip"] }, "name": { "set": "Ann" } });
-    let described = kv::written().taking(PARAMETERS).without(&[412, 428, 429]).with(&[
-        (200, "The change is stored on disk", Content::json::<Receipt>()),
-        (
-            409,
-            "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
-            Content::Problem,
-        ),
-        (
-            422,
-            "The patch is malformed, or conflicts with the bucket, a field's type or a limit; nothing was changed",
-            Content::Problem,
-        ),
-    ]);
+    let described = kv::describe_write_responses()
+        .with_parameters(PARAMETERS)
+        .without_statuses(&[412, 428, 429])
+        .with_responses(&[
+            (200, "The change is stored on disk", Content::json::<Receipt>()),
+            (
+                409,
+                "A strong field would pass `least` or `most`, or the idempotency key was used for another request",
+                Content::Problem,
+            ),
+            (
+                422,
+                "The patch is malformed, or conflicts with the bucket, a field's type or a limit; nothing was changed",
+                Content::Problem,
+            ),
+        ]);
     let merge_patch = json!({ "name": "Ann", "nickname": null });
-    described.document::<RecordPatch>(operations).body(
+    described.json_body::<RecordPatch>(operations).body(
         MERGE_PATCH,
         describe::schema::<Map<String, Value>>(),
         merge_patch,

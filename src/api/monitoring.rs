@@ -22,9 +22,9 @@ pub(crate) fn routes() -> Routes {
         endpoints: vec![
             Route::get("/v1/outcomes", Need::Observe, "Get request outcomes and their lasting changes", outcomes)
                 .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
-            Route::get("/v1/requests", Need::Observe, "Get slow requests, busy keys and pool usage", requests)
+            Route::get("/v1/requests", Need::Observe, "Get slow requests, busy keys and pool usage", request_load)
                 .described(|| describe::ok::<LoadView>("The load on all machines")),
-            Route::get("/v1/refused", Need::Observe, "Count refused requests by code, token and bucket", refused)
+            Route::get("/v1/refused", Need::Observe, "Count refused requests by code, token and bucket", list_refusals)
                 .described(|| describe::ok::<RefusalsView>("Counts from all machines, each since it started")),
             Route::get("/v1/availability", Need::Observe, "Get the cluster's availability", availability).described(
                 || {
@@ -34,13 +34,13 @@ pub(crate) fn routes() -> Routes {
                 },
             ),
             Route::get("/v1/snmp/mib", Need::Observe, "Download this release's SNMP MIB", async || snmp::MIB)
-                .described(|| describe::plain(&[(200, "RINGFORT-MIB", Content::Text)])),
+                .described(|| describe::from_responses(&[(200, "RINGFORT-MIB", Content::Text)])),
         ],
         in_path: Vec::new(),
     }
 }
 
-async fn refused(State(node): State<Node>) -> Json<RefusalsView> {
+async fn list_refusals(State(node): State<Node>) -> Json<RefusalsView> {
     Json(node.refusals.view().await)
 }
 
@@ -52,6 +52,6 @@ async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Proble
     Ok(Json(node.trends.view().await?))
 }
 
-async fn requests(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<LoadView> {
+async fn request_load(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<LoadView> {
     Json(node.trends.load(&caller).await)
 }

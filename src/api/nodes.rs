@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
 use ringfort_cluster::redirect::DeviceNode;
@@ -69,21 +69,26 @@ pub async fn nodes(
 }
 
 const NODES_PARAMETERS: &[Parameter] = &[
-    parameter::query("zone", "The device's zone [default: this node's zone]", Form::TextUpTo(NAME_BYTES_MAX), "west"),
+    parameter::query(
+        "zone",
+        "The device's zone [default: this node's zone]",
+        ParameterType::TextUpTo(NAME_BYTES_MAX),
+        "west",
+    ),
     parameter::header(
         "If-None-Match",
         "Respond with 304 if one of these ETags matches",
-        Form::TextUpTo(4096),
+        ParameterType::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
 ];
 
-fn describe_nodes() -> Described {
+fn describe_nodes() -> OperationSpec {
     let listed = "Serving nodes, sorted by zone (the device's first) and then by load; ties are ordered differently \
         for each device. Cache the list for `Cache-Control: max-age`, and revalidate it with its `ETag`. A drained or \
         stopping node closes a device's connection after responding, and sends `Ringfort-Nodes`: up to four \
         comma-separated URLs, best first. Send the next request to the first that responds";
     let responses =
         [(200, listed, Content::json::<Nodes>()), (304, "The list still matches `If-None-Match`", Content::Nothing)];
-    describe::plain(&responses).taking(NODES_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(NODES_PARAMETERS)
 }

@@ -9,9 +9,9 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::describe::{Content, Described};
-use crate::endpoint::{Endpoint, Routes, is_empty_key};
-use crate::parameter::{IN_ANY_PATH, Parameter};
+use crate::describe::{Content, OperationSpec};
+use crate::endpoint::{Endpoint, Routes, is_empty_key_path};
+use crate::parameter::{COMMON_PATH_PARAMETERS, Parameter};
 use ringfort_base::release;
 use ringfort_http::problem::ProblemDocument;
 use ringfort_http::reach::Touches;
@@ -20,7 +20,8 @@ use ringfort_proto::access::scope;
 use ringfort_proto::access::scope::Need;
 
 #[derive(Serialize, JsonSchema)]
-pub struct Document {
+#[schemars(rename = "Document")]
+pub struct OpenApiDocument {
     openapi: &'static str,
     info: Value,
     servers: Value,
@@ -44,7 +45,7 @@ impl Schemas {
 
     /// Returns all schemas by name. A type used in both directions gets its request schema, which responses satisfy
     /// too.
-    fn by_name(mut self) -> Map<String, Value> {
+    fn into_definitions(mut self) -> Map<String, Value> {
         let mut all = self.responses.take_definitions(true);
         all.extend(self.requests.take_definitions(true));
         all
@@ -73,15 +74,16 @@ fn simplify(schema: &mut Schema) {
     }
 }
 
-pub(crate) fn build(files: &[Routes]) -> Document {
+pub(crate) fn build(files: &[Routes]) -> OpenApiDocument {
     let mut schemas = Schemas::new();
     let mut paths = BTreeMap::<_, Map<_, _>>::new();
     for file in files {
-        for endpoint in file.endpoints.iter().filter(|it| !is_empty_key(it.route.path)) {
+        for endpoint in file.endpoints.iter().filter(|it| !is_empty_key_path(it.route.path)) {
             let Endpoint { route, describe, .. } = endpoint;
             let path = route.path.replace("{*", "{");
             let names = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-            let in_path = names.filter_map(|name| file.in_path.iter().chain(IN_ANY_PATH).find(|it| it.name == name));
+            let in_path =
+                names.filter_map(|name| file.in_path.iter().chain(COMMON_PATH_PARAMETERS).find(|it| it.name == name));
             let mut described = describe();
             debug_assert!(!endpoint.needs_body() || !described.bodies.is_empty(), "{path} describes no body");
             described.parameters.splice(..0, in_path.copied());
@@ -104,24 +106,26 @@ pub(crate) fn build(files: &[Routes]) -> Document {
         "bearer": { "type": "http", "scheme": "bearer", "description": bearer },
         "session": { "type": "apiKey", "in": "cookie", "name": "__Host-ringfort", "description": session },
     });
-    let components = json!({ "securitySchemes": schemes, "schemas": schemas.by_name() });
-    Document { openapi: "3.1.0", info, servers: json!([{ "url": "/" }]), paths, components }
+    let components = json!({ "securitySchemes": schemes, "schemas": schemas.into_definitions() });
+    OpenApiDocument { openapi: "3.1.0", info, servers: json!([{ "url": "/" }]), paths, components }
 }
 
-fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: Described) -> Value {
+fn operation(schemas: &mut Schemas, route: &Route, path: &str, described: OperationSpec) -> Value {
     let has_query = described.parameters.iter().any(Parameter::is_in_query);
     let bad_query = has_query.then_some((400, "A parameter is unknown, invalid or repeated", Content::Problem));
     let mut responses = Map::new();
     // The operation's own responses come last, so they override the generic ones.
-    for (status, text, content) in bad_query.into_iter().chain(refusals(route.need)).chain(described.responses) {
+    for (status, text, content) in
+        bad_query.into_iter().chain(common_error_responses(route.need)).chain(described.responses)
+    {
         responses.insert(status.to_string(), response(&mut schemas.responses, text, content));
     }
 
     let mut operation = json!({
         "operationId": operation_id(route.method, path),
         "summary": route.summary,
-        "description": format!("Needs: {}.{}", need_text(route.need), limits_text(route)),
-        "parameters": described.parameters.iter().map(Parameter::document).collect::<Value>(),
+        "description": format!("Needs: {}.{}", required_access_text(route.need), limited_token_text(route)),
+        "parameters": described.parameters.iter().map(Parameter::openapi_object).collect::<Value>(),
         "security": security(route.need),
         "responses": responses,
     });
@@ -154,10 +158,10 @@ fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Valu
         Content::Json(schema) => json!({ "application/json": { "schema": schema(schemas) } }),
         Content::Pem => json!({ "application/x-pem-file": { "schema": { "type": "string" } } }),
         Content::Text => json!({ "text/plain": { "schema": { "type": "string" } } }),
-        Content::Events => json!({ "text/event-stream": { "schema": event() } }),
+        Content::Events => json!({ "text/event-stream": { "schema": event_schema() } }),
         Content::JsonOrEvents(schema) => json!({
             "application/json": { "schema": schema(schemas) },
-            "text/event-stream": { "schema": event() },
+            "text/event-stream": { "schema": event_schema() },
         }),
         Content::Rows => json!({
             "application/x-ndjson": { "schema": { "type": "string" } },
@@ -173,7 +177,7 @@ fn response(schemas: &mut SchemaGenerator, text: &str, content: Content) -> Valu
 }
 
 /// The schema of one server-sent event. Later OpenAPI versions call this `itemSchema`.
-fn event() -> Value {
+fn event_schema() -> Value {
     json!({
         "type": "object",
         "properties": { "id": { "type": "string" }, "event": { "type": "string" }, "data": { "type": "string" } },
@@ -182,7 +186,7 @@ fn event() -> Value {
 }
 
 /// The error responses that any route with this access requirement can return.
-fn refusals(need: Need) -> Vec<(u16, &'static str, Content)> {
+fn common_error_responses(need: Need) -> Vec<(u16, &'static str, Content)> {
     let mut refusals = vec![
         (421, "Over plain HTTP: `Host` does not name this node; nothing was done", Content::Problem),
         (431, "The headers exceed 16 KiB or 100 fields; over HTTP/2 this response has no body", Content::Problem),
@@ -216,7 +220,7 @@ fn security(need: Need) -> Value {
 }
 
 /// The sentence that describes how the route treats a token limited to a part of the data.
-fn limits_text(route: &Route) -> &'static str {
+fn limited_token_text(route: &Route) -> &'static str {
     match route.touches {
         _ if route.need == Need::Nothing => "",
         Touches::Everything => " Closed to tokens that are limited to a part of the data.",
@@ -228,7 +232,7 @@ fn limits_text(route: &Route) -> &'static str {
     }
 }
 
-fn need_text(need: Need) -> String {
+fn required_access_text(need: Need) -> String {
     let scopes = scope::one_of(need.scopes());
     match need {
         Need::Nothing => "no token".to_owned(),

@@ -10,14 +10,14 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 
 /// Path parameters that any route may use without declaring them.
-pub(crate) const IN_ANY_PATH: &[Parameter] = &[
-    path("bucket", "The bucket", Form::BUCKET_NAME, "airports"),
-    path("key", "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes", Form::KEY, "EDDF"),
+pub(crate) const COMMON_PATH_PARAMETERS: &[Parameter] = &[
+    path("bucket", "The bucket", ParameterType::BUCKET_NAME, "airports"),
+    path("key", "The rest of the path, percent-decoded once: 1 to 1024 arbitrary bytes", ParameterType::KEY, "EDDF"),
 ];
 
 /// The type and constraints of a parameter, as declared in the OpenAPI document.
 #[derive(Clone, Copy)]
-pub(crate) enum Form {
+pub(crate) enum ParameterType {
     Text,
     TextUpTo(usize),
     /// Text constrained by one of the functions in [`schema`].
@@ -30,7 +30,7 @@ pub(crate) enum Form {
     Other(fn() -> Value),
 }
 
-impl Form {
+impl ParameterType {
     pub(crate) const BUCKET_NAME: Self = Self::Rule(schema::bucket_name);
     pub(crate) const DURATION: Self = Self::Rule(schema::duration);
     pub(crate) const KEY: Self =
@@ -64,20 +64,35 @@ pub(crate) struct Parameter {
     pub(crate) name: &'static str,
     location: &'static str,
     text: &'static str,
-    form: Form,
+    form: ParameterType,
     example: &'static str,
     is_required: bool,
 }
 
-pub(crate) const fn query(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+pub(crate) const fn query(
+    name: &'static str,
+    text: &'static str,
+    form: ParameterType,
+    example: &'static str,
+) -> Parameter {
     Parameter { name, location: "query", text, form, example, is_required: false }
 }
 
-pub(crate) const fn header(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+pub(crate) const fn header(
+    name: &'static str,
+    text: &'static str,
+    form: ParameterType,
+    example: &'static str,
+) -> Parameter {
     Parameter { location: "header", ..query(name, text, form, example) }
 }
 
-pub(crate) const fn path(name: &'static str, text: &'static str, form: Form, example: &'static str) -> Parameter {
+pub(crate) const fn path(
+    name: &'static str,
+    text: &'static str,
+    form: ParameterType,
+    example: &'static str,
+) -> Parameter {
     Parameter { location: "path", ..query(name, text, form, example) }.required()
 }
 
@@ -90,7 +105,7 @@ impl Parameter {
         self.location == "query"
     }
 
-    pub(crate) fn document(&self) -> Value {
+    pub(crate) fn openapi_object(&self) -> Value {
         let Self { name, location, text, form, example, is_required } = *self;
         let schema = form.schema();
         let is_text = schema.get("type").is_none_or(|it| it == "string");

@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::LIST_PAGE_MAX;
 use ringfort_base::units;
 use ringfort_features::presence::view::{Listing, Present};
-use ringfort_http::count::Remark;
+use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -30,7 +30,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::presence::{ID_BYTES_MAX, TTL_MS_DEFAULT, VALUE_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
 
-const BUCKET_PARAM: Param = Param::at("/v1/presence/{bucket}");
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/presence/{bucket}");
 
 const ID_PATH: &str = "/v1/presence/{bucket}/{*id}";
 
@@ -38,19 +38,19 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::put(ID_PATH, Need::WriteValues, "Mark an id as present, or renew its TTL", renew)
-                .storing_nothing()
+                .without_write_quota()
                 .touching(Touches::Key)
                 .described(describe_renew),
-            Route::delete(ID_PATH, Need::WriteValues, "Mark an id as absent immediately", sign_off)
-                .storing_nothing()
+            Route::delete(ID_PATH, Need::WriteValues, "Mark an id as absent immediately", mark_absent)
+                .without_write_quota()
                 .touching(Touches::Key)
                 .described(|| {
-                    described(&[], &[(204, "The id is no longer present", Content::Nothing), OUTCOME_UNKNOWN])
+                    describe_route(&[], &[(204, "The id is no longer present", Content::Nothing), OUTCOME_UNKNOWN])
                 }),
             Route::get(ID_PATH, Need::ReadValues, "Check whether an id is present, and on which machine", show)
                 .touching(Touches::Key)
                 .described(|| {
-                    described(
+                    describe_route(
                         &[],
                         &[
                             (200, "The id is present", Content::json::<Present>()),
@@ -62,7 +62,7 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Keys)
                 .described(describe_list),
         ],
-        in_path: vec![parameter::path("id", "The id: the rest of the path", Form::KEY, "EDDF")],
+        in_path: vec![parameter::path("id", "The id: the rest of the path", ParameterType::KEY, "EDDF")],
     }
 }
 
@@ -74,7 +74,7 @@ pub struct PresenceReceipt {
     pub written: bool,
 }
 
-const OUTCOME_UNKNOWN: describe::Answer = (504, "Whether the request took effect is unknown", Content::Problem);
+const OUTCOME_UNKNOWN: describe::ResponseSpec = (504, "Whether the request took effect is unknown", Content::Problem);
 
 fn bucket_and_id(uri: &Uri) -> Result<(String, String), Problem> {
     let (bucket, key) = path::bucket_and_id(uri.path())?;
@@ -113,7 +113,7 @@ async fn renew(
     }))
 }
 
-async fn sign_off(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
+async fn mark_absent(State(node): State<Node>, uri: Uri) -> Result<StatusCode, Problem> {
     let (bucket, id) = bucket_and_id(&uri)?;
     let _no_parameters = Query::parse(&uri, &[])?;
     node.presence.sign_off(&bucket, &id).await?;
@@ -128,9 +128,9 @@ async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<Present>, Probl
 }
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
-    let bucket = BUCKET_PARAM.of(&uri)?;
+    let bucket = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
-    let limit = crate::kv::limit(&query, LIST_PAGE_MAX)?;
+    let limit = crate::kv::parse_limit(&query, LIST_PAGE_MAX)?;
     let limit = match query.text("count")? {
         None | Some("false") => limit,
         Some("true" | "") => 0,
@@ -140,28 +140,28 @@ async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, P
     let after = query.text("after")?.unwrap_or_default();
 
     let listing = node.presence.list(&bucket, prefix, after, limit).await?;
-    Ok((Remark::empty_if(listing.count == 0), Json(listing)))
+    Ok((OutcomeOverride::empty_if(listing.count == 0), Json(listing)))
 }
 
 /// Describes a presence route, adding the error responses that all presence routes have.
-fn described(parameters: &[Parameter], responses: &[describe::Answer]) -> Described {
+fn describe_route(parameters: &[Parameter], responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "The id or a parameter is invalid", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
         (414, "The id is longer than 1 KiB", Content::Problem),
     ];
-    describe::plain(&refusals).with(responses).taking(parameters)
+    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
 }
 
 const RENEW_PARAMETERS: &[Parameter] = &[parameter::query(
     "ttl",
     "How long the id stays present without a renewal, from 1s to 24h [default: 90s]",
-    Form::DURATION,
+    ParameterType::DURATION,
     "90s",
 )];
 
-fn describe_renew() -> Described {
+fn describe_renew() -> OperationSpec {
     let responses = [
         (
             200,
@@ -175,20 +175,20 @@ fn describe_renew() -> Described {
         OUTCOME_UNKNOWN,
         (507, "The disk is full", Content::Problem),
     ];
-    described(RENEW_PARAMETERS, &responses)
-        .body("application/json", describe::ANY, json!({ "firmware": "2.1" }))
-        .optional()
+    describe_route(RENEW_PARAMETERS, &responses)
+        .body("application/json", describe::ANY_SCHEMA, json!({ "firmware": "2.1" }))
+        .optional_body()
 }
 
 const LIST_PARAMETERS: &[Parameter] = &[
-    parameter::query("prefix", "Only ids with this prefix", Form::TextUpTo(ID_BYTES_MAX), "site-7/"),
-    parameter::query("after", "`next` from the previous page", Form::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
-    parameter::query("limit", "Maximum ids per page", Form::UpTo(LIST_PAGE_MAX), "100"),
-    parameter::query("count", "Return only the count", Form::TRUE_OR_FALSE, "true"),
+    parameter::query("prefix", "Only ids with this prefix", ParameterType::TextUpTo(ID_BYTES_MAX), "site-7/"),
+    parameter::query("after", "`next` from the previous page", ParameterType::TextUpTo(ID_BYTES_MAX), "site-7/meter-1"),
+    parameter::query("limit", "Maximum ids per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("count", "Return only the count", ParameterType::TRUE_OR_FALSE, "true"),
 ];
 
-fn describe_list() -> Described {
-    described(
+fn describe_list() -> OperationSpec {
+    describe_route(
         LIST_PARAMETERS,
         &[(200, "The count for the prefix, and a page in byte order", Content::json::<Listing>())],
     )

@@ -22,16 +22,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{headers, kv};
 use ringfort_base::{schema, time};
 use ringfort_features::queues::nested::JobRun;
-use ringfort_features::queues::take::{LIMIT_MAX, TakeOptions};
-use ringfort_features::queues::view::{JobPut, Jobs};
+use ringfort_features::queues::take::{JOBS_PER_TAKE_MAX, TakeOptions};
+use ringfort_features::queues::view::{Jobs, PutJobResponse};
 use ringfort_features::queues::{Queue, check_access};
-use ringfort_http::count::Remark;
+use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::duration_ms;
@@ -48,12 +48,12 @@ use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-const QUEUE_PARAM: Param = Param::at("/v1/queue/{queue}");
+const QUEUE_PARAM: Param = Param::from_pattern("/v1/queue/{queue}");
 
 const DEFAULT_LEASE_MS: u64 = 60_000;
 
 fn worker_route<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Route {
-    Route::post(path, Need::WriteValues, summary, handler).storing_nothing().touching(Touches::Each)
+    Route::post(path, Need::WriteValues, summary, handler).without_write_quota().touching(Touches::Each)
 }
 
 pub(crate) fn routes() -> Routes {
@@ -61,15 +61,15 @@ pub(crate) fn routes() -> Routes {
         endpoints: vec![
             Route::post("/v1/queue/{queue}", Need::WriteValues, "Put a job", put)
                 .counted_as(Operation::Put)
-                .answered_by(|node, request| call_without_router(put, node, request))
+                .with_direct_handler(|node, request| call_without_router(put, node, request))
                 .touching(Touches::Each)
                 .described(|| {
-                    describe_step()
-                        .taking(PUT_PARAMETERS)
-                        .body("application/octet-stream", describe::BYTES, json!("open"))
-                        .optional()
-                        .with(&[
-                            (200, "A majority has the job on disk", Content::json::<JobPut>()),
+                    describe_queue_change()
+                        .with_parameters(PUT_PARAMETERS)
+                        .body("application/octet-stream", describe::BYTES_SCHEMA, json!("open"))
+                        .optional_body()
+                        .with_responses(&[
+                            (200, "A majority has the job on disk", Content::json::<PutJobResponse>()),
                             (408, "The body came too slowly", Content::Problem),
                             (
                                 409,
@@ -81,10 +81,10 @@ pub(crate) fn routes() -> Routes {
                             (429, "The group is full, or the device has reached a limit", Content::Problem),
                         ])
                 }),
-            worker_route("/v1/queue/{queue}/take", "Take jobs under a lease", take)
-                .answered_by(|node, request| call_without_router(take, node, request))
+            worker_route("/v1/queue/{queue}/take", "Take jobs under a lease", take_jobs)
+                .with_direct_handler(|node, request| call_without_router(take_jobs, node, request))
                 .described(|| {
-                    describe_step().taking(TAKE_PARAMETERS).with(&[(
+                    describe_queue_change().with_parameters(TAKE_PARAMETERS).with_responses(&[(
                         200,
                         "The jobs; none if none is ready",
                         Content::json::<Jobs>(),
@@ -92,36 +92,45 @@ pub(crate) fn routes() -> Routes {
                 })
                 .without_body(),
             worker_route("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
-                .answered_by(|node, request| call_without_router(report::<JobDone>, node, request))
+                .with_direct_handler(|node, request| call_without_router(report::<JobDone>, node, request))
                 .described(describe_report::<JobDone>),
             worker_route("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
                 .described(describe_report::<JobFailure>),
             worker_route("/v1/queue/{queue}/release", "Release a job without using a try", report::<JobRelease>)
                 .described(describe_report::<JobRelease>),
-            worker_route("/v1/queue/{queue}/extend", "Renew a lease", report::<JobExtension>)
-                .described(describe_report::<JobExtension>),
+            worker_route("/v1/queue/{queue}/extend", "Renew a lease", report::<LeaseExtension>)
+                .described(describe_report::<LeaseExtension>),
         ],
         in_path: PATH_PARAMETERS.to_vec(),
     }
 }
 
 const PATH_PARAMETERS: &[Parameter] =
-    &[parameter::path("queue", "A bucket of kind `queue`", Form::BUCKET_NAME, "commands")];
-const GROUP: Parameter =
-    parameter::query("group", "Jobs of one group keep their order", Form::TextUpTo(GROUP_NAME_BYTES_MAX), "door-7");
+    &[parameter::path("queue", "A bucket of kind `queue`", ParameterType::BUCKET_NAME, "commands")];
+const GROUP: Parameter = parameter::query(
+    "group",
+    "Jobs of one group keep their order",
+    ParameterType::TextUpTo(GROUP_NAME_BYTES_MAX),
+    "door-7",
+);
 const PUT_PARAMETERS: &[Parameter] = &[
     GROUP,
-    parameter::query("delay", "The job waits this long", Form::DURATION, "1s"),
-    parameter::query("ttl", "The job dies this long after the put", Form::DURATION, "1m"),
-    parameter::query("tries", "The maximum number of tries; default 5", Form::UpTo(TRIES_MAX as usize), "5"),
-    parameter::query("backoff", "The first retry delay, which then doubles; default 1s", Form::DURATION, "1s"),
-    kv::ONCE,
+    parameter::query("delay", "The job waits this long", ParameterType::DURATION, "1s"),
+    parameter::query("ttl", "The job dies this long after the put", ParameterType::DURATION, "1m"),
+    parameter::query("tries", "The maximum number of tries; default 5", ParameterType::UpTo(TRIES_MAX as usize), "5"),
+    parameter::query("backoff", "The first retry delay, which then doubles; default 1s", ParameterType::DURATION, "1s"),
+    kv::IDEMPOTENCY_KEY_HEADER,
 ];
 const TAKE_PARAMETERS: &[Parameter] = &[
     GROUP,
-    parameter::query("wait", "Waits for a job, up to 5m", Form::DURATION, "100ms"),
-    parameter::query("lease", "The job goes to another worker after this time; default 60s", Form::DURATION, "60s"),
-    parameter::query("limit", "The maximum number of jobs; default 1", Form::UpTo(LIMIT_MAX), "1"),
+    parameter::query("wait", "Waits for a job, up to 5m", ParameterType::DURATION, "100ms"),
+    parameter::query(
+        "lease",
+        "The job goes to another worker after this time; default 60s",
+        ParameterType::DURATION,
+        "60s",
+    ),
+    parameter::query("limit", "The maximum number of jobs; default 1", ParameterType::UpTo(JOBS_PER_TAKE_MAX), "1"),
 ];
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -151,7 +160,8 @@ pub struct JobFailure {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct JobExtension {
+#[schemars(rename = "JobExtension")]
+pub struct LeaseExtension {
     pub receipt: String,
     /// The new length of the lease, counted from now. Defaults to its previous length.
     #[schemars(transform = schema::duration)]
@@ -185,14 +195,14 @@ impl JobReport for JobFailure {
     }
 }
 
-impl JobReport for JobExtension {
+impl JobReport for LeaseExtension {
     fn into_report(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Extend { lease_ms: duration_ms("lease", self.lease.as_deref())? }))
     }
 }
 
-fn with_error_responses(described: Described) -> Described {
-    described.with(&[
+fn with_error_responses(described: OperationSpec) -> OperationSpec {
+    described.with_responses(&[
         (400, "The request cannot be read", Content::Problem),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket is not a queue", Content::Problem),
@@ -201,15 +211,17 @@ fn with_error_responses(described: Described) -> Described {
     ])
 }
 
-fn describe_step() -> Described {
-    with_error_responses(describe::change())
+fn describe_queue_change() -> OperationSpec {
+    with_error_responses(describe::mutation())
 }
 
-fn describe_report<R: JobReport>() -> Described {
-    describe_step().document::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" })).with(&[
-        (204, "A majority has the report on disk", Content::Nothing),
-        (409, "The receipt is no longer valid, or the bucket is not a queue", Content::Problem),
-    ])
+fn describe_report<R: JobReport>() -> OperationSpec {
+    describe_queue_change()
+        .json_body::<R>(json!({ "receipt": "5d41402abc4b2a76.ZG9vci03.b9719d911017c592" }))
+        .with_responses(&[
+            (204, "A majority has the report on disk", Content::Nothing),
+            (409, "The receipt is no longer valid, or the bucket is not a queue", Content::Problem),
+        ])
 }
 
 /// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would extract.
@@ -223,14 +235,14 @@ fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
 }
 
 fn queue_name(uri: &Uri) -> Result<String, Problem> {
-    QUEUE_PARAM.of(uri)
+    QUEUE_PARAM.extract(uri)
 }
 
 async fn put(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<JobPut>, Problem> {
+) -> Result<Json<PutJobResponse>, Problem> {
     let (parts, body) = request.into_parts();
     let name = queue_name(&parts.uri)?;
     let query = parameter::parse(&parts.uri, PUT_PARAMETERS)?;
@@ -254,13 +266,13 @@ async fn put(
     if !coding::split(&content_type).1.is_empty() {
         return Err(Problem::bad_request("bad_header", "a job takes no Content-Encoding; nothing was changed"));
     }
-    headers::check_whole(&parts.headers)?;
-    let once = headers::idempotency(&parts.headers, Some(&caller))?;
+    headers::reject_content_range(&parts.headers)?;
+    let once = headers::scoped_idempotency_key(&parts.headers, Some(&caller))?;
 
     let sent = body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?;
     if let Some(group) = &options.group {
         options::check_group(group).map_err(NodeError::from)?;
-        node.queues.charge(&caller, &name, group, None).await?;
+        node.queues.charge_row_rewrite(&caller, &name, group, None).await?;
     }
 
     let run = parts.extensions.get::<Arc<JobRun>>().map(Arc::as_ref);
@@ -275,12 +287,12 @@ async fn authorize_worker(
     group: Option<&str>,
 ) -> Result<Arc<Queue>, Problem> {
     check_access(caller, Need::WriteValues, name, group)?;
-    let queue = node.queues.named(name).await?;
+    let queue = node.queues.by_name(name).await?;
     check_access(caller, Need::ReadValues, name, group)?;
     Ok(queue)
 }
 
-async fn take(
+async fn take_jobs(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -293,7 +305,7 @@ async fn take(
     let options = TakeOptions {
         group: query.text("group")?.map(str::to_owned),
         lease_ms: duration_ms("lease", query.text("lease")?)?.unwrap_or(DEFAULT_LEASE_MS),
-        limit: query.bytes("limit").map_or(Ok(1), |_| kv::limit(&query, LIMIT_MAX))?,
+        limit: query.bytes("limit").map_or(Ok(1), |_| kv::parse_limit(&query, JOBS_PER_TAKE_MAX))?,
         wait: wait.unwrap_or_default(),
         began: time::mono(),
         is_for_app: false,
@@ -306,8 +318,9 @@ async fn take(
     }
 
     let jobs = node.queues.take(&queue, &options).await?;
-    let respond =
-        |jobs: Vec<_>| (Remark::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response();
+    let respond = |jobs: Vec<_>| {
+        (OutcomeOverride::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response()
+    };
     let wait = match wait {
         Some(wait) if jobs.is_empty() => wait,
         _ => return Ok(respond(jobs)),
@@ -315,7 +328,7 @@ async fn take(
 
     Ok(long_poll::answer(&node.clone(), &caller.clone(), respond(jobs), async move {
         let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };
-        Ok(respond(node.queues.wait(&caller, &queue, &options, end).await?))
+        Ok(respond(node.queues.wait_for_jobs(&caller, &queue, &options, end).await?))
     }))
 }
 
@@ -336,7 +349,9 @@ async fn report<R: JobReport>(
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
 
     let queue = authorize_worker(&node, &caller, &name, receipt.id.group()).await?;
-    node.queues.charge(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take)).await?;
+    node.queues
+        .charge_row_rewrite(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take))
+        .await?;
     node.queues.report(&queue, &receipt, report).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -4,18 +4,18 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_http::range::{self, Wanted};
 use ringfort_proto::kv::object::Sibling;
 
 /// The smallest value that is served with `Accept-Ranges`. A shorter value fits into one packet, so the header would
 /// only add traffic.
-const ADVERTISED_BYTES_MIN: u64 = 1024;
+const ACCEPT_RANGES_BYTES_MIN: u64 = 1024;
 
 /// Cuts the response for a value down to the requested range.
-pub(crate) fn of_value(
+pub(crate) fn apply_to_response(
     mut response: Response,
     value: &Sibling,
     now_ms: u64,
@@ -24,7 +24,7 @@ pub(crate) fn of_value(
 ) -> Response {
     let Some((_, body)) = value.live(now_ms) else { return response };
     let size = body.0.len() as u64;
-    if size >= ADVERTISED_BYTES_MIN {
+    if size >= ACCEPT_RANGES_BYTES_MIN {
         range::advertise(&mut response);
     }
 
@@ -41,7 +41,7 @@ pub(crate) fn of_value(
 }
 
 pub(crate) fn satisfies_if_match(request: &HeaderMap, etag: &HeaderValue) -> bool {
-    let named = crate::headers::members(request, "if-match");
+    let named = crate::headers::comma_separated(request, "if-match");
 
     // A compressing proxy weakens the ETag. A weak match is enough unless the request is for a range.
     let matches_weakly =
@@ -53,19 +53,19 @@ const PARAMETERS: &[Parameter] = &[
     parameter::header(
         "Range",
         "One byte range; with several, the whole value is sent",
-        Form::TextUpTo(256),
+        ParameterType::TextUpTo(256),
         "bytes=0-99",
     ),
     parameter::header(
         "If-Range",
         "Send the range only if this ETag still matches, and otherwise the whole value",
-        Form::TextUpTo(256),
+        ParameterType::TextUpTo(256),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
 ];
 
-pub(crate) fn describe(read: Described) -> Described {
-    read.taking(PARAMETERS).with(&[
+pub(crate) fn describe(read: OperationSpec) -> OperationSpec {
+    read.with_parameters(PARAMETERS).with_responses(&[
         (206, "The bytes that `Content-Range` names", Content::Stored),
         (412, "`If-Match` names another version", Content::Problem),
         (416, "The range starts past the end of the value; `Content-Range` has the size", Content::Problem),

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use crate::{headers, kv, lists, value};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
@@ -33,8 +33,8 @@ use ringfort_proto::tasks::program::Life;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 
-const BUCKET_PARAM: Param = Param::at("/v1/register/{bucket}");
-const REFUSED_STATE_PARAM: Param = Param::at(REFUSED_STATE_PATH);
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/register/{bucket}");
+const REFUSED_STATE_PARAM: Param = Param::from_pattern(REFUSED_STATE_PATH);
 
 mod described;
 
@@ -45,48 +45,61 @@ const REFUSED_PAGE_MAX: usize = 100;
 const ID_PATH: &str = "/v1/register/{bucket}/{id}";
 const REFUSED_STATE_PATH: &str = "/v1/register/{bucket}/{id}/refused/{kept}";
 
+#[expect(clippy::too_many_lines, reason = "a table")]
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get(ID_PATH, Need::ReadValues, "Get the current and next holder of an id", look_up)
                 .counted_as(Operation::Get)
                 .touching(Touches::Id)
-                .answered_by(|node, request| Box::pin(look_up(State(node), request).map(IntoResponse::into_response)))
+                .with_direct_handler(|node, request| {
+                    Box::pin(look_up(State(node), request).map(IntoResponse::into_response))
+                })
                 .described(described::look_up),
-            Route::post(ID_PATH, Need::WriteValues, "Take an id, and get its state and a fence", take)
+            Route::post(ID_PATH, Need::WriteValues, "Take an id, and get its state and a fence", take_id)
                 .counted_as(Operation::Put)
                 .touching(Touches::Id)
-                .described(described::take)
+                .described(described::take_id)
                 .without_body(),
             Route::put(ID_PATH, Need::WriteValues, "Save the state of an id under its fence", save)
                 .counted_as(Operation::Put)
                 .touching(Touches::Id)
                 .described(described::save),
             Route::delete(ID_PATH, Need::WriteValues, "Release an id", release)
-                .storing_nothing()
+                .without_write_quota()
                 .counted_as(Operation::Delete)
                 .touching(Touches::Id)
                 .described(described::release),
-            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "Read the state of an id", state)
+            Route::get("/v1/register/{bucket}/{id}/state", Need::ReadValues, "Read the state of an id", read_state)
                 .counted_as(Operation::Get)
                 .touching(Touches::Id)
-                .described(described::state),
+                .described(described::read_state),
             Route::get("/v1/register/{bucket}", Need::ReadValues, "List ids with their holders", list)
                 .counted_as(Operation::List)
                 .touching(Touches::Keys)
                 .described(described::list),
-            Route::get("/v1/register/{bucket}/{id}/refused", Need::ReadValues, "List an id's refused states", refused)
-                .touching(Touches::Id)
-                .described(described::refused),
-            Route::get("/v1/buckets/{name}/refused", Need::ReadValues, "List a register's refused states", refused)
-                .touching(Touches::Bucket)
-                .described(described::refused),
+            Route::get(
+                "/v1/register/{bucket}/{id}/refused",
+                Need::ReadValues,
+                "List an id's refused states",
+                list_refused_states,
+            )
+            .touching(Touches::Id)
+            .described(described::list_refused_states),
+            Route::get(
+                "/v1/buckets/{name}/refused",
+                Need::ReadValues,
+                "List a register's refused states",
+                list_refused_states,
+            )
+            .touching(Touches::Bucket)
+            .described(described::list_refused_states),
             Route::get(REFUSED_STATE_PATH, Need::ReadValues, "Read a refused state", refused_state)
                 .touching(Touches::Id)
                 .described(described::refused_state),
             Route::delete(REFUSED_STATE_PATH, Need::Data, "Discard a refused state", discard)
                 .touching(Touches::Id)
-                .described(described::change),
+                .described(described::empty_write_operation),
             Route::post(
                 "/v1/register/{bucket}/{id}/restore",
                 Need::Operate,
@@ -95,19 +108,29 @@ pub(crate) fn routes() -> Routes {
             )
             .described(described::restore)
             .without_body(),
-            Route::post("/v1/register/{bucket}/{id}/free", Need::Operate, "Take an id away from its holder", free)
-                .described(described::change)
-                .without_body(),
+            Route::post(
+                "/v1/register/{bucket}/{id}/free",
+                Need::Operate,
+                "Take an id away from its holder",
+                force_release,
+            )
+            .described(described::empty_write_operation)
+            .without_body(),
         ],
         in_path: vec![
-            parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports"),
+            parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports"),
             parameter::path(
                 "id",
                 "The id: arbitrary bytes as one percent-encoded path segment, with a slash as %2F",
-                Form::KEY,
+                ParameterType::KEY,
                 "dev-4711",
             ),
-            parameter::path("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76"),
+            parameter::path(
+                "kept",
+                "The `name` of the refused state",
+                ParameterType::Text,
+                "0000000000000001-5d41402abc4b2a76",
+            ),
         ],
     }
 }
@@ -141,7 +164,7 @@ fn parse_target(uri: &Uri) -> Result<(String, Key), Problem> {
     path::register_and_id(uri.path())
 }
 
-fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
+fn parse_fence(headers: &HeaderMap) -> Result<u64, Problem> {
     let Some(text) = headers::text(headers, &FENCE)? else {
         let detail = "send the header Ringfort-Fence that the take returned; nothing was changed";
         return Err(Problem::new(StatusCode::PRECONDITION_REQUIRED, "fence_needed", detail));
@@ -154,14 +177,14 @@ fn fence_of(headers: &HeaderMap) -> Result<u64, Problem> {
 fn state_response(state: Option<&Stored>, fence: u64, etag: Option<&str>) -> Response {
     let mut response = state.map_or_else(Response::default, |state| {
         let (content_type, coding) = coding::split(&state.content_type);
-        value::harmless(content_type, coding, &state.body)
+        value::non_executable_response(content_type, coding, &state.body)
     });
     response.headers_mut().insert(FENCE, fence.into());
     response.headers_mut().extend(etag.map(|etag| (header::ETAG, headers::header_value(etag))));
     response
 }
 
-fn held_response(view: IdView) -> Response {
+fn already_held_response(view: IdView) -> Response {
     let detail =
         "another program holds this id; send the device there, or ask again when that program has fallen silent";
     let address = view.holder.as_ref().map(|it| headers::header_value(it.url.as_ref().unwrap_or(&it.name)));
@@ -172,7 +195,11 @@ fn held_response(view: IdView) -> Response {
     response
 }
 
-async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Response, Problem> {
+async fn take_id(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let (name, id) = path::register_and_id(uri.path())?;
     let session =
         Life::parse("as", parameter::parse(&uri, described::TAKE_PARAMETERS)?.text("as")?.unwrap_or_default())?;
@@ -185,7 +212,7 @@ async fn take(State(node): State<Node>, Extension(caller): Extension<Caller>, ur
 
     Ok(match node.registers.take(&caller, &name, &id, &session).await? {
         Take::Taken { fence, etag, state } => state_response(state.as_ref(), fence, Some(&etag)),
-        Take::Held(view) => held_response(*view),
+        Take::Held(view) => already_held_response(*view),
     })
 }
 
@@ -197,7 +224,7 @@ async fn save(
     body: Body,
 ) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
-    let fence = fence_of(&headers)?;
+    let fence = parse_fence(&headers)?;
     let Some(etags) = headers::text(&headers, &header::IF_MATCH)? else {
         let detail = "send If-Match with the ETag of the take or of the last save, or `*` to save in any order; \
             nothing was changed";
@@ -206,7 +233,7 @@ async fn save(
     let etags: Vec<String> = etags.split(',').map(|one| one.trim().to_owned()).collect();
 
     let content_type = headers::content_type(&headers)?;
-    headers::check_whole(&headers)?;
+    headers::reject_content_range(&headers)?;
     let sent = body::whole(&node, &headers, body, VALUE_BYTES_MAX).await?;
     let state = Stored { content_type, body: Blob(sent.bytes.clone()) };
 
@@ -240,7 +267,7 @@ async fn release(State(node): State<Node>, uri: Uri, headers: HeaderMap) -> Resu
         Some(_) => return Err(Problem::bad_request("bad_parameter", "`state` is keep or drop; nothing was changed")),
     };
 
-    match node.registers.let_go(&name, &id, fence_of(&headers)?, drops_state).await? {
+    match node.registers.let_go(&name, &id, parse_fence(&headers)?, drops_state).await? {
         Release::Done => Ok(StatusCode::NO_CONTENT),
         Release::Fenced { fence } => {
             let detail = "this fence no longer holds the id; nothing was changed";
@@ -254,7 +281,7 @@ async fn look_up(State(node): State<Node>, request: Request) -> Result<Json<IdVi
     Ok(Json(node.registers.look_up(&name, &id).await?.0))
 }
 
-async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
+async fn read_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
     let (view, state) = node.registers.look_up(&name, &id).await?;
     let state = state.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "no_state", "this id has no state"))?;
@@ -263,20 +290,20 @@ async fn state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> 
 
 async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<RegisterIds>, Problem> {
     let query = parameter::parse(&uri, described::LIST_PARAMETERS)?;
-    let (range, limit) = kv::range(&query)?;
+    let (range, limit) = kv::parse_range_and_limit(&query)?;
     let filter = Filter { prefix: range.prefix, after: range.after, by: query.text("by")?.map(str::to_owned), limit };
-    let (ids, next) = node.registers.list(&BUCKET_PARAM.of(&uri)?, filter).await?;
+    let (ids, next) = node.registers.list(&BUCKET_PARAM.extract(&uri)?, filter).await?;
     let (next, next_b64) = next.map(lists::text_or_base64).unwrap_or_default();
     Ok(Json(RegisterIds { ids, next, next_b64 }))
 }
 
 /// Lists the refused states of one id or of the whole register, depending on the path.
-async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
-    let name = BUCKET_PARAM.of(&uri)?;
+async fn list_refused_states(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedStates>, Problem> {
+    let name = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, described::REFUSED_PARAMETERS)?;
-    let id = uri.path().starts_with(path::REGISTER).then(|| path::register_and_id(uri.path())).transpose()?;
+    let id = uri.path().starts_with(path::REGISTER_PREFIX).then(|| path::register_and_id(uri.path())).transpose()?;
     let after = query.text("after")?.unwrap_or_default();
-    let limit = kv::limit(&query, REFUSED_PAGE_MAX)?;
+    let limit = kv::parse_limit(&query, REFUSED_PAGE_MAX)?;
 
     let (states, next) = node.registers.refused(&name, id.as_ref().map(|(_, id)| id), after, limit).await?;
     Ok(Json(RefusedStates { refused: states, next }))
@@ -284,7 +311,7 @@ async fn refused(State(node): State<Node>, uri: Uri) -> Result<Json<RefusedState
 
 async fn refused_state(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
     let (name, id) = parse_target(&uri)?;
-    let (view, state) = node.registers.refused_state(&name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
+    let (view, state) = node.registers.refused_state(&name, &id, &REFUSED_STATE_PARAM.extract(&uri)?).await?;
     Ok(state_response(Some(&state), view.fence, None))
 }
 
@@ -294,7 +321,7 @@ async fn discard(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let (name, id) = parse_target(&uri)?;
-    node.registers.discard(&caller, &name, &id, &REFUSED_STATE_PARAM.of(&uri)?).await?;
+    node.registers.discard(&caller, &name, &id, &REFUSED_STATE_PARAM.extract(&uri)?).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -312,7 +339,11 @@ async fn restore(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn free(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<StatusCode, Problem> {
+async fn force_release(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
     let (name, id) = parse_target(&uri)?;
     node.registers.free(&caller, &name, &id).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -30,8 +30,8 @@ use ringfort_node::Node;
 use ringfort_observe::crash::Report;
 use ringfort_proto::access::scope::Need;
 
-const REPORT_PARAM: Param = Param::at("/v1/crashes/{id}");
-const BUNDLE_PARAM: Param = Param::at("/v1/debug/bundles/{id}");
+const REPORT_PARAM: Param = Param::from_pattern("/v1/crashes/{id}");
+const BUNDLE_PARAM: Param = Param::from_pattern("/v1/debug/bundles/{id}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -81,8 +81,8 @@ fn rescue_routes() -> Vec<Route<Rescue>> {
 /// The API that the rescue console serves.
 #[must_use]
 pub fn route_set() -> RouteSet {
-    static ROWS: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
-    RouteSet { rows: ROWS.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }
+    static ROUTE_TABLE: OnceLock<Vec<Route<Rescue>>> = OnceLock::new();
+    RouteSet { rows: ROUTE_TABLE.get_or_init(rescue_routes), layers: |_, router| router, refuse: rescue::as_document }
 }
 
 /// `GET /healthz` succeeds even in rescue mode. A failure would make a watchdog restart the process, which would only
@@ -115,15 +115,15 @@ async fn crashes(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<CrashesV
 }
 
 async fn crash(State(rescue): State<Rescue>, uri: Uri) -> Result<Json<Report>, Problem> {
-    Ok(Json(rescue.crash(&REPORT_PARAM.of(&uri)?).await?))
+    Ok(Json(rescue.crash(&REPORT_PARAM.extract(&uri)?).await?))
 }
 
 async fn make_bundle(State(rescue): State<Rescue>, body: Bytes) -> Result<(StatusCode, Json<BundleView>), Problem> {
-    let bundle = rescue.make_bundle(bundle::options(&body)?).await?;
+    let bundle = rescue.make_bundle(bundle::parse_options(&body)?).await?;
     Ok((StatusCode::CREATED, Json(bundle.view.clone())))
 }
 
 async fn fetch_bundle(State(rescue): State<Rescue>, uri: Uri) -> Result<Response, Problem> {
-    let found = rescue.bundle(&BUNDLE_PARAM.of(&uri)?)?;
+    let found = rescue.bundle(&BUNDLE_PARAM.extract(&uri)?)?;
     bundle::download_response(&found, &uri)
 }

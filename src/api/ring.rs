@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use ringfort_base::id::NodeId;
 use ringfort_base::schema;
@@ -32,26 +32,31 @@ use ringfort_runtime::caller::Caller;
 const HANDOFF_PAUSE_DEFAULT: Duration = Duration::from_secs(3600);
 
 /// The path that locates a key, as axum matches it.
-const WHERE_KEY: &str = "/v1/where/{bucket}/{*key}";
-/// The path of an empty key, which [`WHERE_KEY`] does not match.
-const WHERE_EMPTY: &str = "/v1/where/{bucket}/";
+const LOCATE_KEY_PATH: &str = "/v1/where/{bucket}/{*key}";
+/// The path of an empty key, which [`LOCATE_KEY_PATH`] does not match.
+const LOCATE_EMPTY_KEY_PATH: &str = "/v1/where/{bucket}/";
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             // This route needs `observe` rather than read access. It shows sizes and digests but never a value, so an
             // operator can locate a replica without access to the data, and devices cannot see the layout.
-            Route::get(WHERE_KEY, Need::Observe, "Locate a key's replicas and show what each holds", key_location)
-                .described(|| {
-                    describe::plain(&[
-                        (200, "The key's replicas, including those that timed out", Content::json::<KeyLocation>()),
-                        (400, "The key or a parameter is invalid", Content::Problem),
-                        (404, "There is no such bucket", Content::Problem),
-                        (414, "The key is longer than 1 KiB", Content::Problem),
-                    ])
-                }),
-            Route::get(WHERE_EMPTY, Need::Observe, "An empty key is refused", key_location)
-                .described(Described::default),
+            Route::get(
+                LOCATE_KEY_PATH,
+                Need::Observe,
+                "Locate a key's replicas and show what each holds",
+                key_location,
+            )
+            .described(|| {
+                describe::from_responses(&[
+                    (200, "The key's replicas, including those that timed out", Content::json::<KeyLocation>()),
+                    (400, "The key or a parameter is invalid", Content::Problem),
+                    (404, "There is no such bucket", Content::Problem),
+                    (414, "The key is longer than 1 KiB", Content::Problem),
+                ])
+            }),
+            Route::get(LOCATE_EMPTY_KEY_PATH, Need::Observe, "An empty key is refused", key_location)
+                .described(OperationSpec::default),
             Route::get("/v1/ring", Need::Observe, "Get partition ownership and handoff progress", ring)
                 .described(|| describe::ok::<RingView>("The layout as this node knows it")),
             Route::get("/v1/convergence", Need::Observe, "Check whether replicas and nodes agree", convergence)
@@ -63,23 +68,27 @@ pub(crate) fn routes() -> Routes {
             Route::post("/v1/ring/pause", Need::Operate, "Pause handoff on all nodes for a time", pause)
                 .described(describe_pause),
             Route::post("/v1/ring/resume", Need::Operate, "Resume handoff", resume)
-                .described(|| describe::change().with(&[(204, "Handoff is not paused", Content::Nothing)]))
+                .described(|| describe::mutation().with_responses(&[(204, "Handoff is not paused", Content::Nothing)]))
                 .without_body(),
             Route::get("/v1/plan", Need::Observe, "Get the staged plan of partition moves", plans)
                 .described(|| describe::ok::<PlansView>("The staged plan; `plan` is null if there is none")),
             Route::post("/v1/plan", Need::Operate, "Stage a plan for all nodes", stage_plan)
                 .described(|| {
-                    describe::ordered::<PlansView>(201, "The staged plan, with its version").without(&[400, 404])
+                    describe::topology_change::<PlansView>(201, "The staged plan, with its version")
+                        .without_statuses(&[400, 404])
                 })
                 .without_body(),
             Route::delete("/v1/plan", Need::Operate, "Discard the staged plan", clear_plan)
-                .described(|| describe::change().with(&[(204, "No plan is staged now", Content::Nothing)])),
+                .described(|| describe::mutation().with_responses(&[(204, "No plan is staged now", Content::Nothing)])),
             Route::post("/v1/plan/commit", Need::Operate, "Commit the staged plan by its version", commit_plan)
                 .described(|| {
                     let example = json!({ "version": 3, "accept_loss": [] });
-                    describe::ordered::<Committed>(200, "The plan is committed, and the layout change has begun")
-                        .without(&[404])
-                        .document::<CommitDocument>(example)
+                    describe::topology_change::<CommitPlanResponse>(
+                        200,
+                        "The plan is committed, and the layout change has begun",
+                    )
+                    .without_statuses(&[404])
+                    .json_body::<CommitPlanRequest>(example)
                 }),
         ],
         in_path: Vec::new(),
@@ -87,7 +96,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct Committed {
+#[schemars(rename = "Committed")]
+pub struct CommitPlanResponse {
     pub committed: u64,
     pub layout: u64,
 }
@@ -95,7 +105,7 @@ pub struct Committed {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "PauseWish")]
-pub struct PauseDocument {
+pub struct PauseRequest {
     pub reason: Option<String>,
     #[serde(rename = "for")]
     #[schemars(transform = schema::duration)]
@@ -105,7 +115,7 @@ pub struct PauseDocument {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Commit")]
-pub struct CommitDocument {
+pub struct CommitPlanRequest {
     pub version: u64,
     #[serde(default)]
     pub accept_loss: BTreeSet<NodeId>,
@@ -125,7 +135,7 @@ pub async fn pause(
     request: Request,
 ) -> Result<StatusCode, Problem> {
     let (parts, body) = request.into_parts();
-    let PauseDocument { reason, lasts } = body::document(&node, &parts.headers, body).await?;
+    let PauseRequest { reason, lasts } = body::document(&node, &parts.headers, body).await?;
     let lasts = lasts.as_deref().map(|lasts| query::ttl_ms("for", lasts)).transpose()?.map(Duration::from_millis);
     let reason = reason.unwrap_or_else(|| "no reason given".to_owned());
     node.handoff.set_pause(&caller, Some((reason, lasts.unwrap_or(HANDOFF_PAUSE_DEFAULT)))).await?;
@@ -157,21 +167,21 @@ pub async fn commit_plan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<Json<Committed>, Problem> {
+) -> Result<Json<CommitPlanResponse>, Problem> {
     let (parts, body) = request.into_parts();
-    let CommitDocument { version, accept_loss } = body::document(&node, &parts.headers, body).await?;
+    let CommitPlanRequest { version, accept_loss } = body::document(&node, &parts.headers, body).await?;
     let layout = node.ring.commit_plan(&caller, version, accept_loss).await?;
-    Ok(Json(Committed { committed: version, layout }))
+    Ok(Json(CommitPlanResponse { committed: version, layout }))
 }
 
 pub async fn key_location(State(node): State<Node>, uri: Uri) -> Result<Json<KeyLocation>, Problem> {
-    let (bucket, key) = path::bucket_and_key_of_where(uri.path())?;
+    let (bucket, key) = path::parse_where_path(uri.path())?;
     Query::parse(&uri, &[])?;
     Ok(Json(node.ring.key_location(&bucket, &key).await?))
 }
 
-fn describe_pause() -> Described {
+fn describe_pause() -> OperationSpec {
     let example = json!({ "reason": "the line is needed for a backup", "for": "1h" });
     let done = (204, "Handoff is paused", Content::Nothing);
-    describe::change().with(&[done]).document::<PauseDocument>(example).optional()
+    describe::mutation().with_responses(&[done]).json_body::<PauseRequest>(example).optional_body()
 }

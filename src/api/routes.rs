@@ -6,7 +6,7 @@ use axum::Json;
 use serde_json::Value;
 
 use crate::endpoint::{Describe, Routes};
-use crate::openapi::Document;
+use crate::openapi::OpenApiDocument;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
     events, files, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, queues,
@@ -19,7 +19,7 @@ use ringfort_proto::access::scope::Need;
 
 /// All API routes. The key-value routes come first, because the access middleware (`http::gate`) searches the table in
 /// this order.
-fn all() -> Vec<Routes> {
+fn all_routes() -> Vec<Routes> {
     vec![
         kv::routes(),
         maps::routes(),
@@ -74,8 +74,8 @@ fn all() -> Vec<Routes> {
 fn openapi_routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/openapi.json", Need::Nothing, "Get this OpenAPI document", document)
-                .described(|| describe::ok::<Document>("The OpenAPI document")),
+            Route::get("/v1/openapi.json", Need::Nothing, "Get this OpenAPI document", serve_openapi)
+                .described(|| describe::ok::<OpenApiDocument>("The OpenAPI document")),
         ],
         in_path: Vec::new(),
     }
@@ -84,17 +84,18 @@ fn openapi_routes() -> Routes {
 /// The API that a node serves to devices and programs.
 #[must_use]
 pub fn route_set() -> RouteSet {
-    static ROWS: OnceLock<Vec<Route>> = OnceLock::new();
-    let rows = ROWS.get_or_init(|| all().into_iter().flat_map(|file| file.endpoints).map(|it| it.route).collect());
-    RouteSet { rows, layers: |_, router| router, refuse: route::refuse_as_document, under: "/v1/" }
+    static ROUTE_TABLE: OnceLock<Vec<Route>> = OnceLock::new();
+    let rows = ROUTE_TABLE
+        .get_or_init(|| all_routes().into_iter().flat_map(|file| file.endpoints).map(|it| it.route).collect());
+    RouteSet { rows, layers: |_, router| router, refuse: route::refuse_as_json, under: "/v1/" }
 }
 
 /// The OpenAPI document.
 #[must_use]
-pub fn build() -> Value {
-    serde_json::json!(openapi::build(&all()))
+pub fn openapi_document() -> Value {
+    serde_json::json!(openapi::build(&all_routes()))
 }
 
-async fn document() -> Json<Value> {
-    Json(build())
+async fn serve_openapi() -> Json<Value> {
+    Json(openapi_document())
 }

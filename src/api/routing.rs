@@ -9,14 +9,14 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::files::download::FileRequest;
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::value::Siblings;
 use crate::{describe, documents, ranges, value};
 use ringfort_base::{checksum, codec};
-use ringfort_http::count::Remark;
+use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
@@ -33,7 +33,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::telemetry::Operation;
 
 /// The response header with the version of the routing table that resolved the request.
-const VERSION: HeaderName = HeaderName::from_static("ringfort-routes");
+const TABLE_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-routes");
 /// The routing table is stored as the document `routes`. This path to it requires the same scopes as `/v1/routes`.
 const ALIAS_PATH: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
@@ -42,26 +42,41 @@ const VERSION_PATH: &str = "/v1/routes/versions/{number}";
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get(DEVICE_PATH, Need::ReadValues, "Resolve a path to a redirect, a value or a file", follow)
-                .counted_as(Operation::Get)
-                .touching(Touches::Each)
-                .described(describe_follow),
-            Route::post(DEVICE_PATH, Need::WriteValues, "Redirect a POST according to the routing table", follow)
-                .storing_nothing()
-                .touching(Touches::Each)
-                .described(describe_redirect)
-                .without_body(),
-            Route::put(DEVICE_PATH, Need::WriteValues, "Redirect a PUT according to the routing table", follow)
-                .storing_nothing()
-                .touching(Touches::Each)
-                .described(describe_redirect)
-                .without_body(),
+            Route::get(
+                DEVICE_PATH,
+                Need::ReadValues,
+                "Resolve a path to a redirect, a value or a file",
+                route_device_request,
+            )
+            .counted_as(Operation::Get)
+            .touching(Touches::Each)
+            .described(describe_routed_read),
+            Route::post(
+                DEVICE_PATH,
+                Need::WriteValues,
+                "Redirect a POST according to the routing table",
+                route_device_request,
+            )
+            .without_write_quota()
+            .touching(Touches::Each)
+            .described(describe_redirect)
+            .without_body(),
+            Route::put(
+                DEVICE_PATH,
+                Need::WriteValues,
+                "Redirect a PUT according to the routing table",
+                route_device_request,
+            )
+            .without_write_quota()
+            .touching(Touches::Each)
+            .described(describe_redirect)
+            .without_body(),
             Route::get("/v1/routes", Need::ReadRoutes, "Get the routing table", documents::read)
                 .described(documents::describe_read),
             Route::put("/v1/routes", Need::Routes, "Replace the routing table, now or later", documents::write)
                 .described(describe_write),
             Route::get("/v1/routes/try", Need::ReadRoutes, "Test which routing rule matches a path", try_path)
-                .described(describe_try),
+                .described(describe_try_path),
             Route::get("/v1/routes/versions", Need::ReadRoutes, "List routing table versions", documents::versions)
                 .described(documents::describe_versions),
             Route::get(VERSION_PATH, Need::ReadRoutes, "Get one version of the routing table", documents::read_version)
@@ -78,14 +93,20 @@ pub(crate) fn routes() -> Routes {
                 .described(documents::describe_remove),
         ],
         in_path: vec![
-            parameter::path("number", "The version", Form::AtLeast(1), "43"),
-            parameter::path("path", "The path to match against the routing rules", Form::Text, "stations/EDDF"),
+            parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),
+            parameter::path(
+                "path",
+                "The path to match against the routing rules",
+                ParameterType::Text,
+                "stations/EDDF",
+            ),
         ],
     }
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct RouteTrial {
+#[schemars(rename = "RouteTrial")]
+pub struct RouteTestResult {
     pub path: String,
     pub version: Option<u64>,
     pub rule: Option<MatchedRule>,
@@ -102,7 +123,7 @@ pub struct MatchedRule {
 }
 
 /// Resolves a `/d/` path through the routing table, and responds with a redirect, a value or a file.
-async fn follow(
+async fn route_device_request(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     method: Method,
@@ -115,7 +136,7 @@ async fn follow(
     let (version, table) = node.documents.current_table().await?.ok_or_else(no_table)?;
 
     let resolve = async {
-        match target(&table, &path, raw_path)? {
+        match resolve_target(&table, &path, raw_path)? {
             Target::Redirect(url) => {
                 let url = uri.query().map_or_else(|| url.clone(), |query| format!("{url}?{query}"));
                 let location = header::HeaderValue::try_from(url)
@@ -131,31 +152,33 @@ async fn follow(
             }
             Target::Value { bucket, key } => {
                 let key = Key::new(key).map_err(NodeError::from)?;
-                if node.control.view_with(&bucket).await?.of_any_kind(&bucket)?.definition.kind == Kind::File {
+                if node.control.view_with_bucket(&bucket).await?.of_any_kind(&bucket)?.definition.kind == Kind::File {
                     let file = node.files.bucket(&bucket).await?.file(key);
-                    return Box::pin(FileRequest { node: node.clone(), caller, file, method, headers }.answer_now())
+                    return Box::pin(FileRequest { node: node.clone(), caller, file, method, headers }.respond_now())
                         .await;
                 }
 
                 ringfort_http::reach::check_rows(&node, &caller, Need::ReadValues, &bucket)?;
-                let value = node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(value::absent)?;
+                let value =
+                    node.keys.get(&bucket, &key, ReadOptions::default()).await?.ok_or_else(value::no_such_key)?;
 
                 // Hash the bucket and key into the ETag: two keys can have the same ETag, and the next table may route
                 // this path to the other key.
                 let value_etag = value.object.etag(value.now_ms);
                 let hash = checksum::sha256_16(&[value_etag.as_bytes(), bucket.as_bytes(), b"/", key.as_bytes()]);
-                value::with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
+                value::read_response_with_etag(&value, &headers, &format!("\"{}\"", codec::hex(&hash)))
             }
         }
     };
 
     let detail = table.find(&path).map(|(_, rule)| format!("(target {})", rule.public_target())).unwrap_or_default();
-    let mut response = (Extension(Remark { detail, ..Remark::default() }), resolve.await).into_response();
-    response.headers_mut().insert(VERSION, version.into());
+    let mut response =
+        (Extension(OutcomeOverride { detail, ..OutcomeOverride::default() }), resolve.await).into_response();
+    response.headers_mut().insert(TABLE_VERSION_HEADER, version.into());
     Ok(response)
 }
 
-fn target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
+fn resolve_target(table: &Table, path: &[u8], raw_path: &str) -> Result<Target, Problem> {
     let (_, rule) = table.find(path).ok_or_else(|| {
         Problem::new(StatusCode::NOT_FOUND, "no_route", "no rule of the routing table fits this path")
     })?;
@@ -168,14 +191,15 @@ async fn try_path(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<RouteTrial>, Problem> {
+) -> Result<Json<RouteTestResult>, Problem> {
     let query = parameter::parse(&uri, TRY_PATH_PARAMETERS)?;
     let path = query.text("path")?.unwrap_or("/");
     if !path.starts_with('/') {
         return Err(Problem::bad_request("bad_parameter", "`path` is what follows /d, such as /stations/EDDF"));
     }
 
-    let version = node.documents.in_force(&caller, routes::NAME, documents::time_of(&query, "at")?).await?.version;
+    let version =
+        node.documents.in_force(&caller, routes::NAME, documents::parse_time_parameter(&query, "at")?).await?.version;
     let table = match version.as_ref().and_then(|version| version.content.as_ref()) {
         Some(content) => node.documents.table_of(content).await?,
         None => Table::default(),
@@ -183,7 +207,7 @@ async fn try_path(
 
     let decoded = routes::decoded(path);
     let rule = table.find(&decoded);
-    let (location, bucket, key) = match rule.map(|_| target(&table, &decoded, path)).transpose()? {
+    let (location, bucket, key) = match rule.map(|_| resolve_target(&table, &decoded, path)).transpose()? {
         Some(Target::Redirect(url)) => (Some(url), None, None),
         Some(Target::Value { bucket, key }) => (None, Some(bucket), Some(String::from_utf8_lossy(&key).into_owned())),
         None => (None, None, None),
@@ -191,16 +215,16 @@ async fn try_path(
 
     let rule = rule.map(|(number, rule)| MatchedRule { number, path: rule.path.clone(), to: rule.to.clone() });
     let version = version.map(|version| version.number);
-    Ok(Json(RouteTrial { path: path.to_owned(), version, rule, location, bucket, key }))
+    Ok(Json(RouteTestResult { path: path.to_owned(), version, rule, location, bucket, key }))
 }
 
-fn describe_write() -> Described {
+fn describe_write() -> OperationSpec {
     let example = json!({ "rules": [{ "path": "/stations/*", "to": "bucket:stations" }] });
-    documents::describe_write().document::<routes::RoutingTable>(example)
+    documents::describe_write().json_body::<routes::RoutingTable>(example)
 }
 
-fn describe_follow() -> Described {
-    ranges::describe(Described::default()).with(&[
+fn describe_routed_read() -> OperationSpec {
+    ranges::describe(OperationSpec::default()).with_responses(&[
         (200, "The value or file from the rule's bucket. `Ringfort-Routes` names the table's version", Content::Stored),
         (300, "Several concurrent values", Content::json::<Siblings>()),
         (304, "The value still matches `If-None-Match`", Content::Nothing),
@@ -211,8 +235,8 @@ fn describe_follow() -> Described {
     ])
 }
 
-fn describe_redirect() -> Described {
-    describe::plain(&[
+fn describe_redirect() -> OperationSpec {
+    describe::from_responses(&[
         (307, "Send the same request to `Location`. The body is not read", Content::Nothing),
         (400, "The path is invalid", Content::Problem),
         (404, "No rule matches", Content::Problem),
@@ -221,14 +245,19 @@ fn describe_redirect() -> Described {
 }
 
 const TRY_PATH_PARAMETERS: &[Parameter] = &[
-    parameter::query("path", "The decoded path after /d", Form::Text, "/stations/EDDF"),
-    parameter::query("at", "Use the table in force at this time [default: now]", Form::TIME, "2026-12-18T14:05:00Z"),
+    parameter::query("path", "The decoded path after /d", ParameterType::Text, "/stations/EDDF"),
+    parameter::query(
+        "at",
+        "Use the table in force at this time [default: now]",
+        ParameterType::TIME,
+        "2026-12-18T14:05:00Z",
+    ),
 ];
 
-fn describe_try() -> Described {
+fn describe_try_path() -> OperationSpec {
     let responses = [
-        (200, "The matching rule and its target; null if no rule matches", Content::json::<RouteTrial>()),
+        (200, "The matching rule and its target; null if no rule matches", Content::json::<RouteTestResult>()),
         (422, "The time has no zone", Content::Problem),
     ];
-    describe::plain(&responses).taking(TRY_PATH_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(TRY_PATH_PARAMETERS)
 }

@@ -9,9 +9,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::describe::{self, Answer, Content, Described};
+use crate::describe::{self, Content, OperationSpec, ResponseSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::s3::S3Backup;
 use ringfort_base::redact::Redacted;
@@ -23,21 +23,21 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-const BACKUP_PARAM: Param = Param::at("/v1/s3-backups/{name}");
+const BACKUP_PARAM: Param = Param::from_pattern("/v1/s3-backups/{name}");
 
-const S3_FAILS: Answer = (502, "S3 is unreachable or refuses the request", Content::Problem);
+const S3_ERROR_RESPONSE: ResponseSpec = (502, "S3 is unreachable or refuses the request", Content::Problem);
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/s3-backups", Need::Admin, "List backups in S3, from any cluster", list).described(|| {
                 describe::ok::<S3Backups>("Backups, newest first; `backups` is null if S3 is not configured")
-                    .with(&[S3_FAILS])
+                    .with_responses(&[S3_ERROR_RESPONSE])
             }),
             Route::post("/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", restore)
                 .described(describe_restore),
         ],
-        in_path: vec![parameter::path("name", "The name from the list of backups", Form::Text, "backup.gz")],
+        in_path: vec![parameter::path("name", "The name from the list of backups", ParameterType::Text, "backup.gz")],
     }
 }
 
@@ -72,7 +72,7 @@ async fn restore(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let name = BACKUP_PARAM.of(&parts.uri)?;
+    let name = BACKUP_PARAM.extract(&parts.uri)?;
     let S3RestoreRequest { bucket, called, without, hold_app, without_app, key } =
         body::document(&node, &parts.headers, body).await?;
     let options = RestoreOptions { bucket, called, without_app, without, hold_app, key: key.map(Redacted::new) };
@@ -83,13 +83,13 @@ async fn restore(
     Ok(Json(node.s3_backups.restore_quietly(&caller, &name, options).await?).into_response())
 }
 
-fn describe_restore() -> Described {
-    describe::named_change()
-        .with(&[
+fn describe_restore() -> OperationSpec {
+    describe::resource_mutation()
+        .with_responses(&[
             (200, "The restore report", Content::json::<RestoreReport>()),
             (404, "There is no such backup", Content::Problem),
-            S3_FAILS,
+            S3_ERROR_RESPONSE,
         ])
-        .document::<S3RestoreRequest>(json!({ "hold_app": true }))
-        .optional()
+        .json_body::<S3RestoreRequest>(json!({ "hold_app": true }))
+        .optional_body()
 }

@@ -8,9 +8,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_diagnostics::contacts::ContactList;
 use ringfort_diagnostics::trial::Trial;
 use ringfort_http::body;
@@ -22,7 +22,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::settings::shared::{SettingView, SettingsView};
 
-const SETTING_PARAM: Param = Param::at(SETTING_PATH);
+const SETTING_PARAM: Param = Param::from_pattern(SETTING_PATH);
 
 const SETTING_PATH: &str = "/v1/settings/{name}";
 
@@ -36,17 +36,17 @@ pub(crate) fn routes() -> Routes {
             Route::get(SETTING_PATH, Need::Observe, "Get a setting", show)
                 .described(|| describe_response::<SettingView>("The setting")),
             Route::put(SETTING_PATH, Need::Admin, "Change a setting on all machines at once", set)
-                .described(|| describe_change().document::<SettingDocument>(json!({ "value": "7" }))),
+                .described(|| describe_change().json_body::<PutSettingRequest>(json!({ "value": "7" }))),
             Route::delete(SETTING_PATH, Need::Admin, "Reset a setting to its default", unset)
                 .described(describe_change),
             Route::post("/v1/settings/{name}/test", Need::Operate, "Test a group of settings on every machine", test)
-                .described(|| describe_response::<SettingsTest>("The result of each machine"))
+                .described(|| describe_response::<SettingsTestResult>("The result of each machine"))
                 .without_body(),
         ],
         in_path: vec![parameter::path(
             "name",
             "The setting's key; a test also accepts a group name",
-            Form::Text,
+            ParameterType::Text,
             "backup_keep",
         )],
     }
@@ -59,7 +59,8 @@ pub struct SettingChanged {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct SettingsTest {
+#[schemars(rename = "SettingsTest")]
+pub struct SettingsTestResult {
     pub ok: bool,
     pub machines: Vec<Trial>,
 }
@@ -67,7 +68,7 @@ pub struct SettingsTest {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "SettingWish")]
-pub struct SettingDocument {
+pub struct PutSettingRequest {
     #[schemars(extend("type" = ["string", "number", "boolean", "array"], "items" = { "type": "string" }))]
     pub value: Value,
 }
@@ -82,7 +83,7 @@ async fn list(State(node): State<Node>) -> Json<SettingsView> {
 
 async fn show(State(node): State<Node>, uri: Uri) -> Result<Json<SettingView>, Problem> {
     node.control.catch_up_if_possible().await;
-    Ok(Json(node.configuration.view_of(&SETTING_PARAM.of(&uri)?).await?))
+    Ok(Json(node.configuration.view_of(&SETTING_PARAM.extract(&uri)?).await?))
 }
 
 async fn set(
@@ -92,13 +93,19 @@ async fn set(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<SettingChanged>, Problem> {
-    let SettingDocument { value } = body::document(&node, &headers, body).await?;
+    let PutSettingRequest { value } = body::document(&node, &headers, body).await?;
     let detail = "`value` is a text, a number, true, false or a list of texts; nothing was changed";
-    change(&node, &caller, &uri, &text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?).await
+    apply_setting(
+        &node,
+        &caller,
+        &uri,
+        &to_config_text(&value).ok_or_else(|| Problem::unprocessable("bad_document", detail))?,
+    )
+    .await
 }
 
 /// Converts a JSON value to the text that the same setting would yield in the configuration file.
-fn text(value: &Value) -> Option<String> {
+fn to_config_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -112,12 +119,12 @@ async fn unset(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SettingChanged>, Problem> {
-    change(&node, &caller, &uri, "").await
+    apply_setting(&node, &caller, &uri, "").await
 }
 
 /// Sets the setting that the path names. An empty `value` resets it to its default.
-async fn change(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
-    let key = SETTING_PARAM.of(uri)?;
+async fn apply_setting(node: &Node, caller: &Caller, uri: &Uri, value: &str) -> Result<Json<SettingChanged>, Problem> {
+    let key = SETTING_PARAM.extract(uri)?;
     let changed = node.configuration.set(caller, &[(&key, value)]).await?;
     Ok(Json(SettingChanged {
         setting: node.configuration.view_of(&key).await?,
@@ -129,20 +136,20 @@ async fn test(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-) -> Result<Json<SettingsTest>, Problem> {
-    let machines = Box::pin(node.trials.on_all(&caller, &SETTING_PARAM.of(&uri)?)).await?;
-    Ok(Json(SettingsTest { ok: machines.iter().all(|trial| trial.ok), machines }))
+) -> Result<Json<SettingsTestResult>, Problem> {
+    let machines = Box::pin(node.trials.on_all(&caller, &SETTING_PARAM.extract(&uri)?)).await?;
+    Ok(Json(SettingsTestResult { ok: machines.iter().all(|trial| trial.ok), machines }))
 }
 
-fn describe_response<T: JsonSchema>(meaning: &'static str) -> Described {
-    describe::plain(&[
+fn describe_response<T: JsonSchema>(meaning: &'static str) -> OperationSpec {
+    describe::from_responses(&[
         (200, meaning, Content::json::<T>()),
         (400, "The name is invalid", Content::Problem),
         (404, "There is no such setting", Content::Problem),
     ])
 }
 
-fn describe_change() -> Described {
+fn describe_change() -> OperationSpec {
     let own = describe_response::<SettingChanged>("The setting now applies on all machines that do not override it");
-    describe::named_change().with(&own.responses)
+    describe::resource_mutation().with_responses(&own.responses)
 }

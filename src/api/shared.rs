@@ -14,13 +14,18 @@ use ringfort_proto::access::scope::Need;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::get("/v1/shared", Need::Observe, "List shared state, its cost and what depends on it", shared)
-                .described(|| describe::ok::<SharedView>("Each item of shared state, with this node's part of it")),
+            Route::get(
+                "/v1/shared",
+                Need::Observe,
+                "List shared state, its cost and what depends on it",
+                list_shared_state,
+            )
+            .described(|| describe::ok::<SharedView>("Each item of shared state, with this node's part of it")),
         ],
         in_path: Vec::new(),
     }
 }
 
-pub async fn shared(State(node): State<Node>) -> Json<SharedView> {
+pub async fn list_shared_state(State(node): State<Node>) -> Json<SharedView> {
     Json(node.shared_state.view())
 }

@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::describe;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_base::time::WallTime;
 use ringfort_features::sinks::view::{Affected, HourView, IdsView, ParkedView, Refusal, SinkView};
 use ringfort_features::sinks::{BATCH_EVENTS_MAX, Listing, Order, Pull, Selection, SinkAction, may_define};
-use ringfort_http::count::Remark;
+use ringfort_http::count::OutcomeOverride;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -30,19 +30,19 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 
-const SINK_PARAM: Param = Param::at("/v1/sinks/{name}");
-const ACTION_PARAM: Param = Param::at("/v1/sinks/{name}/{action}");
-const PARKED_ACTION_PARAM: Param = Param::at("/v1/sinks/{name}/parked/{action}");
+const SINK_PARAM: Param = Param::from_pattern("/v1/sinks/{name}");
+const ACTION_PARAM: Param = Param::from_pattern("/v1/sinks/{name}/{action}");
+const PARKED_ACTION_PARAM: Param = Param::from_pattern("/v1/sinks/{name}/parked/{action}");
 
 mod described;
 
-const LEASE_MS: u64 = 60_000;
+const LEASE_MS_DEFAULT: u64 = 60_000;
 const LEASE_MS_MAX: u64 = 3_600_000;
 const IDS_PAGE_DEFAULT: usize = 10_000;
 const IDS_PAGE_MAX: usize = 100_000;
 const PARKED_PAGE_MAX: usize = 100;
 /// The size limit of a request body that lists ids: enough for 10,000 of them.
-const LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
+const ID_LIST_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -56,34 +56,44 @@ pub(crate) fn routes() -> Routes {
                 .described(described::define),
             Route::delete("/v1/sinks/{name}", Need::Operate, "Remove a sink; needs `data` too", remove)
                 .described(described::remove),
-            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Pause a sink; its changes queue up", act)
-                .described(described::act)
+            Route::post("/v1/sinks/{name}/pause", Need::Operate, "Pause a sink; its changes queue up", apply_action)
+                .described(described::apply_action)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/resume", Need::Operate, "Resume a paused sink", act)
-                .described(described::act)
+            Route::post("/v1/sinks/{name}/resume", Need::Operate, "Resume a paused sink", apply_action)
+                .described(described::apply_action)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/copy", Need::Operate, "Send all values again; needs `data` too", act)
-                .described(described::act)
-                .without_body(),
-            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch the next batch from a pull sink", next)
+            Route::post(
+                "/v1/sinks/{name}/copy",
+                Need::Operate,
+                "Send all values again; needs `data` too",
+                apply_action,
+            )
+            .described(described::apply_action)
+            .without_body(),
+            Route::post("/v1/sinks/{name}/next", Need::Data, "Fetch the next batch from a pull sink", next_batch)
                 .touching(Touches::Sink)
-                .described(described::next)
+                .described(described::next_batch)
                 .without_body(),
-            Route::post("/v1/sinks/{name}/done", Need::Data, "Acknowledge a batch from a pull sink", done)
+            Route::post("/v1/sinks/{name}/done", Need::Data, "Acknowledge a batch from a pull sink", acknowledge_batch)
                 .touching(Touches::Sink)
-                .described(described::done),
+                .described(described::acknowledge_batch),
             Route::get("/v1/sinks/{name}/balance", Need::Observe, "Get a sink's hourly counts and checksums", balance)
                 .touching(Touches::Sink)
                 .described(described::balance),
-            Route::get("/v1/sinks/{name}/ids", Need::Observe, "List the event ids delivered for one hour", ids)
-                .touching(Touches::Sink)
-                .described(described::ids),
+            Route::get(
+                "/v1/sinks/{name}/ids",
+                Need::Observe,
+                "List the event ids delivered for one hour",
+                list_delivered_ids,
+            )
+            .touching(Touches::Sink)
+            .described(described::list_delivered_ids),
             Route::post("/v1/sinks/{name}/resend", Need::Operate, "Resend delivered events; needs `data` too", resend)
                 .described(described::resend),
-            Route::get("/v1/sinks/{name}/parked", Need::Data, "List a sink's parked events", parked)
-                .described(described::parked),
-            Route::get("/v1/sinks/{name}/waiting", Need::Data, "List a sink's undelivered events", waiting)
-                .described(described::waiting),
+            Route::get("/v1/sinks/{name}/parked", Need::Data, "List a sink's parked events", list_parked)
+                .described(described::list_parked),
+            Route::get("/v1/sinks/{name}/waiting", Need::Data, "List a sink's undelivered events", list_waiting)
+                .described(described::list_waiting),
             Route::post("/v1/sinks/{name}/park", Need::Operate, "Park waiting events", park).described(described::park),
             Route::post("/v1/sinks/{name}/parked/retry", Need::Operate, "Retry parked events", retry_or_drop)
                 .described(described::retry_or_drop),
@@ -95,7 +105,7 @@ pub(crate) fn routes() -> Routes {
             )
             .described(described::retry_or_drop),
         ],
-        in_path: vec![parameter::path("name", "The sink", Form::BUCKET_NAME, "erp")],
+        in_path: vec![parameter::path("name", "The sink", ParameterType::BUCKET_NAME, "erp")],
     }
 }
 
@@ -119,7 +129,8 @@ pub struct SinkConfirmation {
 /// Give either `ids`, or `from` and optionally `to`.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SinkResend {
+#[schemars(rename = "SinkResend")]
+pub struct ResendRequest {
     pub from: Option<String>,
     pub to: Option<String>,
     #[schemars(length(max = 10000))]
@@ -129,7 +140,8 @@ pub struct SinkResend {
 /// Give either `ids` or `all`.
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SinkParkedChoice {
+#[schemars(rename = "SinkParkedChoice")]
+pub struct ParkedSelection {
     #[schemars(length(max = 10000))]
     pub ids: Option<Vec<String>>,
     #[serde(default)]
@@ -137,29 +149,32 @@ pub struct SinkParkedChoice {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct SinkParked {
+#[schemars(rename = "SinkParked")]
+pub struct ParkedEventsPage {
     pub parked: Vec<ParkedView>,
     pub next: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct SinkWaiting {
+#[schemars(rename = "SinkWaiting")]
+pub struct WaitingEventsPage {
     pub waiting: Vec<ParkedView>,
     pub next: Option<String>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SinkPark {
+#[schemars(rename = "SinkPark")]
+pub struct ParkRequest {
     #[schemars(length(max = 10000))]
     pub ids: Vec<String>,
 }
 
-fn name(uri: &Uri) -> Result<String, Problem> {
+fn sink_name(uri: &Uri) -> Result<String, Problem> {
     ringfort_http::sinks::name(uri, SINK_PARAM)
 }
 
-fn limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
+fn parse_limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
     let limit = query.number("limit")?.unwrap_or(default);
     if !(1..=max).contains(&limit) {
         return Err(Problem::unprocessable("out_of_range", format!("limit: from 1 to {max}")));
@@ -169,7 +184,7 @@ fn limit(query: &Query, default: usize, max: usize) -> Result<usize, Problem> {
 
 /// Reads a JSON body that may list ids, and so has a higher size limit than other bodies.
 async fn read_large_json<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {
-    body::from_json(&body::whole(node, headers, body, LIST_BYTES_MAX).await?.bytes)
+    body::from_json(&body::whole(node, headers, body, ID_LIST_BYTES_MAX).await?.bytes)
 }
 
 /// The error for a body that does not give exactly one of the alternatives in `choices`.
@@ -186,7 +201,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
-    Ok(Json(node.sinks.view(&name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(node.sinks.view(&sink_name(&uri)?, may_define(&caller)).await?))
 }
 
 async fn define(
@@ -196,7 +211,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SinkView>), Problem> {
-    let name = name(&uri)?;
+    let name = sink_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
     let defined = node.sinks.put(&caller, &name, document).await?;
     let status = if defined.is_new { StatusCode::CREATED } else { StatusCode::OK };
@@ -209,19 +224,19 @@ async fn remove(
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
     let accept_loss = parameter::parse(&uri, described::REMOVE_PARAMETERS)?.flag("accept_loss")?;
-    let name = name(&uri)?;
+    let name = sink_name(&uri)?;
     check_data(&node, &caller, &name).await?;
     node.sinks.act(&caller, &name, SinkAction::Remove { accept_loss }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn act(
+async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SinkView>, Problem> {
-    let name = name(&uri)?;
-    let action = match ACTION_PARAM.of(&uri)?.as_str() {
+    let name = sink_name(&uri)?;
+    let action = match ACTION_PARAM.extract(&uri)?.as_str() {
         "pause" => SinkAction::Pause,
         "resume" => SinkAction::Resume,
         _ => check_data(&node, &caller, &name).await.map(|()| SinkAction::Copy)?,
@@ -230,33 +245,39 @@ async fn act(
     Ok(Json(node.sinks.view(&name, may_define(&caller)).await?))
 }
 
-async fn next(
+async fn next_batch(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let name = name(&uri)?;
+    let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::NEXT_PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
-    let limit = limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
-    let lease = Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
+    let limit = parse_limit(&query, BATCH_EVENTS_MAX, BATCH_EVENTS_MAX)?;
+    let lease =
+        Some(query.ttl_ms("lease")?.unwrap_or(LEASE_MS_DEFAULT)).filter(|ms| (1000..=LEASE_MS_MAX).contains(ms));
     let lease =
         Duration::from_millis(lease.ok_or_else(|| Problem::unprocessable("out_of_range", "lease: from 1s to 1h"))?);
 
     let immediate = node.sinks.next(&caller, &name, Pull { limit, wait: Duration::ZERO, lease }).await?;
     let wait = if immediate.batch.is_none() { wait } else { None };
-    let immediate = (Remark::nothing_new_if(immediate.batch.is_none()), Json(immediate)).into_response();
+    let immediate = (OutcomeOverride::nothing_new_if(immediate.batch.is_none()), Json(immediate)).into_response();
     let Some(wait) = wait else { return Ok(immediate) };
 
     Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
         let later = node.sinks.next(&caller, &name, Pull { limit, wait, lease }).await?;
-        Ok((Remark::nothing_new_if(later.batch.is_none()), Json(later)).into_response())
+        Ok((OutcomeOverride::nothing_new_if(later.batch.is_none()), Json(later)).into_response())
     }))
 }
 
-async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
-    let name = name(&uri)?;
+async fn acknowledge_batch(
+    State(node): State<Node>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let name = sink_name(&uri)?;
     let SinkConfirmation { batch, refused } = read_large_json(&node, &headers, body).await?;
     node.sinks.done(&name, &batch, refused.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -264,18 +285,18 @@ async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body
 
 /// Returns, for each hour, how many of the sink's changes are delivered, waiting, parked and dropped.
 async fn balance(State(node): State<Node>, uri: Uri) -> Result<Json<SinkBalance>, Problem> {
-    let name = name(&uri)?;
+    let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::BALANCE_PARAMETERS)?;
     let (from_ms, to_ms) = span(query.text("from")?, query.text("to")?, WallTime::now().as_millis())?;
     Ok(Json(SinkBalance { hours: node.sinks.balance(&name, from_ms, to_ms).await? }))
 }
 
-async fn ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
-    let name = name(&uri)?;
+async fn list_delivered_ids(State(node): State<Node>, uri: Uri) -> Result<Json<IdsView>, Problem> {
+    let name = sink_name(&uri)?;
     let query = parameter::parse(&uri, described::IDS_PARAMETERS)?;
     let missing = || Problem::bad_request("bad_parameter", "`hour` is missing; write it as 2026-12-01T14");
     let hour = query.text("hour")?.ok_or_else(missing)?;
-    let limit = limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
+    let limit = parse_limit(&query, IDS_PAGE_DEFAULT, IDS_PAGE_MAX)?;
     Ok(Json(node.sinks.ids(&name, hour, query.text("after")?, limit).await?))
 }
 
@@ -286,34 +307,34 @@ async fn resend(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = name(&uri)?;
+    let name = sink_name(&uri)?;
     check_data(&node, &caller, &name).await?;
     let selection = match read_large_json(&node, &headers, body).await? {
-        SinkResend { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
-        SinkResend { from: Some(from), to, ids: None } => {
+        ResendRequest { from: None, to: None, ids: Some(ids) } => Selection::Ids(ids),
+        ResendRequest { from: Some(from), to, ids: None } => {
             let (from_ms, to_ms) = span(Some(&from), to.as_deref(), WallTime::now().as_millis())?;
             Selection::Between { from_ms, to_ms }
         }
-        SinkResend { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
+        ResendRequest { .. } => return Err(choice_error("`ids`, or `from` and perhaps `to`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, Order::Resend, selection).await?))
 }
 
 /// Returns a page of events, and the cursor for the next page.
-async fn page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
+async fn event_page(node: &Node, uri: &Uri, listing: Listing) -> Result<(Vec<ParkedView>, Option<String>), Problem> {
     let query = parameter::parse(uri, described::PAGE_PARAMETERS)?;
-    let limit = limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
-    let events = node.sinks.list(&name(uri)?, listing, query.text("after")?, limit).await?;
+    let limit = parse_limit(&query, PARKED_PAGE_MAX, PARKED_PAGE_MAX)?;
+    let events = node.sinks.list(&sink_name(uri)?, listing, query.text("after")?, limit).await?;
     let next = if events.len() == limit { events.last().map(|last| last.id.clone()) } else { None };
     Ok((events, next))
 }
 
-async fn parked(State(node): State<Node>, uri: Uri) -> Result<Json<SinkParked>, Problem> {
-    page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(SinkParked { parked, next }))
+async fn list_parked(State(node): State<Node>, uri: Uri) -> Result<Json<ParkedEventsPage>, Problem> {
+    event_page(&node, &uri, Listing::Parked).await.map(|(parked, next)| Json(ParkedEventsPage { parked, next }))
 }
 
-async fn waiting(State(node): State<Node>, uri: Uri) -> Result<Json<SinkWaiting>, Problem> {
-    page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(SinkWaiting { waiting, next }))
+async fn list_waiting(State(node): State<Node>, uri: Uri) -> Result<Json<WaitingEventsPage>, Problem> {
+    event_page(&node, &uri, Listing::Waiting).await.map(|(waiting, next)| Json(WaitingEventsPage { waiting, next }))
 }
 
 async fn park(
@@ -323,8 +344,8 @@ async fn park(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = name(&uri)?;
-    let SinkPark { ids } = read_large_json(&node, &headers, body).await?;
+    let name = sink_name(&uri)?;
+    let ParkRequest { ids } = read_large_json(&node, &headers, body).await?;
     Ok(Json(node.sinks.order(&caller, &name, Order::Park, Selection::Ids(ids)).await?))
 }
 
@@ -336,15 +357,15 @@ async fn retry_or_drop(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<Affected>, Problem> {
-    let name = name(&uri)?;
-    let order = match PARKED_ACTION_PARAM.of(&uri)?.as_str() {
+    let name = sink_name(&uri)?;
+    let order = match PARKED_ACTION_PARAM.extract(&uri)?.as_str() {
         "retry" => Order::Retry,
         _ => check_data(&node, &caller, &name).await.map(|()| Order::Drop)?,
     };
     let selection = match read_large_json(&node, &headers, body).await? {
-        SinkParkedChoice { ids: Some(ids), all: false } => Selection::Ids(ids),
-        SinkParkedChoice { ids: None, all: true } => Selection::All,
-        SinkParkedChoice { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
+        ParkedSelection { ids: Some(ids), all: false } => Selection::Ids(ids),
+        ParkedSelection { ids: None, all: true } => Selection::All,
+        ParkedSelection { .. } => return Err(choice_error("`ids` or `\"all\": true`")),
     };
     Ok(Json(node.sinks.order(&caller, &name, order, selection).await?))
 }

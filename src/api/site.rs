@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::describe::{self, Content};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::site::view::{Comparison, InviteRequest, Invited, LinkRequest, SiteView};
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -20,36 +20,41 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::site::exchange;
 use ringfort_runtime::caller::Caller;
 
-const SITE: describe::Answer = (200, "The link and the open invite", Content::json::<SiteView>());
-const NO_LINK: describe::Answer = (404, "There is no second site", Content::Problem);
-const PEER_FAILED: describe::Answer = (502, "The other site refused or is unreachable", Content::Problem);
-const BYTES: &str = "application/octet-stream";
+const SITE_RESPONSE: describe::ResponseSpec = (200, "The link and the open invite", Content::json::<SiteView>());
+const NO_LINK: describe::ResponseSpec = (404, "There is no second site", Content::Problem);
+const PEER_FAILED: describe::ResponseSpec = (502, "The other site refused or is unreachable", Content::Problem);
+const OCTET_STREAM: &str = "application/octet-stream";
 
 const REMOVE_PARAMETERS: &[Parameter] =
-    &[parameter::query("accept_loss", "Remove the link even if changes are waiting", Form::Flag, "true")];
+    &[parameter::query("accept_loss", "Remove the link even if changes are waiting", ParameterType::Flag, "true")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/site", Need::Observe, "Get the link to the second site and its backlog", show)
-                .described(|| describe::plain(&[SITE])),
+                .described(|| describe::from_responses(&[SITE_RESPONSE])),
             Route::delete("/v1/site", Need::Operate, "Remove the link and an open invite; needs `data` too", remove)
-                .described(|| describe::removed().taking(REMOVE_PARAMETERS)),
+                .described(|| describe::removal().with_parameters(REMOVE_PARAMETERS)),
             Route::post("/v1/site/invite", Need::Operate, "Invite a second site; needs `data` too", invite).described(
-                || describe::made::<InviteRequest, Invited>(json!({ "buckets": ["orders"] })).without(&[200]),
+                || {
+                    describe::create_or_update::<InviteRequest, Invited>(json!({ "buckets": ["orders"] }))
+                        .without_statuses(&[200])
+                },
             ),
             Route::post("/v1/site/link", Need::Operate, "Accept a site's invite; needs `data` too", link).described(
                 || {
                     let example = json!({ "invite": "ringfort-site-AQ", "buckets": ["orders"], "direction": "both" });
-                    describe::made::<LinkRequest, SiteView>(example).without(&[200]).with(&[PEER_FAILED])
+                    describe::create_or_update::<LinkRequest, SiteView>(example)
+                        .without_statuses(&[200])
+                        .with_responses(&[PEER_FAILED])
                 },
             ),
-            Route::post("/v1/site/copy", Need::Operate, "Resend all linked keys to the other site", copy)
-                .described(|| describe::removed().without(&[204]).with(&[SITE]))
+            Route::post("/v1/site/copy", Need::Operate, "Resend all linked keys to the other site", resend_all)
+                .described(|| describe::removal().without_statuses(&[204]).with_responses(&[SITE_RESPONSE]))
                 .without_body(),
             Route::post("/v1/site/compare", Need::ReadData, "Compare the values at both sites", compare)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The result for each bucket", Content::json::<Comparison>()),
                         NO_LINK,
                         PEER_FAILED,
@@ -58,14 +63,14 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
             Route::post(exchange::PATH, Need::Site, "Exchange messages with the other site (internal)", serve_peer)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The response, in an internal format", Content::Stored),
                         (409, "The request conflicts with this site's state", Content::Problem),
                         (413, "The request is too large", Content::Problem),
                         (422, "The request is malformed", Content::Problem),
                         (507, "The disk or the change log is full", Content::Problem),
                     ])
-                    .body(BYTES, describe::BYTES, json!(""))
+                    .body(OCTET_STREAM, describe::BYTES_SCHEMA, json!(""))
                 }),
         ],
         in_path: Vec::new(),
@@ -106,7 +111,7 @@ async fn link(
     Ok((StatusCode::CREATED, Json(node.site.view().await)))
 }
 
-async fn copy(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<SiteView>, Problem> {
+async fn resend_all(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<SiteView>, Problem> {
     node.site.copy(&caller).await?;
     Ok(Json(node.site.view().await))
 }
@@ -123,5 +128,5 @@ async fn serve_peer(
 ) -> Result<Response, Problem> {
     let call = body::whole_at_any_rate(&node, &headers, body, exchange::MESSAGE_BYTES_MAX).await?;
     let reply = node.site.answer(peer::bearer(&headers).unwrap_or_default(), caller.from, &call.bytes).await?;
-    Ok(([(header::CONTENT_TYPE, BYTES)], reply).into_response())
+    Ok(([(header::CONTENT_TYPE, OCTET_STREAM)], reply).into_response())
 }

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use ringfort_features::sources::may_define;
 use ringfort_features::sources::view::SourceView;
 use ringfort_features::tasks::TaskAction;
@@ -24,10 +24,10 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 
-const SOURCE_PARAM: Param = Param::at("/v1/sources/{name}");
-const ACTION_PARAM: Param = Param::at("/v1/sources/{name}/{action}");
+const SOURCE_PARAM: Param = Param::from_pattern("/v1/sources/{name}");
+const ACTION_PARAM: Param = Param::from_pattern("/v1/sources/{name}/{action}");
 
-const SOURCE: describe::Answer = (200, "The source", Content::json::<SourceView>());
+const SOURCE_RESPONSE: describe::ResponseSpec = (200, "The source", Content::json::<SourceView>());
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -36,8 +36,8 @@ pub(crate) fn routes() -> Routes {
                 .described(|| describe::ok::<Sources>("All sources, sorted by name")),
             Route::get("/v1/sources/{name}", Need::Observe, "Get a source and its last 20 runs", show).described(
                 || {
-                    describe::plain(&[
-                        SOURCE,
+                    describe::from_responses(&[
+                        SOURCE_RESPONSE,
                         (400, "The name is invalid", Content::Problem),
                         (404, "There is no such source", Content::Problem),
                     ])
@@ -47,25 +47,26 @@ pub(crate) fn routes() -> Routes {
                 .described(|| {
                     let example =
                         json!({ "from": "stations.csv", "bucket": "stations", "key": "icao", "every": "10m" });
-                    describe::made::<Document, SourceView>(example)
+                    describe::create_or_update::<Document, SourceView>(example)
                 }),
             Route::delete("/v1/sources/{name}", Need::Operate, "Remove a source, keeping its bucket", remove)
-                .described(describe::removed),
-            Route::post("/v1/sources/{name}/run", Need::Operate, "Import from a source now", act)
+                .described(describe::removal),
+            Route::post("/v1/sources/{name}/run", Need::Operate, "Import from a source now", apply_action)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/sources/{name}/pause", Need::Operate, "Pause a source; no new runs start", act)
+            Route::post("/v1/sources/{name}/pause", Need::Operate, "Pause a source; no new runs start", apply_action)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/sources/{name}/resume", Need::Operate, "Resume a paused source", act)
+            Route::post("/v1/sources/{name}/resume", Need::Operate, "Resume a paused source", apply_action)
                 .described(describe_action)
                 .without_body(),
             Route::post("/v1/sources/{name}/approve", Need::Operate, "Accept a held file; needs `data` too", approve)
                 .described(|| {
-                    describe::made::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) })).without(&[201])
+                    describe::create_or_update::<SourceApproval, SourceView>(json!({ "sha256": "0".repeat(64) }))
+                        .without_statuses(&[201])
                 }),
         ],
-        in_path: vec![parameter::path("name", "The source", Form::BUCKET_NAME, "stations")],
+        in_path: vec![parameter::path("name", "The source", ParameterType::BUCKET_NAME, "stations")],
     }
 }
 
@@ -80,8 +81,8 @@ pub struct SourceApproval {
     pub sha256: String,
 }
 
-fn name(uri: &Uri) -> Result<String, Problem> {
-    SOURCE_PARAM.of(uri)
+fn source_name(uri: &Uri) -> Result<String, Problem> {
+    SOURCE_PARAM.extract(uri)
 }
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<Sources> {
@@ -93,7 +94,7 @@ async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
-    Ok(Json(node.sources.view(&name(&uri)?, may_define(&caller)).await?))
+    Ok(Json(node.sources.view(&source_name(&uri)?, may_define(&caller)).await?))
 }
 
 async fn define(
@@ -103,7 +104,7 @@ async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<SourceView>), Problem> {
-    let name = name(&uri)?;
+    let name = source_name(&uri)?;
     let document = body::document(&node, &headers, body).await?;
     let status = if node.sources.put(&caller, &name, document).await? { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(node.sources.view(&name, true).await?)))
@@ -114,17 +115,17 @@ async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.sources.act(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    node.sources.act(&caller, &source_name(&uri)?, TaskAction::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn act(
+async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<SourceView>, Problem> {
-    let name = name(&uri)?;
-    node.sources.act(&caller, &name, TaskAction::named(&ACTION_PARAM.of(&uri)?)?).await?;
+    let name = source_name(&uri)?;
+    node.sources.act(&caller, &name, TaskAction::named(&ACTION_PARAM.extract(&uri)?)?).await?;
     Ok(Json(node.sources.view(&name, may_define(&caller)).await?))
 }
 
@@ -135,12 +136,12 @@ async fn approve(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<SourceView>, Problem> {
-    let name = name(&uri)?;
+    let name = source_name(&uri)?;
     let SourceApproval { sha256 } = body::document(&node, &headers, body).await?;
     node.sources.approve(&caller, &name, &sha256).await?;
     Ok(Json(node.sources.view(&name, true).await?))
 }
 
-fn describe_action() -> Described {
-    describe::removed().without(&[204]).with(&[SOURCE])
+fn describe_action() -> OperationSpec {
+    describe::removal().without_statuses(&[204]).with_responses(&[SOURCE_RESPONSE])
 }

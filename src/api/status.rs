@@ -21,21 +21,23 @@ pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/healthz", Need::Nothing, "Liveness probe", healthz)
-                .described(|| describe::plain(&[(200, "The process is alive", Content::Text)])),
+                .described(|| describe::from_responses(&[(200, "The process is alive", Content::Text)])),
             Route::get("/readyz", Need::Nothing, "Readiness probe; 503 while the node drains", readyz).described(
                 || {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The node accepts requests", Content::Text),
                         (503, "The node is draining or not ready; use another", Content::Problem),
                     ])
                 },
             ),
             Route::get("/metrics", Need::Metrics, "Get Prometheus metrics; no token needed on loopback", metrics)
-                .described(|| describe::plain(&[(200, "Metrics in the Prometheus text format", Content::Text)])),
+                .described(|| {
+                    describe::from_responses(&[(200, "Metrics in the Prometheus text format", Content::Text)])
+                }),
             Route::get("/v1/status", Need::Observe, "Get this node's status", status)
                 .described(|| describe::ok::<Status>("The node's status")),
             Route::get("/v1/doctor", Need::Observe, "Read and verify all stored data", doctor).described(|| {
-                describe::plain(&[
+                describe::from_responses(&[
                     (200, "The findings", Content::json::<Examination>()),
                     (500, "The check could not be completed", Content::Problem),
                 ])

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{LIST_PAGE_MAX, TIMEOUT_MS, TIMEOUT_MS_DEFAULT};
 use ringfort_base::{rng, schema};
 use ringfort_features::tasks::TaskAction;
@@ -41,20 +41,20 @@ use ringfort_proto::tasks::scheduler::Lease;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const TASK_PARAM: Param = Param::at("/v1/tasks/{name}");
-const ACTION_PARAM: Param = Param::at("/v1/tasks/{name}/{action}");
+const TASK_PARAM: Param = Param::from_pattern("/v1/tasks/{name}");
+const ACTION_PARAM: Param = Param::from_pattern("/v1/tasks/{name}/{action}");
 
 /// The longest `wait` of a task worker, because proxies close idle requests after about this time.
 const TASK_WAIT_MS_MAX: u64 = 60_000;
 /// The maximum length of the URL that a program advertises, so that the list of all programs fits into one message.
 const PROGRAM_URL_BYTES_MAX: usize = 256;
 
-const FENCED: describe::Answer =
+const FENCED: describe::ResponseSpec =
     (409, "`fenced`: the attempt has ended, so stop its work; `fence` is the latest fence", Content::Problem);
 
 const RUNS_PARAMETERS: &[Parameter] = &[
-    parameter::query("before", "`next` from the previous page", Form::Text, "000000000000002a"),
-    parameter::query("limit", "Maximum rows per page", Form::UpTo(LIST_PAGE_MAX), "100"),
+    parameter::query("before", "`next` from the previous page", ParameterType::Text, "000000000000002a"),
+    parameter::query("limit", "Maximum rows per page", ParameterType::UpTo(LIST_PAGE_MAX), "100"),
 ];
 
 pub(crate) fn routes() -> Routes {
@@ -65,41 +65,44 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/tasks/{name}", Need::Observe, "Get a task", show)
                 .described(|| task_route(&[(200, "The task", Content::json::<TaskView>())])),
             Route::put("/v1/tasks/{name}", Need::Operate, "Create or replace a task", define).described(|| {
-                describe::made::<Document, TaskView>(json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }))
+                describe::create_or_update::<Document, TaskView>(
+                    json!({ "cron": "0 2 * * *", "zone": "Europe/Stockholm" }),
+                )
             }),
-            Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove).described(describe::removed),
+            Route::delete("/v1/tasks/{name}", Need::Operate, "Remove a task", remove).described(describe::removal),
             Route::get("/v1/tasks/{name}/runs", Need::Observe, "List a task's runs", runs).described(|| {
                 task_route(&[(200, "A page of runs, newest first", Content::json::<RunsView>())])
-                    .taking(RUNS_PARAMETERS)
+                    .with_parameters(RUNS_PARAMETERS)
             }),
-            Route::post("/v1/tasks/{name}/run", Need::Operate, "Run a task now", act)
+            Route::post("/v1/tasks/{name}/run", Need::Operate, "Run a task now", apply_action)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Pause a task; no new runs start", act)
+            Route::post("/v1/tasks/{name}/pause", Need::Operate, "Pause a task; no new runs start", apply_action)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/resume", Need::Operate, "Resume a paused task", act)
+            Route::post("/v1/tasks/{name}/resume", Need::Operate, "Resume a paused task", apply_action)
                 .described(describe_action)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/take", Need::Data, "Lease a task's next attempt, as a worker", take)
+            Route::post("/v1/tasks/{name}/take", Need::Data, "Lease a task's next attempt, as a worker", lease_attempt)
                 .described(describe_take)
                 .without_body(),
-            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a task attempt", beat).described(
-                || {
-                    with_body::<TaskBeat>(
+            Route::post("/v1/tasks/{name}/beat", Need::Data, "Renew the lease of a task attempt", renew_lease)
+                .described(|| {
+                    task_route_with_body::<TaskHeartbeat>(
                         json!({ "fence": 7 }),
                         &[(200, "The lease was renewed", Content::json::<LeaseView>()), FENCED],
                     )
-                },
-            ),
-            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the result of a task attempt", done).described(
-                || {
+                }),
+            Route::post("/v1/tasks/{name}/done", Need::Data, "Report the result of a task attempt", report_result)
+                .described(|| {
                     let example = json!({ "fence": 7, "outcome": "ok", "note": "3,211 rows" });
-                    with_body::<TaskReport>(example, &[(204, "The result is recorded", Content::Nothing), FENCED])
-                },
-            ),
+                    task_route_with_body::<TaskReport>(
+                        example,
+                        &[(204, "The result is recorded", Content::Nothing), FENCED],
+                    )
+                }),
         ],
-        in_path: vec![parameter::path("name", "The task", Form::BUCKET_NAME, "nightly")],
+        in_path: vec![parameter::path("name", "The task", ParameterType::BUCKET_NAME, "nightly")],
     }
 }
 
@@ -108,7 +111,7 @@ pub(crate) fn program_routes() -> Routes {
         endpoints: vec![
             Route::get("/v1/programs", Need::Observe, "List programs that send heartbeats", programs)
                 .described(|| describe::ok::<Programs>("All programs, sorted by name")),
-            Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", beat_program)
+            Route::put("/v1/programs/{name}", Need::Data, "Send a program's heartbeat", program_heartbeat)
                 // Admit tokens that are limited to some buckets: a program needs a session even to use a single
                 // register.
                 .touching(Touches::Each)
@@ -124,10 +127,10 @@ pub(crate) fn program_routes() -> Routes {
                          other programs, so forget them and start a new session",
                         Content::Problem,
                     );
-                    with_body::<ProgramBeat>(json!({ "patience": "10s" }), &[renewed, taken])
+                    task_route_with_body::<ProgramHeartbeat>(json!({ "patience": "10s" }), &[renewed, taken])
                 }),
         ],
-        in_path: vec![parameter::path("name", "The program", Form::NAME, "worker")],
+        in_path: vec![parameter::path("name", "The program", ParameterType::NAME, "worker")],
     }
 }
 
@@ -161,7 +164,8 @@ pub struct ProgramLease {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct TaskBeat {
+#[schemars(rename = "TaskBeat")]
+pub struct TaskHeartbeat {
     pub fence: u64,
 }
 
@@ -176,18 +180,19 @@ pub struct TaskReport {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub struct ProgramBeat {
+#[schemars(rename = "ProgramBeat")]
+pub struct ProgramHeartbeat {
     pub life: Option<String>,
     #[schemars(transform = schema::duration)]
     pub patience: Option<String>,
     pub url: Option<String>,
 }
 
-fn name(uri: &Uri) -> Result<String, Problem> {
-    TASK_PARAM.of(uri)
+fn name_in_path(uri: &Uri) -> Result<String, Problem> {
+    TASK_PARAM.extract(uri)
 }
 
-fn lease(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<LeaseView> {
+fn lease_response(Lease { tick_ms, fence, try_number, good_for_ms }: Lease) -> Json<LeaseView> {
     Json(LeaseView { tick: tick_text(tick_ms), fence, try_number, good_for_ms })
 }
 
@@ -200,7 +205,7 @@ pub async fn show(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
-    Ok(Json(node.tasks.view(&name(&uri)?, caller.may(Need::Operate)).await?))
+    Ok(Json(node.tasks.view(&name_in_path(&uri)?, caller.may(Need::Operate)).await?))
 }
 
 pub async fn define(
@@ -210,7 +215,7 @@ pub async fn define(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<TaskView>), Problem> {
-    let name = name(&uri)?;
+    let name = name_in_path(&uri)?;
     let is_new = node.tasks.put(&caller, &name, &body::document(&node, &headers, body).await?).await?;
     Ok((if is_new { StatusCode::CREATED } else { StatusCode::OK }, Json(node.tasks.view(&name, true).await?)))
 }
@@ -220,18 +225,18 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.tasks.act(&caller, &name(&uri)?, TaskAction::Remove).await?;
+    node.tasks.act(&caller, &name_in_path(&uri)?, TaskAction::Remove).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// `POST /v1/tasks/{name}/run`, `pause` and `resume`.
-pub async fn act(
+pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<TaskView>, Problem> {
-    let name = name(&uri)?;
-    node.tasks.act(&caller, &name, TaskAction::named(&ACTION_PARAM.of(&uri)?)?).await?;
+    let name = name_in_path(&uri)?;
+    node.tasks.act(&caller, &name, TaskAction::named(&ACTION_PARAM.extract(&uri)?)?).await?;
     Ok(Json(node.tasks.view(&name, true).await?))
 }
 
@@ -245,15 +250,15 @@ pub async fn runs(
     if !(1..=LIST_PAGE_MAX).contains(&limit) {
         return Err(TaskError::invalid("limit", format!("{limit} is not between 1 and {LIST_PAGE_MAX}")).into());
     }
-    Ok(Json(node.tasks.runs(&name(&uri)?, query.text("before")?, limit, caller.may(Need::Data)).await?))
+    Ok(Json(node.tasks.runs(&name_in_path(&uri)?, query.text("before")?, limit, caller.may(Need::Data)).await?))
 }
 
-pub async fn take(
+pub async fn lease_attempt(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Response, Problem> {
-    let name = name(&uri)?;
+    let name = name_in_path(&uri)?;
     let query = parameter::parse(&uri, TAKE_PARAMETERS)?;
     let life = Life::parse("as", query.text("as")?.unwrap_or_default())?;
     let wait_ms = duration_ms("wait", query.text("wait")?.unwrap_or("0s"), 0..=TASK_WAIT_MS_MAX)?;
@@ -265,27 +270,32 @@ pub async fn take(
 
     let taken = tokio::select! {
         biased;
-        error = node.control.access_lost(&caller) => return Err(error.into()),
+        error = node.control.wait_for_access_loss(&caller) => return Err(error.into()),
         taken = node.tasks.take(&name, life, Duration::from_millis(wait_ms)) => taken?,
     };
-    Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease(taken).into_response()))
+    Ok(taken.map_or_else(|| StatusCode::NO_CONTENT.into_response(), |taken| lease_response(taken).into_response()))
 }
 
-pub async fn beat(
+pub async fn renew_lease(
     State(node): State<Node>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<LeaseView>, Problem> {
-    let TaskBeat { fence } = body::document(&node, &headers, body).await?;
-    Ok(lease(node.tasks.beat(&name(&uri)?, fence).await?))
+    let TaskHeartbeat { fence } = body::document(&node, &headers, body).await?;
+    Ok(lease_response(node.tasks.beat(&name_in_path(&uri)?, fence).await?))
 }
 
-pub async fn done(State(node): State<Node>, uri: Uri, headers: HeaderMap, body: Body) -> Result<StatusCode, Problem> {
+pub async fn report_result(
+    State(node): State<Node>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
     let TaskReport { fence, outcome, note } = body::document(&node, &headers, body).await?;
     let outcome = [Outcome::Ok, Outcome::Failed, Outcome::Unknown].into_iter().find(|known| known.name() == outcome);
     let outcome = outcome.ok_or_else(|| TaskError::invalid("outcome", "is `ok`, `failed` or `unknown`"))?;
-    node.tasks.end_try(&name(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
+    node.tasks.end_try(&name_in_path(&uri)?, fence, outcome, &note.unwrap_or_default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -293,14 +303,14 @@ pub async fn programs(State(node): State<Node>) -> Result<Json<Programs>, Proble
     Ok(Json(Programs { programs: node.tasks.programs().await? }))
 }
 
-pub async fn beat_program(
+pub async fn program_heartbeat(
     State(node): State<Node>,
     uri: Uri,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<ProgramLease>, Problem> {
-    let ProgramBeat { life, patience, url } = body::document(&node, &headers, body).await?;
-    let name = name(&uri)?;
+    let ProgramHeartbeat { life, patience, url } = body::document(&node, &headers, body).await?;
+    let name = name_in_path(&uri)?;
     let is_new = life.is_none();
     let patience_ms = patience.map(|text| duration_ms("patience", &text, TIMEOUT_MS)).transpose()?;
 
@@ -325,20 +335,20 @@ pub async fn beat_program(
     Ok(Json(ProgramLease { life: text, good_for_ms, fences }))
 }
 
-fn task_route(responses: &[describe::Answer]) -> Described {
+fn task_route(responses: &[describe::ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "The request is malformed", Content::Problem),
         (404, "There is no such task", Content::Problem),
         (422, "A field or parameter is unknown or out of range", Content::Problem),
     ];
-    describe::plain(&refusals).with(responses)
+    describe::from_responses(&refusals).with_responses(responses)
 }
 
-fn describe_change(responses: &[describe::Answer]) -> Described {
-    describe::change().with(&task_route(responses).responses)
+fn describe_change(responses: &[describe::ResponseSpec]) -> OperationSpec {
+    describe::mutation().with_responses(&task_route(responses).responses)
 }
 
-fn describe_action() -> Described {
+fn describe_action() -> OperationSpec {
     describe_change(&[
         (200, "The task", Content::json::<TaskView>()),
         (409, "The task cannot start a run now", Content::Problem),
@@ -346,20 +356,26 @@ fn describe_action() -> Described {
 }
 
 const TAKE_PARAMETERS: &[Parameter] = &[
-    parameter::query("as", "The program's session (`life`)", Form::Text, "3f9c0a1b2c3d4e5f.10000.worker").required(),
-    parameter::query("wait", "How long to wait for an attempt, at most 60s", Form::DURATION, "1s"),
-    parameter::query("create", "Create an always-running task if none exists", Form::OneOf(&["always"]), "always"),
+    parameter::query("as", "The program's session (`life`)", ParameterType::Text, "3f9c0a1b2c3d4e5f.10000.worker")
+        .required(),
+    parameter::query("wait", "How long to wait for an attempt, at most 60s", ParameterType::DURATION, "1s"),
+    parameter::query(
+        "create",
+        "Create an always-running task if none exists",
+        ParameterType::OneOf(&["always"]),
+        "always",
+    ),
 ];
 
-fn describe_take() -> Described {
+fn describe_take() -> OperationSpec {
     let responses = [
         (200, "The caller holds the attempt's lease", Content::json::<LeaseView>()),
         (204, "No attempt is due; poll again", Content::Nothing),
         (409, "The task is not for workers, or another process has the program's name", Content::Problem),
     ];
-    describe_change(&responses).taking(TAKE_PARAMETERS)
+    describe_change(&responses).with_parameters(TAKE_PARAMETERS)
 }
 
-fn with_body<T: JsonSchema>(example: Value, responses: &[describe::Answer]) -> Described {
-    describe::named_change().with(&task_route(responses).responses).document::<T>(example)
+fn task_route_with_body<T: JsonSchema>(example: Value, responses: &[describe::ResponseSpec]) -> OperationSpec {
+    describe::resource_mutation().with_responses(&task_route(responses).responses).json_body::<T>(example)
 }

@@ -6,9 +6,9 @@ use axum::http::Uri;
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::Described;
+use crate::describe::OperationSpec;
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{TIMELINE_PAGE, TIMELINE_PAGE_MAX};
 use ringfort_diagnostics::alarms::AllAlarms;
@@ -52,8 +52,8 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     }
 
     let filter = Filter {
-        since_ms: period(&query, "since")?.map_or(every.since_ms, |since| since.first_ms),
-        until_ms: period(&query, "until")?.map_or(every.until_ms, |until| until.last_ms),
+        since_ms: parse_period(&query, "since")?.map_or(every.since_ms, |since| since.first_ms),
+        until_ms: parse_period(&query, "until")?.map_or(every.until_ms, |until| until.last_ms),
         node: query.number("node")?.map(NodeId),
         kind,
         limit,
@@ -61,24 +61,29 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
     Ok(Json(node.timeline.view(&filter).await))
 }
 
-fn period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
+fn parse_period(query: &Query, name: &'static str) -> Result<Option<Period>, Problem> {
     let read = query.text(name)?.filter(|text| !text.is_empty()).map(Filter::period).transpose();
     read.map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))
 }
 
 const TIMELINE_PARAMETERS: &[Parameter] = &[
-    parameter::query("since", "Start time: a timestamp, or a duration before now", Form::Text, "2h"),
-    parameter::query("until", "End time: a timestamp, or a duration before now", Form::Text, "1h"),
-    parameter::query("node", "Only entries about this node, or reported by it alone", Form::AtLeast(0), "1"),
+    parameter::query("since", "Start time: a timestamp, or a duration before now", ParameterType::Text, "2h"),
+    parameter::query("until", "End time: a timestamp, or a duration before now", ParameterType::Text, "1h"),
+    parameter::query("node", "Only entries about this node, or reported by it alone", ParameterType::AtLeast(0), "1"),
     parameter::query(
         "kind",
         "Only entries of this kind",
-        Form::Other(|| json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() })),
+        ParameterType::Other(|| json!({ "enum": KINDS.iter().map(|kind| kind.name()).collect::<Vec<_>>() })),
         "alarm_raised",
     ),
-    parameter::query("limit", "Maximum entries; the newest are returned", Form::UpTo(TIMELINE_PAGE_MAX), "100"),
+    parameter::query(
+        "limit",
+        "Maximum entries; the newest are returned",
+        ParameterType::UpTo(TIMELINE_PAGE_MAX),
+        "100",
+    ),
 ];
 
-fn describe_timeline() -> Described {
-    describe::ok::<TimelineView>("Changes with their causes, oldest first").taking(TIMELINE_PARAMETERS)
+fn describe_timeline() -> OperationSpec {
+    describe::ok::<TimelineView>("Changes with their causes, oldest first").with_parameters(TIMELINE_PARAMETERS)
 }

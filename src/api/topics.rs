@@ -7,9 +7,9 @@ use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{headers, kv};
 use ringfort_base::codec::Blob;
 use ringfort_base::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
@@ -41,7 +41,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct Appended {
+#[schemars(rename = "Appended")]
+pub struct AppendResponse {
     pub key: String,
     #[serde(flatten)]
     pub receipt: Receipt,
@@ -56,7 +57,7 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
         return Err(Problem::bad_request("bad_parameter", format!("`prefix` has at most {PREFIX_BYTES_MAX} bytes")));
     }
 
-    let options = kv::options(&query, &parts.headers, parts.extensions.get())?;
+    let options = kv::parse_write_options(&query, &parts.headers, parts.extensions.get())?;
     if options.if_absent || options.if_match.is_some() || options.context.is_some() {
         let detail = "an append makes a new key, so it takes no If-Match, If-None-Match or Ringfort-Context";
         return Err(Problem::bad_request("bad_condition", detail));
@@ -73,17 +74,26 @@ async fn append(State(node): State<Node>, request: Request) -> Result<Response, 
     let action = Action::Put { content_type, body: Blob(whole.bytes.clone()), ttl_ms: None };
     let receipt =
         node.keys.put(&bucket, Key::new(key.clone().into_bytes()).map_err(NodeError::from)?, action, options).await?;
-    Ok((StatusCode::CREATED, Json(Appended { key, receipt })).into_response())
+    Ok((StatusCode::CREATED, Json(AppendResponse { key, receipt })).into_response())
 }
 
 const APPEND_PARAMETERS: &[Parameter] = &[
-    kv::W,
+    kv::WRITE_QUORUM,
     kv::TTL,
-    kv::ONCE,
-    parameter::query("prefix", "The topic: a prefix for the new key", Form::TextUpTo(PREFIX_BYTES_MAX), "room-7/"),
+    kv::IDEMPOTENCY_KEY_HEADER,
+    parameter::query(
+        "prefix",
+        "The topic: a prefix for the new key",
+        ParameterType::TextUpTo(PREFIX_BYTES_MAX),
+        "room-7/",
+    ),
 ];
 
-fn describe_append() -> Described {
-    let stored = (201, "The value is stored on disk under `key`", Content::json::<Appended>());
-    kv::written().without(&[200, 412, 414, 428]).with(&[stored]).taking(APPEND_PARAMETERS).value()
+fn describe_append() -> OperationSpec {
+    let stored = (201, "The value is stored on disk under `key`", Content::json::<AppendResponse>());
+    kv::describe_write_responses()
+        .without_statuses(&[200, 412, 414, 428])
+        .with_responses(&[stored])
+        .with_parameters(APPEND_PARAMETERS)
+        .value_body()
 }

@@ -9,9 +9,9 @@ use futures_util::stream;
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_base::limits::{IMPORT_STALL_TIMEOUT, KEY_BYTES_MAX};
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
@@ -26,11 +26,11 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 use ringfort_transfer::export;
 use ringfort_transfer::export::table::CsvStyle;
-use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::Encoding;
 use ringfort_transfer::import::{ImportOptions, ImportReport};
 
-const BUCKET_PARAM: Param = Param::at("/v1/buckets/{name}");
+const BUCKET_PARAM: Param = Param::from_pattern("/v1/buckets/{name}");
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -42,7 +42,7 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Keys)
                 .described(describe_export),
         ],
-        in_path: vec![parameter::path("name", "The bucket", Form::BUCKET_NAME, "airports")],
+        in_path: vec![parameter::path("name", "The bucket", ParameterType::BUCKET_NAME, "airports")],
     }
 }
 
@@ -56,7 +56,7 @@ pub async fn import(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let name = BUCKET_PARAM.of(&parts.uri)?;
+    let name = BUCKET_PARAM.extract(&parts.uri)?;
     let query = parameter::parse(&parts.uri, IMPORT_PARAMETERS)?;
     let existing = match query.text("existing")? {
         None | Some("replace") => ExistingRow::Replace,
@@ -87,13 +87,13 @@ pub async fn import(
         Problem::bad_request("format_needed", detail)
     })?;
 
-    let shape = Shape {
+    let shape = ParseOptions {
         format,
         key: query.text("key")?.map(str::to_owned),
-        encoding: encoding(query.text("encoding")?.or(content_type.charset.as_deref()))?,
-        separator: separator(&query)?,
+        encoding: parse_encoding(query.text("encoding")?.or(content_type.charset.as_deref()))?,
+        separator: parse_separator(&query)?,
         sheet: query.text("sheet")?.filter(|sheet| !sheet.is_empty()).map(str::to_owned),
-        skip_lines: skip_lines(&query)?,
+        skip_lines: parse_skip_lines(&query)?,
     };
 
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
@@ -102,7 +102,7 @@ pub async fn import(
         return Ok(lines::tell(move |to| import.run(to)));
     }
 
-    let report = import.finish().await?;
+    let report = import.run_without_progress().await?;
     // 207 is still a success for clients that check only for 2xx, but lets others detect rejected rows.
     let status = if report.rejected == 0 { StatusCode::OK } else { StatusCode::MULTI_STATUS };
     Ok((status, Json(report)).into_response())
@@ -118,16 +118,16 @@ fn export_format(query: &Query) -> Result<Option<Format>, Problem> {
 }
 
 /// Reads the name of an encoding.
-pub fn encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
+pub fn parse_encoding(name: Option<&str>) -> Result<Option<Encoding>, Problem> {
     let unknown = |name: &str| {
         let examples = "such as utf-8, windows-1252, iso-8859-2 or cp850";
         Problem::bad_request("bad_parameter", format!("`{name}` is no encoding {examples}; nothing was changed"))
     };
     let name = name.filter(|name| !name.trim().is_empty());
-    name.map(|name| Encoding::named(name).ok_or_else(|| unknown(name))).transpose()
+    name.map(|name| Encoding::from_name(name).ok_or_else(|| unknown(name))).transpose()
 }
 
-fn separator(query: &Query) -> Result<Option<u8>, Problem> {
+fn parse_separator(query: &Query) -> Result<Option<u8>, Problem> {
     match query.text("separator")? {
         None => Ok(None),
         Some("tab") => Ok(Some(b'\t')),
@@ -138,7 +138,7 @@ fn separator(query: &Query) -> Result<Option<u8>, Problem> {
     }
 }
 
-fn skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
+fn parse_skip_lines(query: &Query) -> Result<Option<u32>, Problem> {
     let wrong = |_| Problem::bad_request("bad_parameter", "skip_lines is the number of lines above the header");
     query.text("skip_lines")?.map(|text| text.parse().map_err(wrong)).transpose()
 }
@@ -159,18 +159,18 @@ fn parse_content_type(headers: &HeaderMap) -> ContentType {
 }
 
 pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Problem> {
-    let name = BUCKET_PARAM.of(&uri)?;
+    let name = BUCKET_PARAM.extract(&uri)?;
     let query = parameter::parse(&uri, EXPORT_PARAMETERS)?;
     let for_spreadsheet = match query.text("for")? {
         None => false,
         Some("spreadsheet") => true,
         Some(_) => return Err(Problem::bad_request("bad_parameter", "for is spreadsheet")),
     };
-    let separator = separator(&query)?.unwrap_or(b',');
+    let separator = parse_separator(&query)?.unwrap_or(b',');
     let form = match export_format(&query)? {
-        Some(Format::Csv) => export::Form::Csv(CsvStyle { separator, for_spreadsheet }),
-        None if for_spreadsheet => export::Form::Csv(CsvStyle { separator, for_spreadsheet }),
-        Some(Format::Ndjson) | None => export::Form::Ndjson,
+        Some(Format::Csv) => export::ExportFormat::Csv(CsvStyle { separator, for_spreadsheet }),
+        None if for_spreadsheet => export::ExportFormat::Csv(CsvStyle { separator, for_spreadsheet }),
+        Some(Format::Ndjson) | None => export::ExportFormat::Ndjson,
     };
 
     let prefix = query.bytes("prefix").unwrap_or_default().to_vec();
@@ -182,8 +182,8 @@ pub async fn export(State(node): State<Node>, uri: Uri) -> Result<Response, Prob
     }));
 
     let content_type = match form {
-        export::Form::Csv(_) => CSV,
-        export::Form::Ndjson => NDJSON,
+        export::ExportFormat::Csv(_) => CSV,
+        export::ExportFormat::Ndjson => NDJSON,
     };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
@@ -196,70 +196,80 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "key",
         "The field whose text is the key; `A,B` joins several, and `:row` numbers the rows",
-        Form::TextUpTo(1024),
+        ParameterType::TextUpTo(1024),
         "icao",
     ),
     parameter::query(
         "format",
         "The file format [default: from the content type]",
-        Form::OneOf(&["csv", "xlsx", "ndjson"]),
+        ParameterType::OneOf(&["csv", "xlsx", "ndjson"]),
         "csv",
     ),
-    parameter::query("existing", "How to treat keys that already exist", Form::OneOf(&["replace", "keep"]), "replace"),
+    parameter::query(
+        "existing",
+        "How to treat keys that already exist",
+        ParameterType::OneOf(&["replace", "keep"]),
+        "replace",
+    ),
     parameter::query(
         "encoding",
         "The character encoding, if the file has no byte order mark",
-        Form::TextUpTo(64),
+        ParameterType::TextUpTo(64),
         "windows-1252",
     ),
-    parameter::query("separator", "The column separator: one character, or `tab`", Form::TextUpTo(3), "tab"),
+    parameter::query("separator", "The column separator: one character, or `tab`", ParameterType::TextUpTo(3), "tab"),
     parameter::query(
         "sheet",
         "The sheet of a workbook; by default the first visible one with data",
-        Form::TextUpTo(255),
+        ParameterType::TextUpTo(255),
         "Stations",
     ),
     parameter::query(
         "skip_lines",
         "Lines above the header; by default they are detected, and 0 turns that off",
-        Form::Other(|| json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX })),
+        ParameterType::Other(|| json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX })),
         "0",
     ),
 ];
 
-fn describe_import() -> Described {
+fn describe_import() -> OperationSpec {
     let responses = [
         (200, "All rows are stored", Content::json::<ImportReport>()),
         (207, "Some rows are stored, and some were rejected", Content::json::<ImportReport>()),
         (415, "The body is a multipart form instead of the file itself", Content::Problem),
     ];
-    describe::named_change()
-        .with(&responses)
-        .taking(IMPORT_PARAMETERS)
-        .body(NDJSON, describe::TEXT, json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"))
-        .body(CSV, describe::TEXT, json!("icao,iata\nEDDF,FRA\n"))
-        .body(XLSX, describe::BYTES, json!(""))
-        .optional()
+    describe::resource_mutation()
+        .with_responses(&responses)
+        .with_parameters(IMPORT_PARAMETERS)
+        .body(NDJSON, describe::TEXT_SCHEMA, json!("{\"key\":\"EDDF\",\"value\":{\"iata\":\"FRA\"}}\n"))
+        .body(CSV, describe::TEXT_SCHEMA, json!("icao,iata\nEDDF,FRA\n"))
+        .body(XLSX, describe::BYTES_SCHEMA, json!(""))
+        .optional_body()
 }
 
 const EXPORT_PARAMETERS: &[Parameter] = &[
-    parameter::query("format", "The output format", Form::OneOf(&["ndjson", "csv"]), "ndjson"),
-    parameter::query("prefix", "Only keys with this prefix", Form::TextUpTo(KEY_BYTES_MAX), "ED"),
+    parameter::query("format", "The output format", ParameterType::OneOf(&["ndjson", "csv"]), "ndjson"),
+    parameter::query("prefix", "Only keys with this prefix", ParameterType::TextUpTo(KEY_BYTES_MAX), "ED"),
     parameter::query(
         "for",
         "Write CSV whose cells a spreadsheet does not reinterpret",
-        Form::OneOf(&["spreadsheet"]),
+        ParameterType::OneOf(&["spreadsheet"]),
         "spreadsheet",
     ),
-    parameter::query("separator", "The CSV column separator: one character, or `tab`", Form::TextUpTo(3), "tab"),
+    parameter::query(
+        "separator",
+        "The CSV column separator: one character, or `tab`",
+        ParameterType::TextUpTo(3),
+        "tab",
+    ),
 ];
 
-fn describe_export() -> Described {
+fn describe_export() -> OperationSpec {
     let responses = [
         (200, "All rows in key order; a response without its final chunk is incomplete", Content::Rows),
         (404, "There is no such bucket", Content::Problem),
         (409, "The bucket holds files", Content::Problem),
         (422, "A value cannot be written as a CSV row", Content::Problem),
     ];
-    describe::plain(&responses).taking(EXPORT_PARAMETERS)
+    describe::from_responses(&responses).with_parameters(EXPORT_PARAMETERS)
 }

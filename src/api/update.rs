@@ -6,9 +6,9 @@ use axum::{Extension, Json};
 use serde_json::json;
 
 use crate::describe;
-use crate::describe::{Content, Described};
+use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_admin::update::Order;
 use ringfort_admin::update::view::UpdateView;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
@@ -21,34 +21,39 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::vendor::Channel;
 
-const ACTION_PARAM: Param = Param::at("/v1/update/{order}");
+const ACTION_PARAM: Param = Param::from_pattern("/v1/update/{order}");
 
-const ORDER_PARAMETERS: &[Parameter] =
-    &[parameter::query("pre_releases", "For `fetch`: include pre-releases", Form::Flag, "false")];
+const ACTION_PARAMETERS: &[Parameter] =
+    &[parameter::query("pre_releases", "For `fetch`: include pre-releases", ParameterType::Flag, "false")];
 
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
             Route::get("/v1/update", Need::Observe, "Get each machine's release and the update status", show)
                 .described(|| describe::ok::<UpdateView>("The status; `update` is null before the first update")),
-            Route::post("/v1/update", Need::Admin, "Upload a signed release and start a rolling update", apply)
-                .described(describe_release),
-            Route::post("/v1/update/{order}", Need::Admin, "Control the update, or fetch a release", order)
+            Route::post(
+                "/v1/update",
+                Need::Admin,
+                "Upload a signed release and start a rolling update",
+                upload_release,
+            )
+            .described(describe_upload),
+            Route::post("/v1/update/{order}", Need::Admin, "Control the update, or fetch a release", apply_action)
                 .described(|| {
-                    describe::plain(&[
+                    describe::from_responses(&[
                         (200, "The current update status", Content::json::<UpdateView>()),
                         (404, "There is no such action", Content::Problem),
                         (409, "The action is not possible in the update's current state", Content::Problem),
                         (422, "The vendor is unreachable, or its release was rejected", Content::Problem),
                     ])
-                    .taking(ORDER_PARAMETERS)
+                    .with_parameters(ACTION_PARAMETERS)
                 })
                 .without_body(),
         ],
         in_path: vec![parameter::path(
             "order",
             "The action to perform",
-            Form::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
+            ParameterType::OneOf(&["fetch", "pause", "resume", "cancel", "rollback", "finish", "raise"]),
             "pause",
         )],
     }
@@ -59,26 +64,26 @@ pub async fn show(State(node): State<Node>) -> Json<UpdateView> {
 }
 
 /// `POST /v1/update?wait=` uploads a signed release and starts or stages the update to it.
-pub async fn apply(
+pub async fn upload_release(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
-    let waits = is_set(parameter::parse(&parts.uri, APPLY_PARAMETERS)?.text("wait")?);
+    let waits = is_set(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
     let offered = node.updates.offer_release(&caller, body::stream(body, IMPORT_STALL_TIMEOUT), waits).await?;
     Ok((StatusCode::ACCEPTED, Json(offered)))
 }
 
 /// `POST /v1/update/{order}` controls the current update. `fetch` instead downloads a release from the vendor.
-pub async fn order(
+pub async fn apply_action(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<Json<UpdateView>, Problem> {
-    let name = ACTION_PARAM.of(&uri)?;
+    let name = ACTION_PARAM.extract(&uri)?;
     if name == "fetch" {
-        let pre_releases = is_set(parameter::parse(&uri, ORDER_PARAMETERS)?.text("pre_releases")?);
+        let pre_releases = is_set(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
         let channel = if pre_releases { Channel::PreReleases } else { Channel::Stable };
         let offered = node.updates.fetch_release(&caller, channel, false).await?;
         return Ok(Json(offered.unwrap_or_else(|| node.updates.view())));
@@ -96,16 +101,20 @@ fn is_set(flag: Option<&str>) -> bool {
     flag.is_some_and(|value| !["false", "0", "no", "off"].iter().any(|unset| value.eq_ignore_ascii_case(unset)))
 }
 
-const APPLY_PARAMETERS: &[Parameter] =
-    &[parameter::query("wait", "Stage the release, and start only on `resume`", Form::Flag, "true")];
+const UPLOAD_PARAMETERS: &[Parameter] =
+    &[parameter::query("wait", "Stage the release, and start only on `resume`", ParameterType::Flag, "true")];
 
-fn describe_release() -> Described {
+fn describe_upload() -> OperationSpec {
     let responses = [
         (202, "Accepted; the machines receive the release and restart one by one", Content::json::<UpdateView>()),
         (409, "The release is not an update for this cluster, or another update is running", Content::Problem),
         (422, "The body is not a release that this machine accepts", Content::Problem),
     ];
-    describe::plain(&responses).taking(APPLY_PARAMETERS).body("application/gzip", describe::BYTES, json!(""))
+    describe::from_responses(&responses).with_parameters(UPLOAD_PARAMETERS).body(
+        "application/gzip",
+        describe::BYTES_SCHEMA,
+        json!(""),
+    )
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::headers::{CONTEXT, header_value};
 use crate::ranges;
 
 /// The original content type of a value that is served as a download.
-pub const CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
+pub const ORIGINAL_CONTENT_TYPE: HeaderName = HeaderName::from_static("ringfort-content-type");
 /// An upper bound on how stale the returned value is.
 pub const AGE_MS: HeaderName = HeaderName::from_static("ringfort-age-ms");
 /// A value's remaining TTL. Caches need it because an expiry produces no change event. It is a duration because the
@@ -50,22 +50,22 @@ pub struct SiblingView {
     pub content_encoding: Option<String>,
 }
 
-pub(crate) fn absent() -> Problem {
+pub(crate) fn no_such_key() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "no_such_key", "this key has no value")
 }
 
 pub(crate) fn sibling_response(value: &Value, number: usize) -> Result<Response, Problem> {
-    let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(absent)?;
-    let mut response = raw(sibling, value.now_ms);
+    let sibling = value.object.live(value.now_ms).nth(number).ok_or_else(no_such_key)?;
+    let mut response = raw_response(sibling, value.now_ms);
     response.headers_mut().insert(CONTEXT, header_value(&value.context));
     Ok(response)
 }
 
 pub(crate) fn read_response(value: &Value, request: &HeaderMap) -> Result<Response, Problem> {
-    with_etag(value, request, &value.object.etag(value.now_ms))
+    read_response_with_etag(value, request, &value.object.etag(value.now_ms))
 }
 
-pub(crate) fn with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Result<Response, Problem> {
+pub(crate) fn read_response_with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Result<Response, Problem> {
     let mut live = value.object.live(value.now_ms);
     let first = live.next();
     let several = live.next().is_some();
@@ -74,16 +74,18 @@ pub(crate) fn with_etag(value: &Value, request: &HeaderMap, etag: &str) -> Resul
     let mut response = match first {
         None => {
             // Deleted or expired: the context lets the next writer replace the tombstone.
-            absent().into_response()
+            no_such_key().into_response()
         }
         Some(_) if !ranges::satisfies_if_match(request, &etag) => {
             Problem::from(NodeError::from(Refusal::ConditionFailed)).into_response()
         }
         Some(_) if etag::is_known(request, etag.as_bytes()) => StatusCode::NOT_MODIFIED.into_response(),
-        Some(only) if !several => ranges::of_value(raw(only, value.now_ms), only, value.now_ms, request, &etag),
+        Some(only) if !several => {
+            ranges::apply_to_response(raw_response(only, value.now_ms), only, value.now_ms, request, &etag)
+        }
         Some(_) => {
             let mut response = (StatusCode::MULTIPLE_CHOICES, Json(siblings(value))).into_response();
-            never_executed(response.headers_mut());
+            forbid_execution(response.headers_mut());
             response
         }
     };
@@ -121,13 +123,13 @@ pub(crate) fn siblings(value: &Value) -> Siblings {
 }
 
 /// Serves a value as it was stored, in a form that no browser executes.
-pub(crate) fn raw(sibling: &Sibling, now_ms: u64) -> Response {
+pub(crate) fn raw_response(sibling: &Sibling, now_ms: u64) -> Response {
     let (content_type, body) = sibling.live(now_ms).unwrap_or_else(|| unreachable!("only live ones are served"));
-    harmless(content_type, sibling.coding(), body)
+    non_executable_response(content_type, sibling.coding(), body)
 }
 
 /// Serves user-supplied bytes with their content type, in a form that no browser executes.
-pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Response {
+pub(crate) fn non_executable_response(content_type: &str, coding: &str, body: &Blob) -> Response {
     let mut response = Response::new(Body::from(body.0.clone()));
     let headers = response.headers_mut();
     // Reserve space for the headers that the middleware and the server add, or the map would grow on every read.
@@ -144,15 +146,15 @@ pub(crate) fn harmless(content_type: &str, coding: &str, body: &Blob) -> Respons
     };
     headers.insert(header::CONTENT_TYPE, served);
     if executable {
-        headers.insert(CONTENT_TYPE, header_value(content_type));
+        headers.insert(ORIGINAL_CONTENT_TYPE, header_value(content_type));
         headers.insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     }
 
-    never_executed(headers);
+    forbid_execution(headers);
     response
 }
 
-pub(crate) fn never_executed(headers: &mut HeaderMap) {
+pub(crate) fn forbid_execution(headers: &mut HeaderMap) {
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") });
     headers.insert(header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static("default-src 'none'; sandbox") });
 }

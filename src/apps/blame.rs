@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http::Response;
 use serde::Deserialize;
 
-use crate::messages::{FROM_SERVER, ServerFailure};
+use crate::messages::{FROM_SERVER_HEADER, ServerFailure};
 use ringfort_base::message::without_outcome;
 use ringfort_features::queues::nested::JobRun;
 
@@ -36,7 +36,7 @@ pub(crate) struct Attempt {
 }
 
 impl Obstacle {
-    pub(crate) fn of(response: &Response<Bytes>) -> Option<Self> {
+    pub(crate) fn from_response(response: &Response<Bytes>) -> Option<Self> {
         #[derive(Deserialize)]
         struct Problem {
             code: String,
@@ -44,7 +44,7 @@ impl Obstacle {
         }
 
         let status = response.status().as_u16();
-        if !matches!(status, 404 | 429 | 503 | 504 | 507) || response.headers().contains_key(FROM_SERVER) {
+        if !matches!(status, 404 | 429 | 503 | 504 | 507) || response.headers().contains_key(FROM_SERVER_HEADER) {
             return None;
         }
         if response.extensions().get::<ServerFailure>().is_some() {

@@ -19,7 +19,7 @@ pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a device's calls are refused after one of them exceeded the CPU or memory limit. Such a call stalls all
 /// other calls in its process, so a device must not be able to repeat it at will.
-pub const BARRED_TIME: Duration = Duration::from_secs(10);
+pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 
 /// The kind of work that an engine process runs. Each role has its own processes. Otherwise handlers that wait for
 /// methods could fill all call slots, a CPU-heavy job would delay devices, and one bad event would abort all tasks.
@@ -44,7 +44,7 @@ pub enum CallError {
     NoApp,
     NotRunning,
     Busy,
-    /// An earlier call from this device exceeded a limit; see [`BARRED_TIME`].
+    /// An earlier call from this device exceeded a limit; see [`DEVICE_BAN_DURATION`].
     Barred,
     Refused(Box<NodeError>),
     /// The code threw or exceeded a limit. The text may contain device data.
@@ -149,7 +149,7 @@ impl Call {
         let _client_left = self.reply.send(Err(error));
     }
 
-    pub(crate) fn message(&self, call: u64) -> ToEngine<'_> {
+    pub(crate) fn to_engine_message(&self, call: u64) -> ToEngine<'_> {
         let sender = self.sender;
         match &self.work {
             Work::Fetch { method, url, headers, body, device, .. } => {

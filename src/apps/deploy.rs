@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
 use crate::manifest::{Manifest, ObjectClass};
-use crate::package::{Package, Trust};
+use crate::package::{Package, TrustPolicy};
 use crate::setup::{self, Setup, Step};
-use crate::unsuitable;
+use crate::unsuitable_error;
 use crate::view::AppStatus;
 use ringfort_backup::app::AppPackages;
 use ringfort_base::codec;
@@ -102,7 +102,7 @@ impl Deployments {
         Ok(plan)
     }
 
-    pub fn planned(&self, sha256: &str) -> Result<Bytes, NodeError> {
+    pub fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
         let planned = self.planned.lock().clone().filter(|(planned, _)| planned == sha256);
         Ok(planned
             .ok_or_else(|| Reason::Conflict.because("this machine no longer has that package; upload it again"))?
@@ -120,20 +120,20 @@ impl Deployments {
                 .into());
         }
 
-        Box::pin(self.control.require_level(caller, setup::level_of(&package))).await?;
+        Box::pin(self.control.require_level(caller, setup::required_level(&package))).await?;
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
 
-        let version = package.deployed(self.cluster.time_ms());
+        let version = package.deployment_record(self.cluster.time_ms());
         let activate = Command::App(AppCommand::Activate {
             revision: plan.revision,
             version,
             is_on_trial: options.rolls_back && !plan.raises_format,
-            fleet_keys: setup::fleet_keys(&package).map_err(unsuitable)?,
+            fleet_keys: setup::fleet_keys(&package).map_err(unsuitable_error)?,
             paused: BTreeSet::new(),
         });
         for (done, command) in steps.into_iter().map(|step| step.command).chain([activate]).enumerate() {
-            let note = Box::pin(self.order(caller, &package.manifest, command)).await;
+            let note = Box::pin(self.execute_command(caller, &package.manifest, command)).await;
             plan.notes.extend(
                 note.map_err(|error| if done == 0 { error } else { NodeError::DeploymentStopped(Box::new(error)) })?,
             );
@@ -142,7 +142,7 @@ impl Deployments {
         self.planned.lock().take_if(|(planned, _)| *planned == plan.sha256);
         worker::spawn("app-prune", Arc::clone(&self.host.packages).prune());
 
-        let (machines, unanswered) = self.host.machines(&self.control.state()).await;
+        let (machines, unanswered) = self.host.machine_statuses(&self.control.state()).await;
         let outdated = machines.iter().filter(|machine| machine.sha256.as_ref() != Some(&plan.sha256));
         let outdated = outdated.map(|it| (&it.machine, it.problem.as_deref().unwrap_or("see `ringfort app status`")));
         let missing = outdated.chain(unanswered.iter().map(|it| (&it.machine, it.why.as_str())));
@@ -162,8 +162,8 @@ impl Deployments {
         let earlier = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
         let current = self.active_package(&state).await?;
-        if current.is_some_and(|it| compare_classes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
-            return Err(unsuitable(
+        if current.is_some_and(|it| report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
+            return Err(unsuitable_error(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
@@ -172,7 +172,7 @@ impl Deployments {
         let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
-        self.control.order(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
+        self.control.submit(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
         Ok(self.host.status().await)
     }
 
@@ -181,7 +181,7 @@ impl Deployments {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
         if self.host.is_held() {
-            self.control.order(caller, Command::App(AppCommand::Hold(false))).await?;
+            self.control.submit(caller, Command::App(AppCommand::Hold(false))).await?;
         }
         Ok(self.host.status().await)
     }
@@ -192,15 +192,16 @@ impl Deployments {
         let state = self.control.state();
         let before = match self.active_package(&state).await {
             Ok(None) => return Ok(()),
-            Ok(Some(current)) => current.manifest.outputs(),
+            Ok(Some(current)) => current.manifest.output_buckets(),
             // A deployment must be able to replace a lost package.
             Err(_unreadable) => BTreeSet::new(),
         };
 
-        let differing = &before ^ &next.manifest.outputs();
-        if !differing.is_subset(&state.sections.app_site.outputs) && self.control.try_level(caller, Level::THREE).await
+        let differing = &before ^ &next.manifest.output_buckets();
+        if !differing.is_subset(&state.sections.app_site.outputs)
+            && self.control.try_raise_level(caller, Level::THREE).await
         {
-            self.control.order(caller, Command::App(AppCommand::AddOutputs(differing))).await?;
+            self.control.submit(caller, Command::App(AppCommand::AddOutputs(differing))).await?;
         }
         Ok(())
     }
@@ -209,8 +210,8 @@ impl Deployments {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         state.current_app()?;
-        self.control.order(caller, Command::App(AppCommand::Remove { revision: state.sections.app.revision })).await?;
-        self.host.machines(&self.control.state()).await;
+        self.control.submit(caller, Command::App(AppCommand::Remove { revision: state.sections.app.revision })).await?;
+        self.host.machine_statuses(&self.control.state()).await;
         Ok(())
     }
 
@@ -228,14 +229,17 @@ impl Deployments {
         let previous = self.active_package(&state).await;
         let known = previous.as_ref().ok().and_then(Option::as_deref);
         let Setup { steps, mut notes, .. } =
-            Setup::plan(&package, &state, self.cluster.time_ms()).map_err(unsuitable)?;
-        steps.iter().try_for_each(|step| self.check_guards(manifest, &step.command)).map_err(unsuitable)?;
-        host::try_loading(&package).await.map_err(unsuitable)?;
+            Setup::plan(&package, &state, self.cluster.time_ms()).map_err(unsuitable_error)?;
+        steps
+            .iter()
+            .try_for_each(|step| self.check_allowed_targets(manifest, &step.command))
+            .map_err(unsuitable_error)?;
+        host::try_loading(&package).await.map_err(unsuitable_error)?;
 
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
-        if state.level() < Level::THREE && setup::level_of(&package) == Level::THREE {
+        if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
             notes.push(
                 "`partition_by` needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
             );
@@ -249,7 +253,7 @@ impl Deployments {
             notes.push("no trusted key has signed this package; `app_unsigned` allows it".to_owned());
         }
 
-        let raises_format = known.is_some_and(|known| compare_classes(&known.manifest, manifest, &mut notes));
+        let raises_format = known.is_some_and(|known| report_class_changes(&known.manifest, manifest, &mut notes));
         let plan = Plan {
             raises_format,
             name: manifest.name.clone(),
@@ -275,13 +279,15 @@ impl Deployments {
         }
 
         let bytes = self.host.packages.read(current.package).await?;
-        let open = move || Package::open(bytes, &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable);
+        let open = move || {
+            Package::open(bytes, &TrustPolicy { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable_error)
+        };
         Ok(Some(Arc::new(worker::block("reading a package", open).await?)))
     }
 
     /// Checks that the command uses only the URLs and paths that the machine owner allows. This applies even to signed
     /// packages.
-    fn check_guards(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
+    fn check_allowed_targets(&self, manifest: &Manifest, command: &Command) -> Result<(), String> {
         let check_url = |path: [&str; 3], url: &Option<String>| {
             let allowed = url
                 .as_ref()
@@ -308,12 +314,17 @@ impl Deployments {
         self.host.packages.put(caller, package).await?;
         let request = Question::App(AppRequest::Stage(package.id));
         let (responses, _) = self.cluster.ask_all::<Result<(), String>>(request, STAGE_TIMEOUT, async { Ok(()) }).await;
-        responses.into_iter().collect::<Result<_, _>>().map_err(unsuitable)
+        responses.into_iter().collect::<Result<_, _>>().map_err(unsuitable_error)
     }
 
     /// Executes one command of a deployment. Returns a note for the admin if the command generated a sink secret.
-    async fn order(&self, caller: &Caller, manifest: &Manifest, command: Command) -> Result<Option<String>, NodeError> {
-        self.control.recheck(caller)?;
+    async fn execute_command(
+        &self,
+        caller: &Caller,
+        manifest: &Manifest,
+        command: Command,
+    ) -> Result<Option<String>, NodeError> {
+        self.control.recheck_access(caller)?;
         if let Command::Sink(SinkCommand::Put { name, .. }) = &command
             && let Some(declared) = manifest.sinks.get(name)
         {
@@ -323,12 +334,12 @@ impl Deployments {
                 .secret
                 .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));
         }
-        self.control.order(caller, command).await.map(|_| None)
+        self.control.submit(caller, command).await.map(|_| None)
     }
 }
 
 /// Adds a note for each object class that is removed or changes its format. Returns whether any format rises.
-fn compare_classes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
+fn report_class_changes(old: &Manifest, new: &Manifest, notes: &mut Vec<String>) -> bool {
     let mut rises = false;
     for (name, ObjectClass { bucket, format }) in &old.objects {
         let next = new.objects.values().find(|class| class.bucket == *bucket).map(|class| class.format);
@@ -353,7 +364,7 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
         Some(current) => current,
     };
 
-    let jobs = package.manifest.jobs();
+    let jobs = package.manifest.job_names();
     let dropped =
         current.jobs.difference(&jobs).map(|name| format!("pauses `{name}`, which app.toml no longer declares"));
     let resumed = state.sections.app.paused.intersection(&jobs).map(|name| format!("resumes `{name}`"));

@@ -4,14 +4,14 @@
 use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
-use ringfort_engine::wire::{CALL_CPU, CALL_TIMEOUT, Cause, HEAP_BYTES, JOB_CPU, Thrown};
+use ringfort_engine::wire::{CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, ThrownError};
 
 /// Two failures count as the same if this many of their innermost stack frames match.
 const FRAMES_COMPARED: usize = 3;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Failure {
-    Call(Cause, Thrown),
+    Call(Cause, ThrownError),
     /// The engine process failed. The node writes this text, so it contains no device data.
     Process(String),
     /// The process was killed from outside, for example by the OOM killer. The app's own limits end a process in other
@@ -20,7 +20,7 @@ pub(crate) enum Failure {
 }
 
 /// A description of a failure without device data, which may therefore be sent to the vendor.
-pub struct PublicFailure {
+pub struct RedactedFailure {
     pub reason: String,
     pub backtrace: Vec<String>,
     pub log: Vec<String>,
@@ -29,7 +29,7 @@ pub struct PublicFailure {
 impl Failure {
     /// A key for grouping failures of the same kind at the same source location. It omits the error message, which
     /// varies with the data.
-    pub(crate) fn identity(&self) -> String {
+    pub(crate) fn grouping_key(&self) -> String {
         let Self::Call(cause, thrown) = self else { return self.describe(|_| String::new()) };
         let frames = thrown.stack.lines().filter(|line| Frame::parse(line).is_some());
         if matches!(cause, Cause::OutOfCpu | Cause::OutOfMemory) {
@@ -49,13 +49,13 @@ impl Failure {
         )
     }
 
-    fn describe(&self, error: impl Fn(&Thrown) -> String) -> String {
+    fn describe(&self, error: impl Fn(&ThrownError) -> String) -> String {
         match self {
             Self::Process(how) | Self::Killed(how) => how.clone(),
             Self::Call(Cause::Threw, thrown) => {
                 format!("{} threw {}", thrown.export.as_deref().unwrap_or("it"), error(thrown))
             }
-            Self::Call(Cause::Status500, thrown) if *thrown == Thrown::default() => "it answered 500".to_owned(),
+            Self::Call(Cause::Status500, thrown) if *thrown == ThrownError::default() => "it answered 500".to_owned(),
             Self::Call(Cause::Status500, thrown) => format!("it answered 500 after {}", error(thrown)),
             Self::Call(Cause::Unhandled, thrown) => {
                 format!("a timer or a promise without `await` threw {}", error(thrown))
@@ -63,11 +63,11 @@ impl Failure {
             Self::Call(Cause::OutOfCpu, _) => {
                 format!(
                     "a call used more than {} s of processor time, or a job {} s without a pause",
-                    CALL_CPU.as_secs(),
-                    JOB_CPU.as_secs()
+                    CALL_CPU_MAX.as_secs(),
+                    JOB_CPU_MAX.as_secs()
                 )
             }
-            Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES >> 20),
+            Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES_MAX >> 20),
             Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIMEOUT.as_secs()),
         }
     }
@@ -77,7 +77,7 @@ impl Failure {
     }
 
     pub(crate) fn full_text(&self, package: &Package) -> String {
-        let error = |it: &Thrown| {
+        let error = |it: &ThrownError| {
             if it.class.is_empty() {
                 it.message.clone()
             } else {
@@ -85,7 +85,7 @@ impl Failure {
             }
         };
         let text = format!("{}\n{}", self.describe(error), self.stack());
-        package.source.as_ref().map(|source| source.translate(text.trim_end())).unwrap_or(text)
+        package.source.as_ref().map(|source| source.map_stack_traces(text.trim_end())).unwrap_or(text)
     }
 
     /// The error and its innermost source location. The text is not redacted, so it is only for callers who may read
@@ -93,25 +93,25 @@ impl Failure {
     pub(crate) fn summary_line(&self, package: &Package) -> String {
         let text = self.full_text(package);
         let location = text.lines().map(str::trim).find(|line| line.starts_with("at ") && !line.contains("ringfort/"));
-        let parts = text.lines().take(1).chain(location).map(|part| ringfort_engine::wire::cut(part, 300));
+        let parts = text.lines().take(1).chain(location).map(|part| ringfort_engine::wire::truncate(part, 300));
         parts.collect::<Vec<_>>().join(", ")
     }
 
     /// Redacts the failure and the log for a crash report. This searches the app's whole code for each string, so call
     /// it on a blocking thread.
-    pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> PublicFailure {
+    pub(crate) fn redacted(&self, package: &Package, log: &[Entry]) -> RedactedFailure {
         let source = package.source.as_ref();
-        let backtrace = source.map(|source| source.public_frames(self.stack())).unwrap_or_default();
+        let backtrace = source.map(|source| source.redacted_frames(self.stack())).unwrap_or_default();
         let app_frame = backtrace.iter().find(|frame| !frame.contains("node_modules/")).or(backtrace.first());
         let location = app_frame.map(|frame| format!(", at {frame}")).unwrap_or_default();
-        let what = self.describe(|thrown| source.map(|source| source.public_error(thrown)).unwrap_or_default());
+        let what = self.describe(|thrown| source.map(|source| source.redacted_error(thrown)).unwrap_or_default());
         let reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
-        PublicFailure { reason, backtrace, log: log.iter().map(|entry| entry.redacted(source)).collect() }
+        RedactedFailure { reason, backtrace, log: log.iter().map(|entry| entry.redacted(source)).collect() }
     }
 }
 
 /// Suggests a replacement if the error is about a Node.js global that the engine lacks.
-fn advice_for(thrown: &Thrown) -> &'static str {
+fn advice_for(thrown: &ThrownError) -> &'static str {
     match thrown.message.strip_suffix(" is not defined") {
         Some("fetch") => "; declare the server in app.toml, and use ctx.fetch",
         Some("setInterval") => "; use a task, or the timer of an object",

@@ -13,15 +13,15 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
-use crate::failure::{Failure, PublicFailure};
+use crate::failure::{Failure, RedactedFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
 use crate::servers::Servers;
 use crate::store::PackageStore;
 use crate::version::process::Process;
-use crate::version::shared::{Shared, Unreported};
-use crate::version::{QUEUE_CALLS_MAX, Queues, REPORTS_MAX, Tallies, Version};
+use crate::version::shared::{HostServices, UnreportedFailure};
+use crate::version::{CRASH_REPORTS_MAX, QUEUE_CALLS_MAX, Queues, Tallies, Version};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{tick, time};
 use ringfort_control::consensus::Consensus as _;
@@ -29,7 +29,7 @@ use ringfort_engine::wire::CALL_TIMEOUT;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppCommand, AppRequest, PackageId, Rollback, Switch};
+use ringfort_proto::app::{App, AppAlarmState, AppCommand, AppRequest, PackageId, Rollback};
 use ringfort_proto::control::Command;
 use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
@@ -40,24 +40,24 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
-pub use crate::version::shared::{Api, Nested};
+pub use crate::version::shared::{Api, NestedCaller};
 pub use ringfort_engine::wire::{BODY_BYTES_MAX as REPLY_BYTES_MAX, CALL_TIMEOUT as REPLY_TIME};
 
 /// A call takes one permit per block of this size in its request, so all open calls hold at most 32 MiB.
-const PERMIT_BYTES: usize = 8 << 10;
+const BYTES_PER_PERMIT: usize = 8 << 10;
 /// The interval between health checks. It also limits how often a node proposes changes of the app's alarms, because
 /// each proposal is a command for the control group.
-const TICK: Duration = Duration::from_secs(1);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// If all failures come from one device, no rollback happens until this long after the deployment. Calls from other
 /// devices may show meanwhile that the version works.
-const HEAD_START_MS: u64 = 5_000;
+const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
 /// The `AppFailing` alarm is based on the calls in the current and the previous period of this length.
 const ALARM_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]
-pub(crate) struct Current {
+pub(crate) struct RunningApp {
     /// The app revision in the control state that this node last switched to, or tried to.
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
@@ -76,17 +76,17 @@ pub struct Host {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     pub(crate) packages: Arc<PackageStore>,
-    pub(crate) shared: Arc<Shared>,
-    pub(crate) current: watch::Sender<Current>,
+    pub(crate) shared: Arc<HostServices>,
+    pub(crate) current: watch::Sender<RunningApp>,
     pub(crate) objects: ObjectStats,
     closing: Stopping,
     permits: Arc<Semaphore>,
-    unreported: tokio::sync::Mutex<mpsc::Receiver<Unreported>>,
+    unreported: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
 }
 
-impl Current {
+impl RunningApp {
     /// Queues a call. The returned future does not keep the version's processes alive.
-    pub(crate) fn queue(
+    pub(crate) fn enqueue(
         &self,
         work: Work,
         sender: Option<u64>,
@@ -115,20 +115,20 @@ impl Current {
 
 impl Host {
     pub fn new(runtime: &Runtime, packages: Arc<PackageStore>, servers: Arc<Servers>) -> Self {
-        let (failures, unreported) = mpsc::channel(REPORTS_MAX);
+        let (failures, unreported) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
         Self {
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
-            shared: Arc::new(Shared {
+            shared: Arc::new(HostServices {
                 time_ms: Box::new(move || cluster.time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
                 servers: Some(servers),
                 outcomes: runtime.outcomes.clone(),
                 failures,
-                ..Shared::without_node()
+                ..HostServices::without_node()
             }),
             objects: ObjectStats::default(),
             current: watch::Sender::default(),
@@ -139,7 +139,7 @@ impl Host {
     }
 
     /// Sets the API that serves nested requests. It is built from the finished node, so the constructor cannot take it.
-    pub fn connect(&self, api: Api) {
+    pub fn set_api(&self, api: Api) {
         *self.shared.api.write() = Some(api);
     }
 
@@ -190,7 +190,7 @@ impl Host {
         let headers = messages::headers_for_engine(&head.headers);
         let device_permit = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
         let permits =
-            u32::try_from((url.len() + headers.len() + body.len()).div_ceil(PERMIT_BYTES)).unwrap_or(u32::MAX);
+            u32::try_from((url.len() + headers.len() + body.len()).div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
         let permits = Arc::clone(&self.permits).try_acquire_many_owned(permits).map_err(|_full| CallError::Busy)?;
 
         let work = Work::Fetch {
@@ -205,12 +205,12 @@ impl Host {
 
         let current = self.current.borrow();
         current.admit(caller)?;
-        let outcome = current.queue(work, caller.share.as_ref().map(|share| share.number().get()))?;
+        let outcome = current.enqueue(work, caller.share.as_ref().map(|share| share.number().get()))?;
         Ok(async { timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome).await.unwrap_or(Err(CallError::Unknown)) })
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
-    pub async fn next_failure(&self) -> Option<PublicFailure> {
+    pub async fn next_failure(&self) -> Option<RedactedFailure> {
         let (version, failure, log) = tokio::select! {
             () = self.closing.begun() => return None,
             next = async { self.unreported.lock().await.recv().await } => next?,
@@ -218,7 +218,7 @@ impl Host {
 
         let describe = move || {
             let public = failure.redacted(&version.package, &log);
-            version.record.lock().failures.entry(failure.identity()).or_default().1.clone_from(&public.reason);
+            version.record.lock().failures.entry(failure.grouping_key()).or_default().1.clone_from(&public.reason);
             Ok(public)
         };
         worker::block("describing a failure of the app", describe).await.ok()
@@ -232,20 +232,20 @@ impl Host {
             () = Box::pin(self.monitor_health()) => {}
         }
 
-        self.current.send_replace(Current::default());
+        self.current.send_replace(RunningApp::default());
         *self.shared.api.write() = None;
     }
 
     async fn follow_deployments(&self) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut settings = self.packages.configuration.watch();
         loop {
             let state = self.control.state();
-            let Current { revision, problem, .. } = self.current.borrow().clone();
+            let RunningApp { revision, problem, .. } = self.current.borrow().clone();
             let is_due = problem.is_some_and(|(_, tried)| tried.elapsed() >= LOAD_RETRY_DELAY);
             if (revision != state.sections.app.revision || is_due) && !state.awaits_first_buckets() {
                 self.switch_to(&state.sections.app).await;
-                self.publish_fitness();
+                self.publish_engine_health();
             }
             drop(state);
 
@@ -258,7 +258,7 @@ impl Host {
         }
     }
 
-    fn publish_fitness(&self) {
+    fn publish_engine_health(&self) {
         let current = self.current.borrow();
         let lacks_process = current.version.as_ref().is_some_and(|it| !it.record.lock().failing_starts.is_empty());
         self.cluster.set_impaired(Impairment::Engine, current.problem.is_some() || lacks_process);
@@ -277,7 +277,7 @@ impl Host {
         let revision = app.revision;
         let Some(wanted) = app.current() else {
             self.shared.alarms.lock().clear();
-            return drop(self.current.send_replace(Current { revision, ..Current::default() }));
+            return drop(self.current.send_replace(RunningApp { revision, ..RunningApp::default() }));
         };
 
         let started = self.start(wanted.package).await;
@@ -285,7 +285,7 @@ impl Host {
             Ok((version, calls)) => {
                 tracing::info!(app = wanted.name, version = wanted.version, "the app runs");
                 let before = current.version.as_ref().map(|old| old.record.lock().total).unwrap_or_default();
-                *current = Current { revision, version: Some(version), calls, before, ..Current::default() };
+                *current = RunningApp { revision, version: Some(version), calls, before, ..RunningApp::default() };
             }
             Err(why) => {
                 if current.problem.as_ref().is_none_or(|(known, _)| *known != why) {
@@ -309,8 +309,8 @@ impl Host {
         let mut changes = self.current.subscribe();
         let mut period_began = time::mono();
         while changes.wait_for(|current| !current.calls.is_empty()).await.is_ok() {
-            tick::next(TICK).await;
-            self.publish_fitness();
+            tick::next(HEALTH_CHECK_INTERVAL).await;
+            self.publish_engine_health();
 
             if period_began.elapsed() >= ALARM_PERIOD {
                 period_began = time::mono();
@@ -320,7 +320,7 @@ impl Host {
                 });
             }
 
-            if let Err(error) = self.roll_back_if_failing().await.and(self.share_alarms().await) {
+            if let Err(error) = self.roll_back_if_failing().await.and(self.publish_alarms().await) {
                 tracing::debug!(%error, "a control command for the app failed and will be retried");
             }
         }
@@ -331,23 +331,24 @@ impl Host {
         let state = self.control.state();
         let app = &state.sections.app;
         let at_ms = self.cluster.time_ms();
-        let Current { revision, version: Some(version), before, problem: None, .. } = self.current.borrow().clone()
+        let RunningApp { revision, version: Some(version), before, problem: None, .. } = self.current.borrow().clone()
         else {
             return Ok(());
         };
 
         let mut tallies = version.record.lock().total;
-        let verdict = |tallies: &Tallies| tallies.iter().zip(&before).find_map(|(now, before)| now.verdict(before));
+        let verdict =
+            |tallies: &Tallies| tallies.iter().zip(&before).find_map(|(now, before)| now.failure_reason(before));
         if revision != app.revision || !app.is_on_trial_at(at_ms) || verdict(&tallies).is_none() {
             return Ok(());
         }
 
         if tallies.iter().any(Tally::blames_one_device) {
-            if state.current_app()?.at_ms.abs_diff(at_ms) < HEAD_START_MS {
+            if state.current_app()?.at_ms.abs_diff(at_ms) < SINGLE_DEVICE_ROLLBACK_DELAY_MS {
                 return Ok(());
             }
             let request = Question::App(AppRequest::Tally { revision });
-            let (all, _) = self.cluster.ask_all(request, TICK, async { Tallies::default() }).await;
+            let (all, _) = self.cluster.ask_all(request, HEALTH_CHECK_INTERVAL, async { Tallies::default() }).await;
             for others in &all {
                 tallies.iter_mut().zip(others).for_each(|(own, other)| own.add_senders_of(other));
             }
@@ -363,29 +364,29 @@ impl Host {
             version.record.lock().failures.values().max().map(|(_, reason)| reason.clone()).unwrap_or_default();
         let main_cause = commonest
             .split_once(": ")
-            .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::cut(what, 300)));
+            .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::truncate(what, 300)));
         let from = &state.current_app()?.version;
         let to = &state.previous_app()?.version;
         let why = format!("from {from} to {to}, because {verdict}{}", main_cause.unwrap_or_default());
 
         let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
         let rollback = Rollback { why, at_ms, is_automatic: true };
-        self.control.order(&machine, Command::App(AppCommand::RollBack { revision, rollback })).await.map(drop)
+        self.control.submit(&machine, Command::App(AppCommand::RollBack { revision, rollback })).await.map(drop)
     }
 
     /// The alarm changes that the app has made on this node and that are not yet in the control state.
-    pub(crate) fn unshared_alarms(&self, app: &App) -> BTreeMap<String, Switch> {
+    pub(crate) fn unpublished_alarms(&self, app: &App) -> BTreeMap<String, AppAlarmState> {
         let now_ms = self.cluster.time_ms();
         let mut own = self.shared.alarms.lock();
         own.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
         own.iter()
-            .filter(|(name, own)| app.is_overruled(name, **own, now_ms))
+            .filter(|(name, own)| app.should_publish_alarm(name, **own, now_ms))
             .map(|(name, own)| (name.clone(), *own))
             .collect()
     }
 
-    async fn share_alarms(&self) -> Result<(), NodeError> {
-        let unshared = self.unshared_alarms(&self.control.state().sections.app);
+    async fn publish_alarms(&self) -> Result<(), NodeError> {
+        let unshared = self.unpublished_alarms(&self.control.state().sections.app);
         if !unshared.is_empty() {
             self.control.group.propose(Command::App(AppCommand::SetAlarms(unshared))).await?;
         }
@@ -398,7 +399,7 @@ pub async fn try_loading(package: &Arc<Package>) -> Result<(), String> {
     if package.source.is_none() {
         return Ok(());
     }
-    let standalone = Arc::new(Shared::without_node());
+    let standalone = Arc::new(HostServices::without_node());
     let started = Process::start(&Version::new(Arc::clone(package), standalone), Role::Handlers).await;
     started.map_err(|failure| load_error_message(&failure, package))?.drain().await;
     Ok(())

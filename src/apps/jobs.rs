@@ -42,11 +42,11 @@ impl AppJobs for Host {
             let export = export_for(&package, &job).ok_or(JobError::NotBegun("app.toml names no such export"))?;
             let input = format!(r#"{{"export":"{export}","is_task":{is_task},"input":{}}}"#, job.input);
             let role = if is_task { Role::Tasks } else { Role::Consumers };
-            let outcome = current.queue(Work::Job { role, export, input, lease: job.lease, attempt: None }, None)?;
+            let outcome = current.enqueue(Work::Job { role, export, input, lease: job.lease, attempt: None }, None)?;
             drop(current);
 
             let output = String::from_utf8_lossy(outcome.await?.body()).into_owned();
-            Ok(if is_task { public_note(package, &output).await } else { output })
+            Ok(if is_task { redacted_task_result(package, &output).await } else { output })
         })
     }
 }
@@ -67,11 +67,11 @@ fn export_for(package: &Package, job: &Job<'_>) -> Option<String> {
 
 /// Turns a task's return value into a status message for its run history. Run histories are included in support
 /// bundles, so a string is kept only if it is a literal in the app's code.
-async fn public_note(package: Arc<Package>, json: &str) -> String {
+async fn redacted_task_result(package: Arc<Package>, json: &str) -> String {
     match serde_json::from_str(json) {
         Ok(Value::Number(number)) => number.to_string(),
         Ok(Value::String(text)) => {
-            let literal = move || Ok(package.source.as_ref().and_then(|it| it.literal(&text)).map(str::to_owned));
+            let literal = move || Ok(package.source.as_ref().and_then(|it| it.find_literal(&text)).map(str::to_owned));
             worker::block("checking a note", literal).await.ok().flatten().unwrap_or_else(|| WITHHELD.to_owned())
         }
         _ => String::new(),

@@ -1,7 +1,7 @@
 //! Runs the vendor's app inside the cluster (ADR 38). A [`package`] holds the app's [`manifest`] and code. [`deploy`]
 //! creates the resources that the app needs and activates it, and each node's [`host`] runs it in engine processes.
 
-use ringfort_engine::wire::{Content, Thrown};
+use ringfort_engine::wire::{Content, ThrownError};
 use ringfort_runtime::error::NodeError;
 
 mod blame;
@@ -26,7 +26,7 @@ mod version;
 pub mod view;
 pub mod workers;
 
-fn unsuitable(why: impl std::fmt::Display) -> NodeError {
+fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{why}; nothing was changed"))
 }
 
@@ -36,9 +36,9 @@ pub fn fuzz_engine_output(text: &str) {
     let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
     let map = first.starts_with('{').then(|| first.into());
     if let Ok(source) = source::Source::new("app.js", text.into(), map) {
-        let thrown = Thrown { class: first.into(), message: rest.into(), ..Thrown::default() };
-        let _any = (source.translate(text), source.public_frames(text), source.public_error(&thrown));
+        let thrown = ThrownError { class: first.into(), message: rest.into(), ..ThrownError::default() };
+        let _any = (source.map_stack_traces(text), source.redacted_frames(text), source.redacted_error(&thrown));
     }
     let content = || Content { headers: rest, body: &[] };
-    let _any = (messages::request_of("GET", first, content()), messages::response_of(200, content()));
+    let _any = (messages::request_from_engine("GET", first, content()), messages::response_from_engine(200, content()));
 }

@@ -15,9 +15,9 @@ const LINES_MAX: usize = 1000;
 /// The size limit of the log. The whole log fits into one message between nodes, even if JSON escapes every byte.
 const BYTES_MAX: usize = 256 << 10;
 /// The number of recent lines that a crash report or a support bundle includes.
-const PUBLIC_LINES: usize = 30;
+const REPORTED_LINES_MAX: usize = 30;
 /// The most arguments of one `console.log` call that are kept.
-const PARTS_MAX: usize = 16;
+const ARGUMENTS_MAX: usize = 16;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
@@ -86,7 +86,7 @@ impl Entry {
 
     pub(crate) fn redacted(&self, source: Option<&Source>) -> String {
         let parts: Vec<_> =
-            self.parts.iter().map(|part| source.and_then(|it| it.literal(part)).unwrap_or(WITHHELD)).collect();
+            self.parts.iter().map(|part| source.and_then(|it| it.find_literal(part)).unwrap_or(WITHHELD)).collect();
         format!("{} {} {}", self.at.rfc3339(), self.level, parts.join(" "))
     }
 }
@@ -94,7 +94,7 @@ impl Entry {
 impl Log {
     pub(crate) fn add(&self, version: &str, level: &str, parts: impl Iterator<Item = String>) {
         let level = ["debug", "warn", "error"].into_iter().find(|known| *known == level).unwrap_or("info");
-        let parts = parts.take(PARTS_MAX).collect();
+        let parts = parts.take(ARGUMENTS_MAX).collect();
         let at = WallTime::now();
 
         let mut lines = self.0.lock();
@@ -109,9 +109,9 @@ impl Log {
         }
     }
 
-    pub(crate) fn last(&self) -> Vec<Entry> {
+    pub(crate) fn recent_entries(&self) -> Vec<Entry> {
         let entries = &self.0.lock().entries;
-        entries.iter().skip(entries.len().saturating_sub(PUBLIC_LINES)).cloned().collect()
+        entries.iter().skip(entries.len().saturating_sub(REPORTED_LINES_MAX)).cloned().collect()
     }
 
     pub(crate) fn page(&self, node: u64, machine: &str, after: &Cursor) -> Page {

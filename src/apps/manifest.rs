@@ -13,16 +13,16 @@ use toml_edit::{Document, Item};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::app::{ALARMS_MAX, CONSUMER, SERVERS_MAX, export_of, is_export};
+use ringfort_proto::app::{ALARMS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name};
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::log::sink;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::{due, sources, tasks};
-use ringfort_transfer::import::text::Text;
+use ringfort_transfer::import::text::TextReader;
 
-pub const FILE: &str = "app.toml";
+pub const FILE_NAME: &str = "app.toml";
 const FILE_BYTES_MAX: usize = 256 << 10;
 const BODY_BYTES_DEFAULT: usize = 64 << 10;
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -44,7 +44,7 @@ pub struct Manifest {
     pub(crate) indexes: BTreeMap<String, BTreeMap<String, index::Definition>>,
     /// Unlike in the API, a fleet's `keys` are the names of key files in the package.
     pub fleets: BTreeMap<String, manage::Document>,
-    pub(crate) documents: BTreeMap<String, TimedDocument>,
+    pub(crate) documents: BTreeMap<String, DeclaredDocument>,
     pub(crate) sources: BTreeMap<String, sources::definition::Document>,
     pub(crate) tasks: BTreeMap<String, tasks::definition::Document>,
     pub(crate) sinks: BTreeMap<String, sink::Document>,
@@ -80,7 +80,7 @@ pub(crate) enum Consistency {
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
-pub(crate) struct TimedDocument {
+pub(crate) struct DeclaredDocument {
     /// The file that holds the document's first version.
     pub(crate) first: Option<String>,
 }
@@ -110,7 +110,7 @@ pub(crate) struct Queue {
 }
 
 /// The settings with which the app consumes a queue.
-pub(crate) struct Worker {
+pub(crate) struct WorkerSettings {
     pub(crate) export: String,
     /// The most jobs that run concurrently on one machine.
     pub(crate) at_once: usize,
@@ -125,13 +125,13 @@ impl Queue {
     }
 
     /// The settings for the export that handles dead jobs, if the queue names one.
-    pub(crate) fn worker_for_dead(&self) -> Option<Worker> {
-        Some(Worker { export: export_of(self.dead.as_ref()?)?.to_owned(), at_once: 4, timeout_ms: 30_000 })
+    pub(crate) fn dead_job_settings(&self) -> Option<WorkerSettings> {
+        Some(WorkerSettings { export: export_of(self.dead.as_ref()?)?.to_owned(), at_once: 4, timeout_ms: 30_000 })
     }
 
-    pub(crate) fn worker(&self) -> Option<Worker> {
+    pub(crate) fn worker_settings(&self) -> Option<WorkerSettings> {
         let export = export_of(self.to.as_ref()?)?.to_owned();
-        Some(Worker { export, at_once: self.at_once.unwrap_or(4), timeout_ms: self.timeout_ms()? })
+        Some(WorkerSettings { export, at_once: self.at_once.unwrap_or(4), timeout_ms: self.timeout_ms()? })
     }
 }
 
@@ -147,9 +147,9 @@ pub(crate) struct Server {
 }
 
 /// Decodes a text file in the encodings that editors use, and normalizes its line endings to LF.
-pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
+pub fn decode_text(name: &str, bytes: &[u8]) -> Result<String, String> {
     let mut text = String::new();
-    let read = Text::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
+    let read = TextReader::open(bytes, None).and_then(|mut decoded| decoded.read_to_string(&mut text));
     read.map_err(|error| format!("{name}: {}; save it as UTF-8 text", message::cause(error)))?;
     Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
 }
@@ -157,23 +157,23 @@ pub fn text_of(name: &str, bytes: &[u8]) -> Result<String, String> {
 impl Manifest {
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         if bytes.len() > FILE_BYTES_MAX {
-            return Err(format!("{FILE} has more than {} KiB", FILE_BYTES_MAX >> 10));
+            return Err(format!("{FILE_NAME} has more than {} KiB", FILE_BYTES_MAX >> 10));
         }
 
-        let text = text_of(FILE, bytes)?;
+        let text = decode_text(FILE_NAME, bytes)?;
         let document = Document::parse(text.as_str()).map_err(|error| {
             let line = line_at(&text, error.span().map_or(0, |span| span.start));
             let is_pasted = text.lines().nth(line - 1).is_some_and(|it| it.contains(['\u{a0}', '“', '”', '„']));
             let hint = if is_pasted { "; this line has a no-break space or typographic quotes" } else { "" };
-            format!("{FILE}:{line}: {}{hint}", error.message())
+            format!("{FILE_NAME}:{line}: {}{hint}", error.message())
         })?;
 
-        let read: Self = serde_path_to_error::deserialize(json_of(document.as_item())).map_err(|error| {
+        let read: Self = serde_path_to_error::deserialize(toml_to_json(document.as_item())).map_err(|error| {
             let keys = error
                 .path()
                 .iter()
                 .filter_map(|step| if let Segment::Map { key } = step { Some(key.as_str()) } else { None });
-            locate(&text, &keys.collect::<Vec<_>>(), error.inner())
+            error_with_location(&text, &keys.collect::<Vec<_>>(), error.inner())
         })?;
 
         let mut manifest = Self { text, ..read };
@@ -199,7 +199,7 @@ impl Manifest {
 
     /// Formats an error message with the line number of the entry at `path`.
     pub fn error_at(&self, path: &[&str], why: impl Display) -> String {
-        locate(&self.text, path, why)
+        error_with_location(&self.text, path, why)
     }
 
     /// The files that the manifest refers to, each with the path of the entry that names it.
@@ -213,11 +213,11 @@ impl Manifest {
         )
     }
 
-    /// The names of the declared tasks and sources and, with the prefix [`CONSUMER`], of the sinks that the app
+    /// The names of the declared tasks and sources and, with the prefix [`SINK_JOB_PREFIX`], of the sinks that the app
     /// consumes.
-    pub(crate) fn jobs(&self) -> BTreeSet<String> {
+    pub(crate) fn job_names(&self) -> BTreeSet<String> {
         let consumers = self.sinks.iter().filter(|(_, sink)| export_of(&sink.to).is_some());
-        let consumers = consumers.map(|(name, _)| format!("{CONSUMER}{name}"));
+        let consumers = consumers.map(|(name, _)| format!("{SINK_JOB_PREFIX}{name}"));
         self.tasks.keys().chain(self.sources.keys()).cloned().chain(consumers).collect()
     }
 
@@ -229,7 +229,7 @@ impl Manifest {
         self.queues.values().flat_map(|queue| [&queue.to, &queue.dead]).filter_map(|to| export_of(to.as_ref()?))
     }
 
-    pub(crate) fn takes_jobs(&self, bucket: &str) -> bool {
+    pub(crate) fn is_queue(&self, bucket: &str) -> bool {
         self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::Queue))
     }
 
@@ -243,7 +243,7 @@ impl Manifest {
 
     /// Whether a stored object's method may write to this bucket with `me.put`. Buckets that can reject a value
     /// permanently are excluded, because an undeliverable put would block the stored object.
-    pub(crate) fn takes_puts(&self, bucket: &str) -> bool {
+    pub(crate) fn accepts_puts(&self, bucket: &str) -> bool {
         self.buckets
             .get(bucket)
             .is_some_and(|it| matches!(it.kind, None | Some(Kind::Lww | Kind::Siblings | Kind::Strong)))
@@ -252,8 +252,8 @@ impl Manifest {
     }
 
     /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
-    pub(crate) fn outputs(&self) -> BTreeSet<String> {
-        self.buckets.keys().filter(|name| self.takes_puts(name) || self.takes_jobs(name)).cloned().collect()
+    pub(crate) fn output_buckets(&self) -> BTreeSet<String> {
+        self.buckets.keys().filter(|name| self.accepts_puts(name) || self.is_queue(name)).cloned().collect()
     }
 
     fn check_classes(&self) -> Result<(), String> {
@@ -263,7 +263,7 @@ impl Manifest {
             let has_index = |index| self.indexes.get(bucket).is_some_and(|all| all.contains_key(index));
             let mistakes = [
                 (number >= CLASSES_MAX, "an app has at most 16 classes"),
-                (!is_export(name), "a class is named like its export, with letters, digits and _"),
+                (!is_export_name(name), "a class is named like its export, with letters, digits and _"),
                 (check_bucket_name(bucket).is_err(), "bucket: a name has 1 to 63 of a-z 0-9 . _ -"),
                 (is_shared, "bucket: a class needs a bucket of its own"),
                 (
@@ -296,7 +296,7 @@ impl Manifest {
         let mut workers = 0_usize;
         for (name, queue) in &self.queues {
             let kind = *self.buckets.entry(name.clone()).or_default().kind.get_or_insert(Kind::Queue);
-            workers = workers.saturating_add(queue.worker().map_or(0, |it| it.at_once));
+            workers = workers.saturating_add(queue.worker_settings().map_or(0, |it| it.at_once));
             let mistakes = [
                 (check_bucket_name(name).is_err(), NAME_RULE),
                 (kind != Kind::Queue, "a bucket of another kind has this name"),
@@ -381,7 +381,7 @@ impl Manifest {
 
 /// Prefixes an error with the line and path of its entry. The API's errors start with the name of the invalid field, so
 /// the first word of `why` can narrow the line down.
-fn locate(text: &str, path: &[&str], why: impl Display) -> String {
+fn error_with_location(text: &str, path: &[&str], why: impl Display) -> String {
     let why = without_outcome(why);
     let document = Document::parse(text).ok();
     let mut item = document.as_ref().map(Document::as_item);
@@ -391,17 +391,17 @@ fn locate(text: &str, path: &[&str], why: impl Display) -> String {
         offset = key.span().map_or(offset, |span| span.start);
         item = Some(inner);
     }
-    format!("{FILE}:{}: {}: {why}", line_at(text, offset), path.join("."))
+    format!("{FILE_NAME}:{}: {}: {why}", line_at(text, offset), path.join("."))
 }
 
 fn line_at(text: &str, offset: usize) -> usize {
     text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
 }
 
-fn json_of(item: &Item) -> Value {
+fn toml_to_json(item: &Item) -> Value {
     use toml_edit::Value::{Array, Boolean, Datetime, Float, InlineTable, Integer, String};
     if let Some(table) = item.as_table_like() {
-        return table.iter().map(|(key, item)| (key, json_of(item))).collect();
+        return table.iter().map(|(key, item)| (key, toml_to_json(item))).collect();
     }
     match item.as_value() {
         Some(String(text)) => text.value().as_str().into(),
@@ -409,7 +409,7 @@ fn json_of(item: &Item) -> Value {
         Some(Float(number)) => (*number.value()).into(),
         Some(Boolean(flag)) => (*flag.value()).into(),
         Some(Datetime(time)) => time.value().to_string().into(),
-        Some(Array(values)) => values.iter().map(|value| json_of(&Item::Value(value.clone()))).collect(),
+        Some(Array(values)) => values.iter().map(|value| toml_to_json(&Item::Value(value.clone()))).collect(),
         // This is an array of tables, which no manifest entry accepts.
         Some(InlineTable(_)) | None => "[[…]]".into(),
     }

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 use ringfort_engine::wire::Content;
 
 /// Marks a response from an external server, to distinguish it from an error that the node generated.
-pub(crate) const FROM_SERVER: HeaderName = HeaderName::from_static("ringfort-server");
+pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringfort-server");
 
 /// Marks an error response that the external server caused, rather than this site's configuration.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ pub(crate) fn headers_from_engine(text: &str, is_for_server: bool) -> Option<Hea
 }
 
 /// Builds the app's HTTP response. Returns `None` if the status or the headers are invalid.
-pub(crate) fn response_of(status: u16, content: Content<'_>) -> Option<Response<Bytes>> {
+pub(crate) fn response_from_engine(status: u16, content: Content<'_>) -> Option<Response<Bytes>> {
     if !(200..600).contains(&status) {
         return None;
     }
@@ -84,18 +84,25 @@ pub(crate) fn response_of(status: u16, content: Content<'_>) -> Option<Response<
 }
 
 /// Builds a nested request of the app. Returns `None` unless it is a valid request for a path under `/v1/`.
-pub(crate) fn request_of(method: &str, path: &str, content: Content<'_>) -> Option<Request<Bytes>> {
+pub(crate) fn request_from_engine(method: &str, path: &str, content: Content<'_>) -> Option<Request<Bytes>> {
     let mut request = Request::builder().method(method).uri(path).body(Bytes::copy_from_slice(content.body)).ok()?;
     *request.headers_mut() = headers_from_engine(content.headers, false)?;
     (path.starts_with("/v1/") && !path.contains('#')).then_some(request)
 }
 
 pub(crate) fn invalid_request() -> Response<Bytes> {
-    refusal(400, "bad_request", "ctx.request needs a percent-encoded path below /v1/, and a valid method and headers")
+    problem_response(
+        400,
+        "bad_request",
+        "ctx.request needs a percent-encoded path below /v1/, and a valid method and headers",
+    )
 }
 
-pub(crate) fn refusal(status: u16, code: &str, detail: &str) -> Response<Bytes> {
+pub(crate) fn problem_response(status: u16, code: &str, detail: &str) -> Response<Bytes> {
     let problem = serde_json::json!({ "status": status, "code": code, "detail": detail }).to_string();
-    response_of(status, Content { headers: "content-type\napplication/problem+json\n", body: problem.as_bytes() })
-        .unwrap_or_default()
+    response_from_engine(
+        status,
+        Content { headers: "content-type\napplication/problem+json\n", body: problem.as_bytes() },
+    )
+    .unwrap_or_default()
 }

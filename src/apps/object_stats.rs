@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::view::{AppTimers, ObjectFailure};
+use crate::view::{AppTimerStats, ObjectFailure};
 use ringfort_base::time;
 use ringfort_features::due::Finder;
 use ringfort_proto::app::call::ObjectCall;
@@ -18,24 +18,24 @@ const LATE_AFTER_MS: u64 = 2_000;
 pub(crate) struct ObjectStats {
     /// The scanners that find objects with due timers, by class name.
     pub(crate) finders: Mutex<BTreeMap<String, Arc<Finder>>>,
-    timers: Mutex<AppTimers>,
+    timers: Mutex<AppTimerStats>,
     /// The class, id and last failure of each recently failed object, newest first.
     failures: Mutex<VecDeque<(String, String, ObjectFailure)>>,
 }
 
 impl ObjectStats {
-    pub(crate) fn note_timer(&self, lag_ms: u64) {
+    pub(crate) fn record_timer(&self, lag_ms: u64) {
         let mut timers = self.timers.lock();
         timers.fired += 1;
         timers.late += u64::from(lag_ms > LATE_AFTER_MS);
     }
 
-    pub(crate) fn timers(&self) -> AppTimers {
+    pub(crate) fn timers(&self) -> AppTimerStats {
         let lag_ms = self.finders.lock().values().map(|finder| finder.lag_ms()).max().unwrap_or(0);
-        AppTimers { lag_ms, ..*self.timers.lock() }
+        AppTimerStats { lag_ms, ..*self.timers.lock() }
     }
 
-    pub(crate) fn note_failure(&self, call: &ObjectCall, error: &str, at_ms: u64) {
+    pub(crate) fn record_failure(&self, call: &ObjectCall, error: &str, at_ms: u64) {
         let mut failures = self.failures.lock();
         failures.retain(|(class, id, _)| (id, class) != (&call.id, &call.class));
         failures.push_front((

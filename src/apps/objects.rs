@@ -15,12 +15,12 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::call::{CallError, QUEUE_TIMEOUT};
-use crate::host::{Current, Host};
+use crate::host::{Host, RunningApp};
 use crate::package::Package;
 use ringfort_base::id::NodeId;
 use ringfort_base::message::without_outcome;
 use ringfort_base::{pulse, time};
-use ringfort_engine::wire::{CALL_TIMEOUT, cut};
+use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::due::DueRows;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::queues::nested::JobRun;
@@ -28,7 +28,7 @@ use ringfort_kv::Keys;
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PackageId;
-use ringfort_proto::app::call::{Called, ObjectCall, ObjectError, ObjectResponse};
+use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
 use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
@@ -53,18 +53,18 @@ pub mod view;
 /// The size limit of a call's request body: the argument together with the class, id and method names.
 pub const CALL_BYTES_MAX: usize = 128 << 10;
 /// The size limit of a call's idempotency key, `once`. It is large enough for any job id.
-const ONCE_BYTES_MAX: usize = 512;
+const ONCE_KEY_BYTES_MAX: usize = 512;
 /// The most calls that may wait for one object.
-const WAITING_MAX: usize = 256;
-/// Limits the calls that start at this node. Each takes one permit, and another for every [`PERMIT_BYTES`] of its
+const WAITING_CALLS_MAX: usize = 256;
+/// Limits the calls that start at this node. Each takes one permit, and another for every [`BYTES_PER_PERMIT`] of its
 /// argument. The limit leaves half of a peer connection's request slots for the Paxos votes that the calls wait for.
 const CALL_PERMITS: usize = 1024;
-const PERMIT_BYTES: usize = 16 << 10;
+const BYTES_PER_PERMIT: usize = 16 << 10;
 /// The most turns that run concurrently. Each turn holds its object's row in memory.
 const TURNS_MAX: usize = 256;
 /// The total size of the states and arguments of all running methods. Parsed JSON takes up to fifty times its size in
 /// the engine's heap.
-const INPUT_BYTES: usize = 1536 << 10;
+const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
 /// How long an owner waits to switch to the app revision of the node that forwarded a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -88,7 +88,7 @@ pub struct Objects {
 
 /// An object's key, bucket and format, resolved against one version of the app.
 struct ResolvedObject {
-    current: Current,
+    current: RunningApp,
     package: Arc<Package>,
     key: IndexKey,
     bucket: String,
@@ -119,7 +119,7 @@ impl Objects {
             queues: Mutex::default(),
             permits: Semaphore::new(CALL_PERMITS),
             turns: Semaphore::new(TURNS_MAX),
-            inputs: Semaphore::new(INPUT_BYTES),
+            inputs: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarms: Mutex::default(),
         }
     }
@@ -149,28 +149,28 @@ impl Objects {
         id: String,
         trigger: Trigger,
         mut job: Option<RunningJob>,
-    ) -> Result<Called, NodeError> {
+    ) -> Result<CallOutput, NodeError> {
         if self.host.is_held() {
             return Err(unavailable("the app is held until an admin runs `ringfort app start`").into());
         }
 
         let mut permits = 1;
         if let Trigger::Call { argument, once, .. } = &trigger {
-            if once.as_ref().is_some_and(|once| !(1..=ONCE_BYTES_MAX).contains(&once.len())) {
+            if once.as_ref().is_some_and(|once| !(1..=ONCE_KEY_BYTES_MAX).contains(&once.len())) {
                 return Err(NodeError::OutOfRange {
                     field: "once",
-                    reason: format!("it has 1 to {ONCE_BYTES_MAX} bytes"),
+                    reason: format!("it has 1 to {ONCE_KEY_BYTES_MAX} bytes"),
                 });
             }
             // A queue worker outside the app identifies its job by passing the job's id as the `once` key.
             if !caller.is_app() {
                 job = once.as_deref().and_then(JobId::parse).map(|id| RunningJob { queue: None, id });
             }
-            permits += argument.as_ref().map_or(0, String::len) / PERMIT_BYTES;
+            permits += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
         let _permits = self.permits.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
 
-        let key = self.locate_for(caller, &class, &id).await?.key;
+        let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
         let sender = caller.share.as_ref().map(|share| share.number().get());
         let call = Arc::new(ObjectCall { class, id, trigger, sender });
         let mut answer = self.route(&key, &call).await;
@@ -186,7 +186,7 @@ impl Objects {
     }
 
     /// Like [`Self::call`], for a job of the app.
-    pub async fn call_within(
+    pub async fn call_from_job(
         self: &Arc<Self>,
         run: &JobRun,
         caller: &Caller,
@@ -200,22 +200,22 @@ impl Objects {
         };
         let call = async {
             let called = self.execute(caller, class, id, trigger, Some(run.job.clone())).await?;
-            run.count_written(called.put_bytes);
+            run.add_written_bytes(called.put_bytes);
             Ok(called.result)
         };
         run.call(once, Box::pin(call)).await
     }
 
-    async fn locate_for(&self, caller: &Caller, class: &str, id: &str) -> Result<ResolvedObject, NodeError> {
+    async fn resolve_and_authorize(&self, caller: &Caller, class: &str, id: &str) -> Result<ResolvedObject, NodeError> {
         Key::new(id.into())?;
-        let object = if let Ok(object) = self.locate(class, id) {
+        let object = if let Ok(object) = self.resolve(class, id) {
             object
         } else {
             // The class may have been deployed through another node a moment ago.
             if let Err(CallError::NoApp) = Box::pin(self.host.wait_until_running()).await {
                 self.control.state().current_app()?;
             }
-            self.locate(class, id)?
+            self.resolve(class, id)?
         };
 
         if !caller.reaches(Need::Data, &object.bucket, Target::Key(id.as_bytes())) {
@@ -224,11 +224,11 @@ impl Objects {
         Ok(object)
     }
 
-    fn locate(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
+    fn resolve(&self, class: &str, id: &str) -> Result<ResolvedObject, ObjectError> {
         let current = self.host.current.borrow().clone();
         let package = Arc::clone(&current.version.as_ref().ok_or(ObjectError::NotRunning)?.package);
         let missing =
-            || ObjectError::NotFound(format!("app.toml declares no class `{}`", cut(class, 64).escape_debug()));
+            || ObjectError::NotFound(format!("app.toml declares no class `{}`", truncate(class, 64).escape_debug()));
         let declared = package.manifest.objects.get(class).ok_or_else(missing)?;
 
         let view = self.control.view();
@@ -288,12 +288,12 @@ impl Objects {
 
     /// Runs a call that a node at this app revision has forwarded. It waits for that revision first, so that a new
     /// handler never calls an old version of a method.
-    pub async fn answer(self: &Arc<Self>, revision: u64, call: ObjectCall) -> Response {
+    pub async fn handle_forwarded_call(self: &Arc<Self>, revision: u64, call: ObjectCall) -> Response {
         self.host.wait_for_revision(revision, CATCH_UP_TIMEOUT).await;
 
         // If this process was just frozen, the sender has probably timed out already.
         let is_ready = !self.stopping.has_begun() && !pulse::just_stood_still();
-        let object = self.locate(&call.class, &call.id).ok();
+        let object = self.resolve(&call.class, &call.id).ok();
         let key = object
             .filter(|it| is_ready && it.current.revision >= revision && it.current.problem.is_none())
             .map(|it| it.key);
@@ -319,7 +319,7 @@ impl Objects {
         job: Option<RunningJob>,
     ) -> ObjectResponse {
         let queue = match self.queues.lock().entry(key.clone()).or_default() {
-            queue if Arc::strong_count(queue) > WAITING_MAX => return Err(busy()),
+            queue if Arc::strong_count(queue) > WAITING_CALLS_MAX => return Err(busy()),
             queue => Arc::clone(queue),
         };
 
@@ -329,7 +329,7 @@ impl Objects {
             let began = time::mono();
             match timeout(QUEUE_TIMEOUT, async { (queue.lock(call.sender).await, objects.turns.acquire().await) }).await
             {
-                Ok(_turn) if !reply.is_closed() => objects.drive(&call, job, began, reply).await,
+                Ok(_turn) if !reply.is_closed() => objects.run_turn(&call, job, began, reply).await,
                 _ => drop(reply.send(Err(busy()))),
             }
 

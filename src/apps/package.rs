@@ -18,24 +18,24 @@ use zipsign_api::sign::copy_and_sign_tar;
 
 use crate::manifest::{self, Manifest};
 use crate::source::Source;
-pub use crate::source::{CODE, SOURCE_MAP};
+pub use crate::source::{CODE_FILE, SOURCE_MAP_FILE};
 use ringfort_base::checksum;
 use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
-use ringfort_proto::app::{Deployed, PACKAGE_BYTES_MAX, PackageId};
-use ringfort_runtime::signature::{self, Signature};
+use ringfort_proto::app::{DeployedVersion, PACKAGE_BYTES_MAX, PackageId};
+use ringfort_runtime::signature::{self, SignatureStatus};
 
 const UNPACKED_BYTES_MAX: usize = 32 << 20;
 /// This context is signed together with the content, so that no other file that the vendor has signed is accepted as an
 /// app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
-const NOT_A_PACKAGE: &str = "this file is no package of `ringfort app pack`";
-pub const TOO_LARGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
+const NOT_A_PACKAGE_MESSAGE: &str = "this file is no package of `ringfort app pack`";
+pub const TOO_LARGE_MESSAGE: &str = "a package has at most 8 MiB, and 32 MiB when it is unpacked";
 
 /// The files of a package, by their paths in it.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
 /// The signature policy that decides which packages a machine accepts.
-pub struct Trust {
+pub struct TrustPolicy {
     pub keys: Vec<[u8; 32]>,
     pub allows_unsigned: bool,
 }
@@ -50,7 +50,7 @@ pub struct Package {
 }
 
 #[must_use]
-pub fn path_of(file: &str) -> String {
+pub fn archive_path(file: &str) -> String {
     format!("files/{file}")
 }
 
@@ -75,24 +75,25 @@ pub fn pack(entries: &Entries, key: Option<SigningKey>) -> io::Result<Vec<u8>> {
 impl Package {
     /// Sets the file name that stack traces show if the code has no source map.
     #[must_use]
-    pub fn with_code_named(mut self, file: &str) -> Self {
+    pub fn with_source_name(mut self, file: &str) -> Self {
         self.source.iter_mut().for_each(|source| file.clone_into(&mut source.name));
         self
     }
 
     /// Unpacks a package, and verifies its signature before parsing its files. Call this on a blocking thread.
-    pub fn open(bytes: Bytes, trust: &Trust) -> Result<Self, String> {
+    pub fn open(bytes: Bytes, trust: &TrustPolicy) -> Result<Self, String> {
         let (bytes, archive) = gunzip(bytes)?;
         let is_signed = check_signature(&bytes, trust)?;
 
-        let mut files = entries_of(&archive).map_err(|_no_tar| NOT_A_PACKAGE)?;
-        let manifest = Manifest::parse(&files.remove(manifest::FILE).ok_or(NOT_A_PACKAGE)?)?;
-        if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&path_of(file))) {
+        let mut files = read_tar_entries(&archive).map_err(|_no_tar| NOT_A_PACKAGE_MESSAGE)?;
+        let manifest = Manifest::parse(&files.remove(manifest::FILE_NAME).ok_or(NOT_A_PACKAGE_MESSAGE)?)?;
+        if let Some((file, path)) = manifest.files().find(|(file, _)| !files.contains_key(&archive_path(file))) {
             return Err(manifest.error_at(&path, format!("the package lacks {file}")));
         }
 
-        let name = manifest.main.as_deref().unwrap_or(CODE);
-        let source = files.remove(CODE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP))).transpose()?;
+        let name = manifest.main.as_deref().unwrap_or(CODE_FILE);
+        let source =
+            files.remove(CODE_FILE).map(|code| Source::new(name, code, files.remove(SOURCE_MAP_FILE))).transpose()?;
         if source.is_none() && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some()) {
             return Err(manifest.error_at(&["main"], "objects and `app:` need code"));
         }
@@ -101,18 +102,18 @@ impl Package {
 
     /// A file that the manifest names.
     pub(crate) fn file(&self, name: &str) -> &[u8] {
-        self.files.get(&path_of(name)).map_or(&[], Vec::as_slice)
+        self.files.get(&archive_path(name)).map_or(&[], Vec::as_slice)
     }
 
-    pub(crate) fn deployed(&self, at_ms: u64) -> Box<Deployed> {
+    pub(crate) fn deployment_record(&self, at_ms: u64) -> Box<DeployedVersion> {
         let Manifest { name, version, alarms, .. } = &self.manifest;
         let alarms = alarms.keys().cloned().collect();
-        Box::new(Deployed {
+        Box::new(DeployedVersion {
             name: name.clone(),
             version: version.clone(),
             package: self.id,
             at_ms,
-            jobs: self.manifest.jobs(),
+            jobs: self.manifest.job_names(),
             alarms,
         })
     }
@@ -126,15 +127,15 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
     }
     if !bytes.starts_with(GZIP_MAGIC) {
         return Err(compressed::advice(&bytes)
-            .map_or_else(|| NOT_A_PACKAGE.to_owned(), |advice| format!("{NOT_A_PACKAGE}: {advice}")));
+            .map_or_else(|| NOT_A_PACKAGE_MESSAGE.to_owned(), |advice| format!("{NOT_A_PACKAGE_MESSAGE}: {advice}")));
     }
 
     for _ in 0..LAYERS_MAX {
         if bytes.len() > PACKAGE_BYTES_MAX {
-            return Err(TOO_LARGE.to_owned());
+            return Err(TOO_LARGE_MESSAGE.to_owned());
         }
         let content = compressed::gunzip(&bytes, UNPACKED_BYTES_MAX).map_err(|error| match error {
-            GunzipError::TooLarge => TOO_LARGE,
+            GunzipError::TooLarge => TOO_LARGE_MESSAGE,
             GunzipError::Damaged(_) => "this package is damaged or incomplete; download or copy it again",
         })?;
         if !content.starts_with(GZIP_MAGIC) {
@@ -142,27 +143,27 @@ fn gunzip(mut bytes: Bytes) -> Result<(Bytes, Vec<u8>), String> {
         }
         bytes = content.into();
     }
-    Err(NOT_A_PACKAGE.to_owned())
+    Err(NOT_A_PACKAGE_MESSAGE.to_owned())
 }
 
 /// Returns whether a trusted key has signed the package. Fails if not, unless unsigned packages are allowed.
-fn check_signature(bytes: &[u8], trust: &Trust) -> Result<bool, String> {
+fn check_signature(bytes: &[u8], trust: &TrustPolicy) -> Result<bool, String> {
     let signature = signature::verify(Cursor::new(bytes), &trust.keys, SIGNATURE_CONTEXT);
     let why = match signature.map_err(|error| error.to_string())? {
-        Signature::Trusted => return Ok(true),
-        Signature::Untrusted | Signature::Missing if trust.allows_unsigned => return Ok(false),
-        Signature::Untrusted => {
+        SignatureStatus::Trusted => return Ok(true),
+        SignatureStatus::Untrusted | SignatureStatus::Missing if trust.allows_unsigned => return Ok(false),
+        SignatureStatus::Untrusted => {
             "the package was altered, or signed with a key that this machine does not trust; its owner adds the \
              vendor's key with `ringfort config add update_keys FILE`"
         }
-        Signature::Missing => {
+        SignatureStatus::Missing => {
             "the package is not signed, or was packed again; it needs `app pack --key`, or the setting `app_unsigned`"
         }
     };
     Err(why.to_owned())
 }
 
-fn entries_of(archive: &[u8]) -> io::Result<Entries> {
+fn read_tar_entries(archive: &[u8]) -> io::Result<Entries> {
     let mut entries = Entries::new();
     for entry in tar::Archive::new(archive).entries()? {
         let mut entry = entry?;

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::call::Role;
 use crate::manifest::Manifest;
-use crate::messages::{self, FROM_SERVER, ServerFailure, refusal};
+use crate::messages::{self, FROM_SERVER_HEADER, ServerFailure, problem_response};
 use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
@@ -31,7 +31,7 @@ use ringfort_runtime::settings::Configuration;
 
 /// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
 pub(crate) const PATH_PREFIX: &str = "server:";
-const TEXT_BYTES_MAX: usize = 4096;
+const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink consumer, so that the app
 /// can still catch the error.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
@@ -56,7 +56,7 @@ pub struct Servers {
     configuration: Arc<Configuration>,
 }
 
-struct Outgoing {
+struct OutgoingRequest {
     server: String,
     endpoint: Endpoint,
     method: Method,
@@ -79,20 +79,20 @@ impl Servers {
     /// Sets or removes a server's address. The manifest need not declare the server yet, so that an admin can prepare
     /// for the next version.
     pub async fn set(&self, caller: &Caller, name: &str, address: Option<Address>) -> Result<(), NodeError> {
-        check_bucket_name(name).map_err(|_other| crate::unsuitable(crate::manifest::NAME_RULE))?;
-        let server = address.map(|address| self.check(address)).transpose()?;
+        check_bucket_name(name).map_err(|_other| crate::unsuitable_error(crate::manifest::NAME_RULE))?;
+        let server = address.map(|address| self.validate_address(address)).transpose()?;
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
         self.control
-            .order(caller, Command::App(AppCommand::SetServer { name: name.to_owned(), server }))
+            .submit(caller, Command::App(AppCommand::SetServer { name: name.to_owned(), server }))
             .await
             .map(drop)
     }
 
-    fn check(&self, Address { url, header, secret }: Address) -> Result<Server, NodeError> {
+    fn validate_address(&self, Address { url, header, secret }: Address) -> Result<Server, NodeError> {
         let invalid_field = |field, reason: &str| NodeError::OutOfRange { field, reason: reason.to_owned() };
         let url = url.trim().to_owned();
-        if url.len() > TEXT_BYTES_MAX || url.contains(['?', '#']) {
+        if url.len() > ADDRESS_FIELD_BYTES_MAX || url.contains(['?', '#']) {
             return Err(invalid_field("url", "it has at most 4 KiB, and no query"));
         }
         Endpoint::new(&url, &self.configuration.now().may_call).map_err(|why| invalid_field("url", &why))?;
@@ -103,12 +103,14 @@ impl Servers {
         let header = header.as_deref().unwrap_or("authorization").trim().to_ascii_lowercase();
         let is_allowed =
             messages::headers_from_engine(&format!("{header}\n-\n"), true).is_some_and(|it| it.contains_key(&header));
-        if !is_allowed || header == "host" || header.len() > TEXT_BYTES_MAX {
+        if !is_allowed || header == "host" || header.len() > ADDRESS_FIELD_BYTES_MAX {
             return Err(invalid_field("header", "write a name such as X-Api-Key"));
         }
 
         let secret = secret.as_ref().map(|secret| secret.reveal().trim());
-        if secret.is_some_and(|it| it.len() > TEXT_BYTES_MAX || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))) {
+        if secret.is_some_and(|it| {
+            it.len() > ADDRESS_FIELD_BYTES_MAX || !it.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        }) {
             return Err(invalid_field("secret", "it is one line of at most 4 KiB in ASCII"));
         }
         Ok(Server { url, header, secret: secret.map(|secret| Secret::new(secret.to_owned())) })
@@ -121,7 +123,7 @@ impl Servers {
         (method, target): (&str, &str),
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let refuse = |(status, code, detail): FetchError| refusal(status, code, &detail);
+        let refuse = |(status, code, detail): FetchError| problem_response(status, code, &detail);
         let outgoing = match self.prepare(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
             Err(refused) => return Box::pin(future::ready(refuse(refused))),
@@ -130,7 +132,7 @@ impl Servers {
         let servers = Arc::clone(self);
         let time_limit = if role.runs_jobs() { JOB_TIMEOUT } else { HANDLER_TIMEOUT };
         let timed_out =
-            move |_late| Err(unfinished(format!("the server did not answer in {} s", time_limit.as_secs())));
+            move |_late| Err(incomplete_response(format!("the server did not answer in {} s", time_limit.as_secs())));
         let failed = move |failure| {
             let mut response = refuse(failure);
             response.extensions_mut().insert(ServerFailure);
@@ -141,12 +143,12 @@ impl Servers {
             let began = time::mono();
             let server = outgoing.server.clone();
             let result = timeout(time_limit, servers.exchange(outgoing)).await.unwrap_or_else(timed_out);
-            servers.count(&server, &result, began.elapsed());
+            servers.record_outcome(&server, &result, began.elapsed());
             result.unwrap_or_else(failed)
         })
     }
 
-    fn count(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Duration) {
+    fn record_outcome(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Duration) {
         let status = result.as_ref().map(Response::status);
         let (result, detail) = match &status {
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
@@ -162,7 +164,7 @@ impl Servers {
         method: &str,
         target: &str,
         content: Content<'_>,
-    ) -> Result<Outgoing, FetchError> {
+    ) -> Result<OutgoingRequest, FetchError> {
         let invalid = || {
             (
                 400,
@@ -171,7 +173,7 @@ impl Servers {
                     .to_owned(),
             )
         };
-        let (name, path) = target.split_once(' ').filter(|(_, path)| stays_below(path)).ok_or_else(invalid)?;
+        let (name, path) = target.split_once(' ').filter(|(_, path)| stays_under_base_url(path)).ok_or_else(invalid)?;
         if !manifest.servers.contains_key(name) {
             return Err((403, "forbidden", "an app reaches only the servers in its app.toml".to_owned()));
         }
@@ -198,30 +200,35 @@ impl Servers {
         // A TRACE response would echo the secret back to the app.
         let method =
             method.parse().ok().filter(|it| ![Method::TRACE, Method::CONNECT].contains(it)).ok_or_else(invalid)?;
-        Ok(Outgoing { server: name.to_owned(), endpoint, method, headers, body: Bytes::copy_from_slice(content.body) })
+        Ok(OutgoingRequest {
+            server: name.to_owned(),
+            endpoint,
+            method,
+            headers,
+            body: Bytes::copy_from_slice(content.body),
+        })
     }
 
     async fn exchange(
         &self,
-        Outgoing { mut endpoint, method, headers, body, .. }: Outgoing,
+        OutgoingRequest { mut endpoint, method, headers, body, .. }: OutgoingRequest,
     ) -> Result<Response<Bytes>, FetchError> {
         let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(unavailable)?;
         let headers: Vec<_> = headers.iter().map(|(name, value)| (name.as_str(), value.clone())).collect();
-        let mut upstream = endpoint
-            .exchange(stream, method, &headers, body)
-            .await
-            .map_err(|error| if error.may_have_arrived { unfinished(error.text) } else { unavailable(error.text) })?;
+        let mut upstream = endpoint.exchange(stream, method, &headers, body).await.map_err(|error| {
+            if error.may_have_arrived { incomplete_response(error.text) } else { unavailable(error.text) }
+        })?;
 
         let mut body = Vec::new();
-        while let Some(chunk) = upstream.piece().await.map_err(unfinished)? {
+        while let Some(chunk) = upstream.next_chunk().await.map_err(incomplete_response)? {
             body.extend_from_slice(&chunk);
             if body.len() > BODY_BYTES_MAX {
-                return Err(unfinished("the server's response has more than 2 MiB".to_owned()));
+                return Err(incomplete_response("the server's response has more than 2 MiB".to_owned()));
             }
         }
 
         let mut response = Response::from_parts(upstream.head.clone(), body.into());
-        response.headers_mut().insert(FROM_SERVER, HeaderValue::from_static("1"));
+        response.headers_mut().insert(FROM_SERVER_HEADER, HeaderValue::from_static("1"));
         Ok(response)
     }
 }
@@ -230,12 +237,12 @@ fn unavailable(why: String) -> FetchError {
     (503, "server_unavailable", why)
 }
 
-fn unfinished(why: String) -> FetchError {
+fn incomplete_response(why: String) -> FetchError {
     (504, "server_unfinished", why)
 }
 
 /// Whether appending `path` to a base URL keeps the URL's host and path prefix, however the server decodes it.
-fn stays_below(path: &str) -> bool {
+fn stays_under_base_url(path: &str) -> bool {
     let plain = path.split('?').next().unwrap_or_default().to_ascii_lowercase();
     let plain = plain.replace("%2e", ".").replace("%2f", "/").replace("%5c", "/");
     (plain.is_empty() || path.starts_with('/'))

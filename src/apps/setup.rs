@@ -44,7 +44,7 @@ pub fn check(package: &Package) -> Result<(), String> {
 }
 
 /// The format level at which every machine can read this package's manifest.
-pub(crate) fn level_of(package: &Package) -> Level {
+pub(crate) fn required_level(package: &Package) -> Level {
     if package.manifest.buckets.values().any(|bucket| bucket.partition_by.is_some()) {
         Level::THREE
     } else {
@@ -57,10 +57,10 @@ impl<'p> Setup<'p> {
         let manifest = &package.manifest;
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
         // Plan at the format level that the package needs. The deployment checks that level separately.
-        setup.state.sections.format = state.level().max(level_of(package)).format();
+        setup.state.sections.format = state.level().max(required_level(package)).format();
 
         for (name, bucket) in &manifest.buckets {
-            setup.add(&["buckets", name], setup.bucket(name, bucket))?;
+            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket))?;
             if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
                 let by = wanted.name();
                 setup
@@ -77,7 +77,7 @@ impl<'p> Setup<'p> {
 
         for (name, file) in manifest.documents.iter().filter_map(|(name, it)| Some((name, it.first.as_ref()?))) {
             if !state.sections.documents.all.contains_key(name) {
-                setup.add(&["documents", name, "first"], setup.document(name, file))?;
+                setup.add_step(&["documents", name, "first"], setup.document_command(name, file))?;
             }
         }
 
@@ -87,7 +87,7 @@ impl<'p> Setup<'p> {
             let buckets = sink.buckets.clone();
             let put =
                 |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
-            setup.add(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
+            setup.add_step(&["sinks", name], sink.parse().map(put).map(Command::Sink))?;
         }
 
         for (name, fleet) in &manifest.fleets {
@@ -105,7 +105,7 @@ impl<'p> Setup<'p> {
                 }
                 Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
             });
-            setup.add(
+            setup.add_step(
                 &["sources", name],
                 put.map(|put| Command::Source(SourceCommand::Put { name: name.clone(), put: Box::new(put) })),
             )?;
@@ -118,10 +118,10 @@ impl<'p> Setup<'p> {
                 fence_floor: 0,
                 at_ms,
             };
-            setup.add(&["tasks", name], task.parse().map(put).map(Command::Task))?;
+            setup.add_step(&["tasks", name], task.parse().map(put).map(Command::Task))?;
         }
 
-        setup.note_buckets_of_classes(state);
+        setup.warn_of_reused_buckets(state);
         let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
         setup.notes.extend(unset.map(|name| {
             format!("server `{name}` has no address; an admin sets it with `ringfort app server {name} URL`")
@@ -129,7 +129,7 @@ impl<'p> Setup<'p> {
         Ok(setup)
     }
 
-    fn note_buckets_of_classes(&mut self, before: &State) {
+    fn warn_of_reused_buckets(&mut self, before: &State) {
         for (name, class) in &self.package.manifest.objects {
             let bucket = &class.bucket;
             if before.buckets.get(bucket).is_some_and(|it| !before.schema(it.id).indexes.contains_key(ALARMS_INDEX)) {
@@ -141,7 +141,7 @@ impl<'p> Setup<'p> {
         }
     }
 
-    fn add(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
+    fn add_step(&mut self, path: &[&str], command: Result<Command, impl Display>) -> Result<(), String> {
         self.try_command(path, command.map_err(|why| self.package.manifest.error_at(path, why))?)
     }
 
@@ -162,7 +162,7 @@ impl<'p> Setup<'p> {
         Ok(())
     }
 
-    fn bucket(&self, name: &str, bucket: &manifest::Bucket) -> Result<Command, String> {
+    fn bucket_command(&self, name: &str, bucket: &manifest::Bucket) -> Result<Command, String> {
         if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
             return Err("this bucket belongs to a restore; finish that first".to_owned());
         }
@@ -195,7 +195,7 @@ impl<'p> Setup<'p> {
         Ok(options.command(name, definition))
     }
 
-    fn document(&self, name: &str, file: &str) -> Result<Command, String> {
+    fn document_command(&self, name: &str, file: &str) -> Result<Command, String> {
         let content_type = if file.to_ascii_lowercase().ends_with(".json") { "application/json" } else { "" };
         let content = content::check(name, content_type, self.package.file(file), true)
             .map_err(|why| format!("{file}: {why}"))?;
@@ -209,7 +209,7 @@ impl<'p> Setup<'p> {
     fn add_fleet(&mut self, name: &str, fleet: &manage::Document) -> Result<(), String> {
         let path = ["fleets", name];
         let known = self.state.fleet(name).ok().map(|known| known.definition.clone());
-        let declared = keys_of(self.package, name)?;
+        let declared = declared_fleet_keys(self.package, name)?;
         let earlier = self.state.sections.app.fleet_keys.get(name).cloned().unwrap_or_default();
 
         let mut keys = known.as_ref().map(|known| known.keys.clone()).unwrap_or_default();
@@ -239,7 +239,7 @@ impl<'p> Setup<'p> {
             definition.keys = keys;
             Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })
         });
-        self.add(&path, put)?;
+        self.add_step(&path, put)?;
 
         let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
         self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
@@ -258,12 +258,13 @@ pub(crate) fn merged_sink(state: &State, name: &str, declared: &sink::Document) 
 }
 
 pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {
-    let of =
-        |fleet: &String| Ok((fleet.clone(), keys_of(package, fleet)?.iter().map(PublicKey::fingerprint).collect()));
+    let of = |fleet: &String| {
+        Ok((fleet.clone(), declared_fleet_keys(package, fleet)?.iter().map(PublicKey::fingerprint).collect()))
+    };
     package.manifest.fleets.keys().map(of).collect()
 }
 
-fn keys_of(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
+fn declared_fleet_keys(package: &Package, fleet: &str) -> Result<Vec<PublicKey>, String> {
     let files = package.manifest.fleets.get(fleet).into_iter().flat_map(|fleet| &fleet.keys);
     let read = |file: &String| {
         keys::read_public(package.file(file))

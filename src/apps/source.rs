@@ -6,10 +6,10 @@
 use sourcemap::DecodedMap;
 
 use ringfort_engine::PRELUDE;
-use ringfort_engine::wire::{TOO_LARGE, Thrown};
+use ringfort_engine::wire::{TOO_LARGE_MESSAGE, ThrownError};
 
-pub const CODE: &str = ringfort_engine::wire::MODULE;
-pub const SOURCE_MAP: &str = "app.js.map";
+pub const CODE_FILE: &str = ringfort_engine::wire::APP_MODULE_NAME;
+pub const SOURCE_MAP_FILE: &str = "app.js.map";
 
 /// Replaces a text that may come from a device.
 pub(crate) const WITHHELD: &str = "[withheld]";
@@ -37,12 +37,12 @@ const KNOWN_MESSAGES: [(&str, &str); 11] = [
     ("", "value is not iterable"),
     ("", "Maximum call stack size exceeded"),
     ("", "Unexpected end of JSON input"),
-    ("", TOO_LARGE),
+    ("", TOO_LARGE_MESSAGE),
     ("Ringfort lacks ", ""),
 ];
 
 /// The start of an error message of `prelude/exports.js`. The two texts must match.
-const RETURNED_STATUS: &str = "the export returned a Response with status ";
+const RETURNED_STATUS_PREFIX: &str = "the export returned a Response with status ";
 
 pub(crate) struct Source {
     pub(crate) code: String,
@@ -64,7 +64,7 @@ impl<'s> Frame<'s> {
     pub(crate) fn parse(text: &'s str) -> Option<Self> {
         let text = text.strip_prefix("    at ")?.trim_end_matches(')');
         let (function, location) = text.rsplit_once(" (").unwrap_or(("", text));
-        let (line, column) = location.strip_prefix(CODE)?.strip_prefix(':')?.split_once(':')?;
+        let (line, column) = location.strip_prefix(CODE_FILE)?.strip_prefix(':')?.split_once(':')?;
         Some(Self { function, line: line.parse().ok()?, column: column.parse().ok()? })
     }
 }
@@ -75,7 +75,7 @@ impl Source {
         let map = map
             .map(|map| sourcemap::decode_slice(&map))
             .transpose()
-            .map_err(|error| format!("{SOURCE_MAP}: {error}"))?;
+            .map_err(|error| format!("{SOURCE_MAP_FILE}: {error}"))?;
         let line_starts = [0].into_iter().chain(code.match_indices('\n').map(|(at, _)| at + 1)).collect();
         Ok(Self { line_starts, name: name.to_owned(), code, map })
     }
@@ -87,7 +87,7 @@ impl Source {
         let index = line.saturating_sub(1);
         match map.lookup_token(index, self.utf16_column(index, column.saturating_sub(1))) {
             Some(token) => {
-                let file = token.get_source().unwrap_or(CODE);
+                let file = token.get_source().unwrap_or(CODE_FILE);
                 format!("{file}:{}:{}", u64::from(token.get_src_line()) + 1, u64::from(token.get_src_col()) + 1)
             }
             None => format!("the bundled code:{line}:{column}"),
@@ -97,7 +97,7 @@ impl Source {
     /// Converts a column from bytes, which QuickJS counts, to UTF-16 units, which source maps count.
     fn utf16_column(&self, line: u32, bytes: u32) -> u32 {
         let rest = self.line_starts.get(line as usize).and_then(|start| self.code.get(*start..));
-        match ringfort_engine::wire::cut(rest.unwrap_or_default(), bytes as usize) {
+        match ringfort_engine::wire::truncate(rest.unwrap_or_default(), bytes as usize) {
             before if before.is_ascii() => bytes,
             before => before.encode_utf16().count().try_into().unwrap_or(bytes),
         }
@@ -112,7 +112,7 @@ impl Source {
     }
 
     /// Rewrites the stack traces in `text` to positions in the vendor's files, and drops the prelude's frames.
-    pub(crate) fn translate(&self, text: &str) -> String {
+    pub(crate) fn map_stack_traces(&self, text: &str) -> String {
         if !text.contains("\n    at ") {
             return text.to_owned();
         }
@@ -128,26 +128,26 @@ impl Source {
 
     /// The app's stack frames, redacted for a crash report. A function's name can come from data, so it is kept only if
     /// it appears in the code.
-    pub(crate) fn public_frames(&self, stack: &str) -> Vec<String> {
+    pub(crate) fn redacted_frames(&self, stack: &str) -> Vec<String> {
         let frames =
             stack.lines().filter_map(Frame::parse).filter(|frame| frame.line as usize <= self.line_starts.len());
         frames
             .map(|frame| {
-                self.format_frame(&Frame { function: self.public_name(frame.function).unwrap_or(""), ..frame })
+                self.format_frame(&Frame { function: self.find_identifier(frame.function).unwrap_or(""), ..frame })
             })
             .collect()
     }
 
     /// Formats an exception as `Class: message`, redacted for a crash report.
-    pub(crate) fn public_error(&self, Thrown { class, message, .. }: &Thrown) -> String {
+    pub(crate) fn redacted_error(&self, ThrownError { class, message, .. }: &ThrownError) -> String {
         let class = BUILT_IN_ERRORS
             .into_iter()
             .find(|known| known == class)
-            .or_else(|| self.literal(class))
-            .or_else(|| self.public_name(class));
+            .or_else(|| self.find_literal(class))
+            .or_else(|| self.find_identifier(class));
         let known = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
             let variable = message.strip_prefix(before)?.strip_suffix(after)?;
-            let shown = if variable.is_empty() { "" } else { self.public_name(variable).unwrap_or(WITHHELD) };
+            let shown = if variable.is_empty() { "" } else { self.find_identifier(variable).unwrap_or(WITHHELD) };
             Some(format!("{before}{shown}{after}"))
         });
 
@@ -159,21 +159,25 @@ impl Source {
         let known = known.or_else(|| Some(format!("{}: {WITHHELD}", code?)));
 
         let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
-        let known =
-            known.or_else(|| message.strip_prefix(RETURNED_STATUS).is_some_and(is_status).then(|| message.clone()));
-        format!("{}: {}", class.unwrap_or("a value"), self.literal(message).or(known.as_deref()).unwrap_or(WITHHELD))
+        let known = known
+            .or_else(|| message.strip_prefix(RETURNED_STATUS_PREFIX).is_some_and(is_status).then(|| message.clone()));
+        format!(
+            "{}: {}",
+            class.unwrap_or("a value"),
+            self.find_literal(message).or(known.as_deref()).unwrap_or(WITHHELD)
+        )
     }
 
     /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere substring could be a
     /// device's short id.
-    pub(crate) fn literal<'t>(&self, text: &'t str) -> Option<&'t str> {
+    pub(crate) fn find_literal<'t>(&self, text: &'t str) -> Option<&'t str> {
         let quoted = ['"', '\'', '`'].map(|quote| format!("{quote}{text}{quote}"));
         let mut all = std::iter::once(self.code.as_str()).chain(PRELUDE.map(|(_, code)| code));
         (!text.is_empty() && all.any(|code| quoted.iter().any(|quoted| code.contains(quoted)))).then_some(text)
     }
 
     /// Returns `name` if it appears in the code as a complete identifier.
-    fn public_name<'t>(&self, name: &'t str) -> Option<&'t str> {
+    fn find_identifier<'t>(&self, name: &'t str) -> Option<&'t str> {
         let is_letter = |c: char| c.is_alphanumeric() || c == '_' || c == '$';
         let is_whole = |(at, _)| {
             !self.code.split_at(at).0.ends_with(is_letter)
@@ -186,13 +190,13 @@ impl Source {
 
 #[cfg(test)]
 mod tests {
-    use super::{Source, Thrown};
+    use super::{Source, ThrownError};
 
     #[test]
     fn a_column_after_umlauts_finds_its_place_in_the_map() {
         let map = br#"{"version":3,"sources":["a.ts"],"names":[],"mappings":"AAAA,KACA,EACA"}"#;
         let source = Source::new("app.js", "'ää';a;b;".into(), Some(map.to_vec())).unwrap();
-        assert_eq!(source.public_frames("    at app.js:1:8"), ["a.ts:2:1"]);
+        assert_eq!(source.redacted_frames("    at app.js:1:8"), ["a.ts:2:1"]);
     }
 
     #[test]
@@ -208,7 +212,7 @@ mod tests {
             ("TypeError", "cannot read property 'tot' of null", "TypeError: cannot read property '[withheld]' of null"),
         ] {
             assert_eq!(
-                source.public_error(&Thrown {
+                source.redacted_error(&ThrownError {
                     class: class.into(),
                     message: message.into(),
                     stack: String::new(),
@@ -218,6 +222,6 @@ mod tests {
             );
         }
         let stack = "    at bill (app.js:1:20)\n    at secret (app.js:1:2)\n    at x (app.js:4711:1)\n    at parse (native)\nsecret";
-        assert_eq!(source.public_frames(stack), ["bill (main.js:1:20)", "main.js:1:2"]);
+        assert_eq!(source.redacted_frames(stack), ["bill (main.js:1:20)", "main.js:1:2"]);
     }
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::host::{Current, Host};
+use crate::host::{Host, RunningApp};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
 use crate::setup::Setup;
-use crate::view::{AppClass, AppExport, AppFailure, AppMachine, AppServer, AppStatus, AppVersion};
+use crate::view::{AppClass, AppFailure, AppMachineStatus, AppServer, AppStatus, AppVersion, HandlerStats};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::app::{App, AppRequest, Deployed, Server, TRIAL_MS};
+use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
@@ -29,22 +29,22 @@ use ringfort_runtime::worker;
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The grace period before an alarm is raised. A machine that has just joined needs time to fetch the package, and an
 /// external server may be briefly down.
-const DOUBT_MS: u64 = 10_000;
+const ALARM_GRACE_MS: u64 = 10_000;
 /// How long the alarm stays raised after an automatic rollback.
 const ROLLBACK_ALARM_MS: u64 = 24 * 3_600_000;
 /// The consecutive failures of a queue's export that raise the alarm. Jobs are retried, so occasional failures are
 /// normal.
-const JOBS_FAILED_MIN: u64 = 10;
+const JOB_FAILURES_ALARM_MIN: u64 = 10;
 /// The alarm about failing jobs ends this long after the last failure.
-const JOBS_FAILED_WITHIN: Duration = Duration::from_secs(10 * 60);
+const JOB_FAILURE_ALARM_DURATION: Duration = Duration::from_secs(10 * 60);
 
-pub(crate) fn subject_of(alarm: &str) -> Subject {
+pub(crate) fn alarm_subject(alarm: &str) -> Subject {
     let [a, b, c, d, ..] = checksum::sha256(&[alarm.as_bytes()]);
     Subject::App(u32::from_be_bytes([a, b, c, d]))
 }
 
 /// The steps that an admin must still take before the whole app runs, in order.
-fn steps_left(state: &State, Package { manifest, .. }: &Package) -> Vec<String> {
+fn remaining_admin_steps(state: &State, Package { manifest, .. }: &Package) -> Vec<String> {
     let mut steps = Vec::new();
     for name in manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name)) {
         steps.push(format!("give server `{name}` its address: `ringfort app server {name} URL`"));
@@ -80,9 +80,9 @@ impl Host {
         let app = &state.sections.app;
         let Some(current) = app.current() else { return AppStatus { revision: app.revision, ..AppStatus::default() } };
 
-        let (mut machines, unanswered) = self.machines(&state).await;
+        let (mut machines, unanswered) = self.machine_statuses(&state).await;
         sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));
-        let view = |it: &Deployed| AppVersion {
+        let view = |it: &DeployedVersion| AppVersion {
             version: it.version.clone(),
             sha256: codec::hex(&it.package),
             at: time::rfc3339(it.at_ms),
@@ -100,8 +100,8 @@ impl Host {
             on_trial_until: app.is_on_trial_at(self.cluster.time_ms()).then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
             rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
             held: self.is_held(),
-            to_do: package.as_ref().map(|package| steps_left(&state, package)).unwrap_or_default(),
-            differences: self.differences(&state, current),
+            to_do: package.as_ref().map(|package| remaining_admin_steps(&state, package)).unwrap_or_default(),
+            differences: self.differences_from_manifest(&state, current),
             alarms: self.raised_alarms(app),
             machines,
             unanswered,
@@ -120,10 +120,10 @@ impl Host {
         LogView::merge(after, pages, unanswered)
     }
 
-    pub async fn answer(&self, request: AppRequest) -> DiagnosisResponse {
+    pub async fn handle_peer_request(&self, request: AppRequest) -> DiagnosisResponse {
         let who = &self.cluster.who;
         match request {
-            AppRequest::Status { revision } => answer(&self.machine_at(revision).await),
+            AppRequest::Status { revision } => answer(&self.local_status_at_revision(revision).await),
             AppRequest::Log(after) => answer(&self.shared.log.page(who.node.0, &who.name, &after)),
             AppRequest::Tally { revision } => {
                 let current = self.current.borrow().clone();
@@ -142,33 +142,35 @@ impl Host {
     }
 
     /// Collects the status of all nodes. Each node first waits briefly to reach the app revision in `state`.
-    pub(crate) async fn machines(&self, state: &State) -> (Vec<AppMachine>, Vec<Unanswered>) {
+    pub(crate) async fn machine_statuses(&self, state: &State) -> (Vec<AppMachineStatus>, Vec<Unanswered>) {
         let revision = state.sections.app.revision;
         let request = Question::App(AppRequest::Status { revision });
-        self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.machine_at(revision)).await
+        self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.local_status_at_revision(revision)).await
     }
 
     pub fn package(&self) -> Option<Arc<Package>> {
         self.current.borrow().version.as_ref().map(|version| Arc::clone(&version.package))
     }
 
-    async fn machine_at(&self, revision: u64) -> AppMachine {
+    async fn local_status_at_revision(&self, revision: u64) -> AppMachineStatus {
         self.wait_for_revision(revision, SWITCH_TIMEOUT).await;
-        self.machine()
+        self.local_status()
     }
 
-    fn machine(&self) -> AppMachine {
-        let Current { version, problem, .. } = self.current.borrow().clone();
+    fn local_status(&self) -> AppMachineStatus {
+        let RunningApp { version, problem, .. } = self.current.borrow().clone();
         let machine = self.cluster.who.name.clone();
         let problem = problem.map(|(why, _)| why);
-        let Some(version) = version else { return AppMachine { machine, problem, ..AppMachine::default() } };
+        let Some(version) = version else {
+            return AppMachineStatus { machine, problem, ..AppMachineStatus::default() };
+        };
 
         let record = version.record.lock();
-        let mut total = AppExport::default();
+        let mut total = HandlerStats::default();
         record.exports.values().for_each(|export| total.add(export));
         let described = record.failures.values().filter(|(_, reason)| !reason.is_empty()).cloned();
         let unreported = record.unreported.iter().map(|(reason, count)| (*count, reason.clone()));
-        AppMachine {
+        AppMachineStatus {
             machine,
             version: Some(version.package.manifest.version.clone()),
             sha256: Some(codec::hex(&version.package.id)),
@@ -178,13 +180,13 @@ impl Host {
             failures: total.failures,
             restarts: record.restarts,
             time_us: total.time_us,
-            exports: record.exports.iter().map(|(name, it)| AppExport { name: name.clone(), ..*it }).collect(),
+            exports: record.exports.iter().map(|(name, it)| HandlerStats { name: name.clone(), ..*it }).collect(),
             timers: self.objects.timers(),
             causes: described.chain(unreported).map(|(count, reason)| AppFailure { count, reason }).collect(),
         }
     }
 
-    fn differences(&self, state: &State, current: &Deployed) -> Vec<String> {
+    fn differences_from_manifest(&self, state: &State, current: &DeployedVersion) -> Vec<String> {
         let Some(package) = self.package().filter(|package| package.id == current.package) else {
             return vec!["unknown, because this machine does not run the version in force".to_owned()];
         };
@@ -207,14 +209,14 @@ impl Host {
     /// The names of the raised alarms, including local changes that are not yet in the control state.
     pub(crate) fn raised_alarms(&self, app: &App) -> Vec<String> {
         let mut all = app.alarms.clone();
-        all.extend(self.unshared_alarms(app));
+        all.extend(self.unpublished_alarms(app));
         all.into_iter().filter(|(_, switch)| switch.is_on).map(|(name, _)| name).collect()
     }
 }
 
 impl Subsystem for Host {
     fn gauges(&self) -> Vec<Gauge> {
-        let AppMachine { pids, calls, failures, restarts, time_us, .. } = self.machine();
+        let AppMachineStatus { pids, calls, failures, restarts, time_us, .. } = self.local_status();
         let gauge = |name, help, value| Gauge { name, help, value };
         vec![
             gauge("ringfort_app_processes", "Processes of the app that take calls.", pids.len() as u64),
@@ -226,11 +228,11 @@ impl Subsystem for Host {
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        let Current { version, problem, last_period, refusal, .. } = self.current.borrow().clone();
+        let RunningApp { version, problem, last_period, refusal, .. } = self.current.borrow().clone();
         if let Some((why, _)) = problem {
             let cause = format!("It cannot start the app's version in force: {why}.");
             let finding = Finding::new(Code::AppFailing, me, cause, "Remove that cause; it tries again by itself.");
-            return vec![Finding { doubt_ms: DOUBT_MS, ..finding }];
+            return vec![Finding { doubt_ms: ALARM_GRACE_MS, ..finding }];
         }
 
         if let Some(why) = refusal {
@@ -244,7 +246,8 @@ impl Subsystem for Host {
         }
 
         let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
-        if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.verdict(&Tally::default())) {
+        if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.failure_reason(&Tally::default()))
+        {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             return vec![Finding::new(
                 Code::AppFailing,
@@ -257,12 +260,13 @@ impl Subsystem for Host {
         let failing = record
             .failed_in_a_row
             .iter()
-            .find(|(_, (count, last))| *count >= JOBS_FAILED_MIN && last.elapsed() < JOBS_FAILED_WITHIN);
+            .find(|(_, (count, last))| *count >= JOB_FAILURES_ALARM_MIN && last.elapsed() < JOB_FAILURE_ALARM_DURATION);
         Vec::from_iter(failing.map(|(export, _)| {
-            let cause = format!("The app fails: `{export}` has failed its last {JOBS_FAILED_MIN} tries of jobs.");
+            let cause =
+                format!("The app fails: `{export}` has failed its last {JOB_FAILURES_ALARM_MIN} tries of jobs.");
             let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
                          a bundle to the vendor, or roll the app back.";
-            Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
+            Finding { doubt_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
         }))
     }
 
@@ -272,7 +276,7 @@ impl Subsystem for Host {
             let alarm = package.manifest.alarms.get(name)?;
 
             let cause = format!("App {}, alarm `{name}`: {}", package.manifest.name, alarm.text);
-            Some(Finding::new(Code::AppAlarm, subject_of(name), cause, &alarm.to_do))
+            Some(Finding::new(Code::AppAlarm, alarm_subject(name), cause, &alarm.to_do))
         };
 
         let app = &self.control.state().sections.app;
@@ -293,7 +297,7 @@ impl Subsystem for Host {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::of_all_machines("app", async {
             let package = self.package();
-            let entries = self.shared.log.last();
+            let entries = self.shared.log.recent_entries();
             let public = move || {
                 let source = package.as_ref().and_then(|package| package.source.as_ref());
                 Ok(entries.iter().map(|entry| entry.redacted(source)).collect::<Vec<_>>())

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use crate::package::{Package, Trust};
-use crate::unsuitable;
+use crate::package::{Package, TrustPolicy};
+use crate::unsuitable_error;
 use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
 use ringfort_base::time::{self, WallTime};
@@ -31,8 +31,8 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::data_dir;
 
 /// How long an unused package is kept. Until then it may belong to a deployment in progress.
-const UNUSED_KEPT_MS: u64 = 10 * 60_000;
-const PRUNED_AT_ONCE: usize = 1000;
+const UNUSED_RETENTION_MS: u64 = 10 * 60_000;
+const PRUNE_BATCH_SIZE: usize = 1000;
 
 pub struct PackageStore {
     control: Arc<Control>,
@@ -55,9 +55,11 @@ impl PackageStore {
     pub(crate) async fn open(&self, bytes: Bytes) -> Result<Arc<Package>, NodeError> {
         let settings = self.configuration.now();
         worker::block("checking a package", move || {
-            let trust =
-                Trust { keys: release_keys::trusted(&settings.update_keys), allows_unsigned: settings.app_unsigned };
-            Package::open(bytes, &trust).map(Arc::new).map_err(unsuitable)
+            let trust = TrustPolicy {
+                keys: release_keys::trusted(&settings.update_keys),
+                allows_unsigned: settings.app_unsigned,
+            };
+            Package::open(bytes, &trust).map(Arc::new).map_err(unsuitable_error)
         })
         .await
     }
@@ -68,7 +70,7 @@ impl PackageStore {
 
     pub(crate) async fn put(&self, caller: &Caller, package: &Package) -> Result<(), NodeError> {
         if self.bucket().is_err() {
-            self.control.order(caller, Command::App(AppCommand::Prepare)).await?;
+            self.control.submit(caller, Command::App(AppCommand::Prepare)).await?;
         }
 
         let options = UploadOptions {
@@ -101,7 +103,7 @@ impl PackageStore {
         }
 
         let file = self.file(id)?;
-        let version = self.files.current(&file).await?.ok_or_else(package_lost)?;
+        let version = self.files.current_version(&file).await?.ok_or_else(package_lost)?;
         let mut download = self.files.download(file, version.clone(), 0..version.size);
         let mut bytes = Vec::new();
         while let Some(chunk) = download.next().await? {
@@ -125,18 +127,18 @@ impl PackageStore {
     }
 
     /// Returns a predicate that decides from a package's file name and modification time whether it can be deleted.
-    fn is_unused(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
+    fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
         let used: Vec<_> =
             self.control.state().sections.app.versions.iter().map(|it| codec::hex(&it.package)).collect();
         move |name, at_ms| {
             used.iter().all(|used| used.as_bytes() != name)
-                && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_KEPT_MS
+                && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_RETENTION_MS
         }
     }
 
     pub(crate) async fn prune_cache(&self) {
         let dir = self.cache.clone();
-        let is_unused = self.is_unused();
+        let is_unused = self.unused_predicate();
         let prune = move || -> io::Result<()> {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
@@ -153,8 +155,8 @@ impl PackageStore {
     /// Deletes the packages that no rollback can reach.
     pub(crate) async fn prune(self: Arc<Self>) -> Result<(), NodeError> {
         let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-        for (file, version) in self.files.list(&self.bucket()?, all, PRUNED_AT_ONCE).await?.files {
-            if self.is_unused()(file.key().as_bytes(), version.at_ms) {
+        for (file, version) in self.files.list(&self.bucket()?, all, PRUNE_BATCH_SIZE).await?.files {
+            if self.unused_predicate()(file.key().as_bytes(), version.at_ms) {
                 self.files.delete(&file, Precondition::default()).await?;
             }
         }
@@ -163,7 +165,7 @@ impl PackageStore {
 }
 
 fn package_lost() -> NodeError {
-    unsuitable("the cluster has lost the app's package; apply it again")
+    unsuitable_error("the cluster has lost the app's package; apply it again")
 }
 
 impl AppPackages for PackageStore {
@@ -183,7 +185,9 @@ impl AppPackages for PackageStore {
 
     fn check(&self, package: Bytes) -> BoxFuture<'_, Result<(), NodeError>> {
         let refused = |why| {
-            unsuitable(format!("the app in this backup is refused: {why}; or restore all else with `--without-app`"))
+            unsuitable_error(format!(
+                "the app in this backup is refused: {why}; or restore all else with `--without-app`"
+            ))
         };
         Box::pin(async move { self.open(package).await.map(drop).map_err(without_outcome).map_err(refused) })
     }
@@ -204,12 +208,12 @@ impl AppPackages for PackageStore {
             self.put(caller, &package).await?;
             let activate = AppCommand::Activate {
                 revision: app.revision,
-                version: package.deployed(WallTime::now().as_millis()),
+                version: package.deployment_record(WallTime::now().as_millis()),
                 is_on_trial: false,
-                fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable)?,
+                fleet_keys: crate::setup::fleet_keys(&package).map_err(unsuitable_error)?,
                 paused,
             };
-            self.control.order(caller, Command::App(activate)).await.map(|_| true)
+            self.control.submit(caller, Command::App(activate)).await.map(|_| true)
         })
     }
 }

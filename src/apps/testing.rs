@@ -13,7 +13,7 @@ use crate::log::Entry;
 use crate::package::Package;
 use crate::version::Version;
 use crate::version::process::Process;
-use crate::version::shared::Shared;
+use crate::version::shared::HostServices;
 use ringfort_base::time;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,8 +25,8 @@ pub struct TestResult {
 }
 
 /// Lists the tests in `file`, a package that combines the app's manifest with the code of one test file.
-pub async fn names(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
-    let shared = Shared { runs_tests: true, ..Shared::without_node() };
+pub async fn list_tests(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
+    let shared = HostServices { runs_tests: true, ..HostServices::without_node() };
     let version = Version::new(Arc::clone(file), Arc::new(shared));
 
     Process::start(&version, Role::Consumers)
@@ -40,7 +40,8 @@ pub async fn names(file: &Arc<Package>) -> Result<BTreeSet<String>, String> {
 /// Runs one test. `api` serves the test's requests.
 pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
     let (failures, mut failed) = mpsc::channel(1);
-    let shared = Arc::new(Shared { runs_tests: true, api: Some(api).into(), failures, ..Shared::without_node() });
+    let shared =
+        Arc::new(HostServices { runs_tests: true, api: Some(api).into(), failures, ..HostServices::without_node() });
     let version = Version::new(Arc::clone(file), Arc::clone(&shared));
 
     let (reply, replied) = oneshot::channel();
@@ -63,15 +64,15 @@ pub async fn run(file: &Arc<Package>, name: &str, api: Api) -> TestResult {
         Some((_, failure, _)) = failed.recv() => Some(failure.full_text(file)),
         Ok(outcome) = replied => match outcome {
             Ok(response) if response.body().is_empty() => None,
-            Ok(response) => Some(translate(file, &String::from_utf8_lossy(response.body()))),
+            Ok(response) => Some(map_stack_traces(file, &String::from_utf8_lossy(response.body()))),
             Err(CallError::Failed(why)) => Some(why),
             Err(_) => Some("its process has ended".to_owned()),
         },
         () = sleep(TEST_TIMEOUT) => Some(format!("it did not end within {} s", TEST_TIMEOUT.as_secs())),
     };
-    TestResult { failure, log: shared.log.last().iter().map(Entry::text).collect() }
+    TestResult { failure, log: shared.log.recent_entries().iter().map(Entry::text).collect() }
 }
 
-fn translate(file: &Package, text: &str) -> String {
-    file.source.as_ref().map_or_else(|| text.to_owned(), |source| source.translate(text))
+fn map_stack_traces(file: &Package, text: &str) -> String {
+    file.source.as_ref().map_or_else(|| text.to_owned(), |source| source.map_stack_traces(text))
 }

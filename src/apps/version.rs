@@ -19,12 +19,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::call::{BARRED_TIME, Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
+use crate::call::{Call, CallError, DEVICE_BAN_DURATION, Outcome, QUEUE_TIMEOUT, Role, Work};
 use crate::failure::Failure;
 use crate::package::Package;
 use crate::version::process::Process;
-use crate::version::shared::{Nested, Shared};
-use crate::view::AppExport;
+use crate::version::shared::{HostServices, NestedCaller};
+use crate::view::HandlerStats;
 use crate::{messages, servers};
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
@@ -32,7 +32,7 @@ use ringfort_observe::outcomes::{EXPORT, OK};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::app::Switch;
+use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
@@ -46,11 +46,11 @@ const EXTRA_PROCESSES_MAX: usize = 3;
 /// The minimum time between the start of a process and the start of its replacement.
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The delay after a process has failed to start.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
+const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The most distinct failures of one version that get a crash report. More would evict the node's own reports.
-pub(crate) const REPORTS_MAX: usize = 16;
+pub(crate) const CRASH_REPORTS_MAX: usize = 16;
 /// A response header with the app's version. It distinguishes the app's responses from errors that the node generated.
-const FROM_APP: HeaderName = HeaderName::from_static("ringfort-app");
+const APP_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-app");
 
 pub(crate) type Queue = tokio::sync::Mutex<mpsc::Receiver<Call>>;
 
@@ -66,13 +66,13 @@ pub(crate) struct Version {
     pub(crate) record: Mutex<VersionStats>,
     /// The app itself, as the sender of nested requests.
     caller: Caller,
-    shared: Arc<Shared>,
+    shared: Arc<HostServices>,
     queues: Mutex<BTreeMap<Role, mpsc::WeakSender<Call>>>,
     /// The `Class.method` names that the code reported when it loaded.
     pub(crate) methods: OnceLock<BTreeSet<String>>,
     /// The devices whose call has exceeded a limit, each with the time at which that happened.
     barred: Mutex<BTreeMap<u64, Instant>>,
-    /// Limits the processes that [`Self::run_alone`] starts.
+    /// Limits the processes that [`Self::run_isolated`] starts.
     isolated: Arc<Semaphore>,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct VersionStats {
     pub(crate) total: Tallies,
     /// The counts of the current alarm period. The host resets them when the period ends.
     pub(crate) recent: Tally,
-    pub(crate) exports: BTreeMap<String, AppExport>,
+    pub(crate) exports: BTreeMap<String, HandlerStats>,
     /// For each queue export, the number of consecutive failures and the time of the last failure.
     pub(crate) failed_in_a_row: BTreeMap<String, (u64, Instant)>,
     pub(crate) restarts: u64,
@@ -114,7 +114,7 @@ impl VersionStats {
 }
 
 impl Version {
-    pub(crate) fn new(package: Arc<Package>, shared: Arc<Shared>) -> Arc<Self> {
+    pub(crate) fn new(package: Arc<Package>, shared: Arc<HostServices>) -> Arc<Self> {
         let manifest = &package.manifest;
         let name = format!("{APP_PREFIX}{}", manifest.name);
         let documents = manifest.documents.keys().map(|name| format!("{}{name}", rights::DOCUMENT));
@@ -182,8 +182,8 @@ impl Version {
             let mut process = match started {
                 Ok(process) => process,
                 Err(failure) => {
-                    self.note_failed_start(role, failure);
-                    if timeout(RETRY_AFTER, refuse_all(&queue)).await.is_ok() {
+                    self.record_failed_start(role, failure);
+                    if timeout(START_RETRY_DELAY, refuse_all(&queue)).await.is_ok() {
                         return;
                     }
                     continue;
@@ -222,7 +222,7 @@ impl Version {
     }
 
     /// Runs a job in a process of its own, where a crash or a timeout can only be its fault.
-    pub(crate) async fn run_alone(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
+    pub(crate) async fn run_isolated(self: &Arc<Self>, work: Work) -> Result<oneshot::Receiver<Outcome>, CallError> {
         let permit = timeout(QUEUE_TIMEOUT, Arc::clone(&self.isolated).acquire_owned())
             .await
             .map_err(|_late| CallError::Busy)?;
@@ -236,7 +236,7 @@ impl Version {
         Ok(replied)
     }
 
-    pub(crate) fn load_message(&self, role: Role) -> Vec<u8> {
+    pub(crate) fn encode_load_message(&self, role: Role) -> Vec<u8> {
         let manifest = &self.package.manifest;
         let alarms: Vec<_> = manifest.alarms.keys().collect();
         let classes: BTreeMap<_, _> = manifest.objects.iter().map(|(name, class)| (name, class.format)).collect();
@@ -245,8 +245,8 @@ impl Version {
             "version": manifest.version,
             "alarms": alarms,
             "classes": classes,
-            "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_puts(bucket))),
-            "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.takes_jobs(bucket))),
+            "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.accepts_puts(bucket))),
+            "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.is_queue(bucket))),
             "servers": Vec::from_iter(manifest.servers.keys()),
             "is_test": self.shared.runs_tests,
             "jobs": Vec::from_iter(manifest.job_exports()),
@@ -266,26 +266,34 @@ impl Version {
     }
 
     /// Serves a nested request that this call has made.
-    pub(crate) fn request(
+    pub(crate) fn serve_nested_request(
         &self,
         call: &Call,
         method: &str,
         path: &str,
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
-        let job_over = || messages::refusal(504, "job_over", "this try has lost its turn or its time");
-        let Work::Job { lease, .. } = &call.work else { return self.send(&call.work, method, path, content) };
+        let job_over = || messages::problem_response(504, "job_over", "this try has lost its turn or its time");
+        let Work::Job { lease, .. } = &call.work else {
+            return self.route_nested_request(&call.work, method, path, content);
+        };
         if call.reply.is_closed() {
             return Box::pin(future::ready(job_over()));
         }
 
-        let response = self.send(&call.work, method, path, content);
+        let response = self.route_nested_request(&call.work, method, path, content);
         let Some(mut lease) = lease.clone() else { return response };
-        Box::pin(async move { if lease.check().await.is_ok() { response.await } else { job_over() } })
+        Box::pin(async move { if lease.wait_until_valid().await.is_ok() { response.await } else { job_over() } })
     }
 
     /// Routes a nested request to the API or to an external server. It is not sent until the future is polled.
-    fn send(&self, work: &Work, method: &str, path: &str, content: Content<'_>) -> BoxFuture<'static, Response<Bytes>> {
+    fn route_nested_request(
+        &self,
+        work: &Work,
+        method: &str,
+        path: &str,
+        content: Content<'_>,
+    ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid = || Box::pin(future::ready(messages::invalid_request()));
         let server_target = path.strip_prefix(servers::PATH_PREFIX);
         // Methods may only read, because a run that loses a write conflict must have no side effects.
@@ -296,16 +304,17 @@ impl Version {
             return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
         }
 
-        let Some((mut request, api)) = messages::request_of(method, path, content).zip(self.shared.api.read().clone())
+        let Some((mut request, api)) =
+            messages::request_from_engine(method, path, content).zip(self.shared.api.read().clone())
         else {
             return invalid();
         };
 
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
-        request.extensions_mut().insert(Nested(Caller { share, ..self.caller.clone() }));
+        request.extensions_mut().insert(NestedCaller(Caller { share, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
             if method != "GET" {
-                attempt.run.count_written((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
+                attempt.run.add_written_bytes((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
             }
             request.extensions_mut().insert(Arc::clone(&attempt.run));
         }
@@ -320,22 +329,22 @@ impl Version {
         }
     }
 
-    /// Refuses the device's calls for the next [`BARRED_TIME`].
-    pub(crate) fn bar(&self, device: u64) {
+    /// Refuses the device's calls for the next [`DEVICE_BAN_DURATION`].
+    pub(crate) fn bar_device(&self, device: u64) {
         let mut barred = self.barred.lock();
-        barred.retain(|_, since| since.elapsed() < BARRED_TIME);
+        barred.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
         barred.insert(device, time::mono());
     }
 
     pub(crate) fn is_barred(&self, device: u64, now: Instant) -> bool {
-        self.barred.lock().get(&device).is_some_and(|since| now < *since + BARRED_TIME)
+        self.barred.lock().get(&device).is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
     }
 
     /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server
     /// could not serve one of the call's requests; a failure then does not count towards a rollback.
-    pub(crate) fn finish(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
+    pub(crate) fn finish_call(&self, call: Call, mut outcome: Outcome, met_obstacle: bool) {
         if let (Ok(response), Ok(version)) = (&mut outcome, HeaderValue::from_str(&self.package.manifest.version)) {
-            response.headers_mut().insert(FROM_APP, version);
+            response.headers_mut().insert(APP_VERSION_HEADER, version);
         }
 
         let has_failed = match &outcome {
@@ -354,7 +363,7 @@ impl Version {
         record
             .tallies(call.work.role(), Some(&call))
             .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
-        record.exports.entry(call.work.export().to_owned()).or_default().count(has_failed, took);
+        record.exports.entry(call.work.export().to_owned()).or_default().record_call(has_failed, took);
 
         // Skip status 500, which comes from a failed method whose own process reports the failure. Also skip abandoned
         // jobs, because all their requests are refused.
@@ -382,51 +391,51 @@ impl Version {
         let _client_left = call.reply.send(outcome);
     }
 
-    fn note_failed_start(self: &Arc<Self>, role: Role, failure: Failure) {
+    fn record_failed_start(self: &Arc<Self>, role: Role, failure: Failure) {
         self.record.lock().failing_starts.insert(role);
         if matches!(failure, Failure::Call(..)) {
-            return self.note_death(role, failure, None);
+            return self.record_process_death(role, failure, None);
         }
 
         // The same code has loaded on this node before, so the machine is at fault.
-        self.note_fault_of_machine(failure);
+        self.record_machine_fault(failure);
     }
 
     /// Records a failure that the machine caused. It counts towards the alarm, but not towards a rollback.
-    fn note_fault_of_machine(self: &Arc<Self>, failure: Failure) {
-        self.note_failure(failure);
+    fn record_machine_fault(self: &Arc<Self>, failure: Failure) {
+        self.record_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
         record.recent.count_death(None);
     }
 
-    pub(crate) fn note_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {
+    pub(crate) fn record_process_death(self: &Arc<Self>, role: Role, failure: Failure, call: Option<&Call>) {
         if matches!(failure, Failure::Killed(_)) {
-            return self.note_fault_of_machine(failure);
+            return self.record_machine_fault(failure);
         }
 
-        self.note_failure(failure);
+        self.record_failure(failure);
         let mut record = self.record.lock();
         record.restarts += 1;
         record.tallies(role, call).for_each(|tally| tally.count_death(call.and_then(|call| call.sender)));
     }
 
     /// Logs each failure, and reports the first of its kind.
-    pub(crate) fn note_failure(self: &Arc<Self>, failure: Failure) {
+    pub(crate) fn record_failure(self: &Arc<Self>, failure: Failure) {
         let text = match failure {
             // The app has just logged the error itself.
             Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
             Failure::Call(..) | Failure::Process(_) | Failure::Killed(_) => {
-                format!("the app failed: {}", wire::cut(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX))
+                format!("the app failed: {}", wire::truncate(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX))
             }
         };
 
-        let identity = failure.identity();
+        let identity = failure.grouping_key();
         let failures = &mut self.record.lock().failures;
         if let Some((count, _)) = failures.get_mut(&identity) {
             *count += 1;
-        } else if failures.len() < REPORTS_MAX
-            && self.shared.failures.try_send((Arc::clone(self), failure, self.shared.log.last())).is_ok()
+        } else if failures.len() < CRASH_REPORTS_MAX
+            && self.shared.failures.try_send((Arc::clone(self), failure, self.shared.log.recent_entries())).is_ok()
         {
             failures.insert(identity, (1, String::new()));
         }
@@ -435,14 +444,14 @@ impl Version {
 
     pub(crate) fn log(&self, level: &str, parts: &[&str]) {
         let Some(source) = &self.package.source else { return };
-        let parts = parts.iter().map(|part| source.translate(wire::cut(part, TEXT_BYTES_MAX)));
+        let parts = parts.iter().map(|part| source.map_stack_traces(wire::truncate(part, TEXT_BYTES_MAX)));
         self.shared.log.add(&self.package.manifest.version, level, parts);
     }
 
     pub(crate) fn set_alarm(&self, name: &str, is_on: bool) {
         if self.package.manifest.alarms.contains_key(name) {
             let at_ms = (self.shared.time_ms)();
-            self.shared.alarms.lock().insert(name.to_owned(), Switch { is_on, at_ms });
+            self.shared.alarms.lock().insert(name.to_owned(), AppAlarmState { is_on, at_ms });
         }
     }
 }

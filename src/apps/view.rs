@@ -34,7 +34,7 @@ pub struct AppStatus {
     pub alarms: Vec<String>,
     pub classes: Vec<AppClass>,
     pub servers: Vec<AppServer>,
-    pub machines: Vec<AppMachine>,
+    pub machines: Vec<AppMachineStatus>,
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -48,7 +48,8 @@ pub struct AppVersion {
 
 /// The app's status on one machine. The counters reset when the machine starts a version.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub struct AppMachine {
+#[schemars(rename = "AppMachine")]
+pub struct AppMachineStatus {
     pub machine: String,
     pub version: Option<String>,
     pub sha256: Option<String>,
@@ -62,12 +63,13 @@ pub struct AppMachine {
     /// The time of all calls together, including their waits.
     pub time_us: u64,
     pub causes: Vec<AppFailure>,
-    pub exports: Vec<AppExport>,
-    pub timers: AppTimers,
+    pub exports: Vec<HandlerStats>,
+    pub timers: AppTimerStats,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct AppExport {
+#[schemars(rename = "AppExport")]
+pub struct HandlerStats {
     /// `fetch`, `Class.method`, or the function of a task or consumer.
     pub name: String,
     pub calls: u64,
@@ -78,7 +80,8 @@ pub struct AppExport {
 
 /// Statistics of object timers since the machine started.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
-pub struct AppTimers {
+#[schemars(rename = "AppTimers")]
+pub struct AppTimerStats {
     pub fired: u64,
     /// The number of timers that fired more than 2 s late.
     pub late: u64,
@@ -117,8 +120,8 @@ pub struct ObjectFailure {
     pub error: String,
 }
 
-impl AppExport {
-    pub(crate) fn count(&mut self, has_failed: bool, took: Duration) {
+impl HandlerStats {
+    pub(crate) fn record_call(&mut self, has_failed: bool, took: Duration) {
         let time_us = took.as_micros().try_into().unwrap_or(0);
         self.add(&Self { name: String::new(), calls: 1, failures: has_failed.into(), time_us, longest_us: time_us });
     }
@@ -139,8 +142,8 @@ impl AppExport {
 impl AppStatus {
     /// The statistics of each export, summed over all machines.
     #[must_use]
-    pub fn exports(&self) -> Vec<AppExport> {
-        let mut all = BTreeMap::<_, AppExport>::new();
+    pub fn exports(&self) -> Vec<HandlerStats> {
+        let mut all = BTreeMap::<_, HandlerStats>::new();
         for export in self.machines.iter().flat_map(|machine| &machine.exports) {
             all.entry(&export.name).and_modify(|sum| sum.add(export)).or_insert_with(|| export.clone());
         }
@@ -148,7 +151,7 @@ impl AppStatus {
     }
 }
 
-impl AppMachine {
+impl AppMachineStatus {
     #[must_use]
     pub fn mean_us(&self) -> u64 {
         self.time_us / self.calls.max(1)

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::host::Host;
-use crate::manifest::Worker;
-use attempt::Unfinished;
+use crate::manifest::WorkerSettings;
+use attempt::AttemptError;
 use ringfort_base::time;
 use ringfort_features::queues::take::TakeOptions;
 use ringfort_features::queues::view::JobView;
@@ -30,13 +30,13 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
 /// If a machine dies, other machines can take its jobs after this time.
-const LEASE: Duration = Duration::from_secs(20);
+const LEASE_DURATION: Duration = Duration::from_secs(20);
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node lets its running jobs continue.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum and maximum retry delay after Ringfort has refused one of a job's requests.
-const REFUSED_DELAY_MS: [u64; 2] = [1_000, 30_000];
+const REFUSAL_DELAY_RANGE_MS: [u64; 2] = [1_000, 30_000];
 /// Keeps a worker from racing through a backlog that cannot run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);
 
@@ -51,13 +51,13 @@ pub struct Workers {
 }
 
 /// Converts an outcome to a report for the queue. The error text is stored only in the job, so it needs no redaction.
-fn report_of(outcome: Result<(), Unfinished>, job: &JobView, now_ms: u64) -> Report {
-    let [least_ms, most_ms] = REFUSED_DELAY_MS;
+fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
+    let [least_ms, most_ms] = REFUSAL_DELAY_RANGE_MS;
     match outcome {
         Ok(()) => Report::Done,
-        Err(Unfinished::Failed(error)) => Report::Charge { error },
-        Err(Unfinished::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
-        Err(Unfinished::Refused(reason)) => {
+        Err(AttemptError::Failed(error)) => Report::Charge { error },
+        Err(AttemptError::Interrupted(reason)) => Report::Defer { reason: reason.to_owned(), delay_ms: least_ms },
+        Err(AttemptError::Refused(reason)) => {
             // A refusal does not raise the job's try count, so the back-off grows with the job's age instead.
             let age_ms = time::parse_rfc3339(&job.put_at).map_or(0, |put_ms| now_ms.saturating_sub(put_ms));
             Report::Defer { reason, delay_ms: (age_ms / 10).clamp(least_ms, most_ms) }
@@ -85,21 +85,21 @@ impl Workers {
         let mut dead_job_tasks = BTreeMap::<_, JoinHandle<()>>::new();
         loop {
             for (name, queue) in self.host.package().iter().flat_map(|package| &package.manifest.queues) {
-                if queue.worker_for_dead().is_some() {
+                if queue.dead_job_settings().is_some() {
                     let this = Arc::clone(&self);
                     let name = name.clone();
                     let entry = dead_job_tasks.entry(name.clone());
                     entry.or_insert_with(|| {
-                        worker::keep("dead jobs", move || Arc::clone(&this).hand_over_dead(name.clone()))
+                        worker::keep("dead jobs", move || Arc::clone(&this).watch_dead_jobs(name.clone()))
                     });
                 }
 
-                for index in 0..queue.worker().map_or(0, |it| it.at_once) {
+                for index in 0..queue.worker_settings().map_or(0, |it| it.at_once) {
                     let this = Arc::clone(&self);
                     let name = name.clone();
                     let entry = started.entry((name.clone(), index));
                     entry.or_insert_with(|| {
-                        worker::keep("queue worker", move || Arc::clone(&this).work(name.clone(), index))
+                        worker::keep("queue worker", move || Arc::clone(&this).run_worker(name.clone(), index))
                     });
                 }
             }
@@ -116,15 +116,15 @@ impl Workers {
         let _leases_expire_on_timeout = timeout(STOP_TIMEOUT + RETRY_DELAY, self.busy.write()).await;
     }
 
-    fn worker_of(&self, name: &str) -> Option<Worker> {
-        self.host.package()?.manifest.queues.get(name)?.worker()
+    fn worker_settings(&self, name: &str) -> Option<WorkerSettings> {
+        self.host.package()?.manifest.queues.get(name)?.worker_settings()
     }
 
-    async fn work(self: Arc<Self>, name: String, index: usize) {
+    async fn run_worker(self: Arc<Self>, name: String, index: usize) {
         let mut switched = self.host.current.subscribe();
         while !self.stopping.has_begun() {
             switched.mark_unchanged();
-            let is_wanted = self.worker_of(&name).is_some_and(|it| index < it.at_once);
+            let is_wanted = self.worker_settings(&name).is_some_and(|it| index < it.at_once);
             let end = async {
                 tokio::select! {
                     () = self.stopping.begun() => {}
@@ -135,7 +135,7 @@ impl Workers {
 
             if !is_wanted {
                 end.await;
-            } else if let Err(error) = Box::pin(self.work_once(&name, end)).await {
+            } else if let Err(error) = Box::pin(self.process_next_job(&name, end)).await {
                 tracing::debug!(%error, "the app cannot work on a queue now");
                 sleep(RETRY_DELAY).await;
             }
@@ -148,15 +148,15 @@ impl Workers {
         has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()
     }
 
-    async fn work_once(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
+    async fn process_next_job(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.named(name).await?;
+        let queue = self.queues.by_name(name).await?;
         let options = TakeOptions {
             group: None,
-            lease_ms: time::millis(LEASE),
+            lease_ms: time::millis(LEASE_DURATION),
             limit: 1,
             wait: LONG_POLL_TIMEOUT,
             began: time::mono(),
@@ -164,7 +164,10 @@ impl Workers {
         };
         let mut jobs = self.queues.take(&queue, &options).await?;
         if jobs.is_empty() {
-            jobs = self.queues.wait(&Caller::local(), &queue, &options, futures_util::FutureExt::map(end, Ok)).await?;
+            jobs = self
+                .queues
+                .wait_for_jobs(&Caller::local(), &queue, &options, futures_util::FutureExt::map(end, Ok))
+                .await?;
         }
 
         let Some(mut job) = jobs.pop() else { return Ok(()) };
@@ -172,21 +175,21 @@ impl Workers {
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
         let latest_start = options.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
-        let run = attempt::run_of(name, &job)?;
+        let run = attempt::new_job_run(name, &job)?;
         let call = async {
             // Check again, because the node's state may have changed during the long poll.
             if self.is_on_standby() {
-                return Err(Unfinished::Interrupted("the machine left it to others"));
+                return Err(AttemptError::Interrupted("the machine left it to others"));
             }
-            self.call(name, Self::worker_of, &job, &run, latest_start).await
+            self.run_attempt(name, Self::worker_settings, &job, &run, latest_start).await
         };
         let outcome = tokio::select! {
             outcome = call => outcome,
             () = self.keep_lease(&queue, &receipt) => {
-                Err(Unfinished::Interrupted("the machine could not extend the lease"))
+                Err(AttemptError::Interrupted("the machine could not extend the lease"))
             }
             () = async { self.stopping.begun().await; sleep(STOP_TIMEOUT).await } => {
-                Err(Unfinished::Interrupted("the machine stopped"))
+                Err(AttemptError::Interrupted("the machine stopped"))
             }
         };
 
@@ -197,12 +200,12 @@ impl Workers {
             && self.control.state().level() >= Level::THREE
             && let Some(progress) = run.unsaved_progress()
         {
-            self.report(&queue, &receipt, Report::Save(progress), Instant::now() + LEASE).await?;
+            self.report(&queue, &receipt, Report::Save(progress), Instant::now() + LEASE_DURATION).await?;
         }
 
-        let report = report_of(outcome, &job, self.cluster.time_ms());
+        let report = outcome_to_report(outcome, &job, self.cluster.time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
-        self.report(&queue, &receipt, report, Instant::now() + LEASE).await?;
+        self.report(&queue, &receipt, report, Instant::now() + LEASE_DURATION).await?;
         if is_deferred {
             sleep(PAUSE_AFTER_DEFERRAL).await;
         }
@@ -226,8 +229,8 @@ impl Workers {
     async fn keep_lease(&self, queue: &Queue, receipt: &Receipt) {
         let mut extended = Instant::now();
         loop {
-            sleep(LEASE / 4).await;
-            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE - RETRY_DELAY;
+            sleep(LEASE_DURATION / 4).await;
+            let until = std::mem::replace(&mut extended, Instant::now()) + LEASE_DURATION - RETRY_DELAY;
             if self.report(queue, receipt, Report::Extend { lease_ms: None }, until).await.is_err() {
                 return;
             }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::format::{Part, Writer};
-use super::refused;
+use super::refusal_error;
 use ringfort_base::codec;
 use ringfort_proto::app::{PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::caller::Caller;
@@ -32,12 +32,12 @@ pub trait AppPackages: Send + Sync {
 }
 
 pub(super) fn save(mut writer: Writer, package: &[u8]) -> io::Result<Writer> {
-    package.chunks(LINE_BYTES).try_for_each(|chunk| writer.part(&Part::App(codec::base64(chunk))))?;
+    package.chunks(LINE_BYTES).try_for_each(|chunk| writer.write_part(&Part::App(codec::base64(chunk))))?;
     Ok(writer)
 }
 
-pub(super) fn append(package: &mut Vec<u8>, line: &str) -> Result<(), NodeError> {
+pub(super) fn append_chunk(package: &mut Vec<u8>, line: &str) -> Result<(), NodeError> {
     let chunk = codec::from_base64(line).filter(|chunk| package.len() + chunk.len() <= PACKAGE_BYTES_MAX);
-    package.extend(chunk.ok_or_else(|| refused("the app in this backup is damaged"))?);
+    package.extend(chunk.ok_or_else(|| refusal_error("the app in this backup is damaged"))?);
     Ok(())
 }

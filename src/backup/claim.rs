@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ringfort_proto::control::schemas::SchemaCommand;
 
-use crate::format::BucketHead;
-use crate::{Backups, refused};
+use crate::format::BucketHeader;
+use crate::{Backups, refusal_error};
 use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
@@ -71,7 +71,7 @@ impl Drop for Claim {
 
 impl Claim {
     /// Closes the buckets `targets` to clients. `backup_time` identifies the backup that will fill them.
-    pub(super) async fn take(
+    pub(super) async fn acquire(
         backups: &Arc<Backups>,
         caller: &Caller,
         backup_time: &str,
@@ -80,7 +80,7 @@ impl Claim {
     ) -> Result<Self, NodeError> {
         let audit_text = format!("restores a backup of {backup_time}");
         let start = plan(backups, &marker, backup_time, &targets).await?;
-        backups.control.recheck(caller)?;
+        backups.control.recheck_access(caller)?;
 
         let attempt = Attempt { node: backups.cluster.who.node, number: draw() };
         backups.attempts.0.lock().insert(attempt.number);
@@ -95,18 +95,18 @@ impl Claim {
 
         let earlier = match start {
             Start::Unrecorded => {
-                return backups.control.note(caller, AuditAction::Restore, audit_text).await.map(|_| claim);
+                return backups.control.record_audit(caller, AuditAction::Restore, audit_text).await.map(|_| claim);
             }
             Start::Again(earlier) => earlier,
             Start::New => {
                 let create = Command::PutBucket { name: marker.clone(), definition: Definition::default() };
                 if backups
                     .control
-                    .order_as(caller, AuditAction::Internal, "prepares a restore".to_owned(), create)
+                    .submit_with_record(caller, AuditAction::Internal, "prepares a restore".to_owned(), create)
                     .await?
                     != Applied::Made
                 {
-                    return Err(refused("the same restore has just been started elsewhere"));
+                    return Err(refusal_error("the same restore has just been started elsewhere"));
                 }
                 Unfinished { marker: marker.clone(), attempt: None, closed: BTreeSet::new(), opened_from: None }
             }
@@ -114,13 +114,13 @@ impl Claim {
         claim.leftovers.clone_from(&earlier.closed);
         claim.is_resumed = earlier.opened_from.is_some();
 
-        targets.retain(|name| claim.includes(name));
+        targets.retain(|name| claim.must_fill(name));
         targets.extend(claim.leftovers.iter().cloned());
         let level = backups.control.state().level();
         let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
         backups
             .control
-            .order_as(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier, level))
+            .submit_with_record(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier, level))
             .await?;
 
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
@@ -128,15 +128,18 @@ impl Claim {
         let state = backups.control.state();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
             let undo = record.retaining(|name| claim.leftovers.contains(name), level);
-            backups.control.order_as(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo).await?;
-            return Err(refused(Obstacle::Taken(name.clone())));
+            backups
+                .control
+                .submit_with_record(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo)
+                .await?;
+            return Err(refusal_error(Obstacle::Taken(name.clone())));
         }
         claim.marker = Some(marker);
         Ok(claim)
     }
 
     /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or it was removed since.
-    pub(super) fn includes(&self, bucket: &str) -> bool {
+    pub(super) fn must_fill(&self, bucket: &str) -> bool {
         !self.is_resumed || self.leftovers.contains(bucket)
     }
 
@@ -146,44 +149,48 @@ impl Claim {
     }
 
     /// Creates the buckets empty. Each gets a new id, so that delayed writes of an earlier attempt cannot reach it.
-    pub(super) async fn create(&self, heads: Vec<BucketHead>) -> Result<Vec<Bucket>, NodeError> {
+    pub(super) async fn create_buckets(&self, heads: Vec<BucketHeader>) -> Result<Vec<Bucket>, NodeError> {
         let Self { backups, caller, .. } = self;
         for name in &self.leftovers {
-            self.check(Some(name)).await?;
+            self.check_current(Some(name)).await?;
             if backups.control.local_bucket(name).is_ok() {
-                backups.control.order(caller, Command::RemoveBucket { name: name.clone() }).await?;
+                backups.control.submit(caller, Command::RemoveBucket { name: name.clone() }).await?;
             }
         }
 
         let mut buckets = Vec::new();
-        for BucketHead { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
-            self.check(Some(&name)).await?;
+        for BucketHeader { name, definition, columns, fence_floor, strong_fields, partition_by, indexes, .. } in heads {
+            self.check_current(Some(&name)).await?;
             let options = BucketOptions {
                 strong_fields: Some(strong_fields),
                 partition_by: Some(partition_by),
                 ..BucketOptions::default()
             };
-            backups.control.order(caller, options.command(&name, definition)).await?;
+            backups.control.submit(caller, options.command(&name, definition)).await?;
 
             for (index_name, index) in indexes {
                 let create = SchemaCommand::PutIndex { bucket: name.clone(), name: index_name, index };
-                backups.control.order(caller, Command::Schema(create)).await?;
+                backups.control.submit(caller, Command::Schema(create)).await?;
             }
             if let Some(saved) = fence_floor {
                 let floor = register::floor_after_restore(saved, backups.cluster.time_ms());
-                backups.control.order(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
+                backups.control.submit(caller, Command::RaiseFences { register: name.clone(), floor }).await?;
             }
             if !columns.is_empty() {
-                backups.control.order(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
+                backups.control.submit(caller, Command::SetColumns { bucket: name.clone(), columns }).await?;
             }
-            buckets.push(backups.control.bucket_view(&name).await?);
+            buckets.push(backups.control.find_bucket(&name).await?);
         }
         Ok(buckets)
     }
 
     /// Opens the `filled` buckets to clients, and records which backup they came from.
-    pub(super) async fn open(&self, backup_time: &str, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
-        self.check(None).await?;
+    pub(super) async fn open_buckets(
+        &self,
+        backup_time: &str,
+        filled: &BTreeMap<String, Bucket>,
+    ) -> Result<(), NodeError> {
+        self.check_current(None).await?;
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
 
         let old = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
@@ -198,34 +205,34 @@ impl Claim {
         let audit_text = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
         self.backups
             .control
-            .order_as(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old, Level::THREE))
+            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old, Level::THREE))
             .await
             .map(drop)
     }
 
     /// Opens the last buckets, and ends the restore.
     pub(super) async fn finish(&self, filled: &BTreeMap<String, Bucket>) -> Result<(), NodeError> {
-        self.check(None).await?;
+        self.check_current(None).await?;
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
 
         let audit_text = "finishes the restore".to_owned();
         self.backups
             .control
-            .order_as(&self.caller, AuditAction::Internal, audit_text, Command::RemoveBucket { name })
+            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, Command::RemoveBucket { name })
             .await
             .map(drop)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.
     pub(super) fn check_writable(&self, bucket: &Bucket) -> Result<(), NodeError> {
-        self.backups.control.recheck(&self.caller)?;
+        self.backups.control.recheck_access(&self.caller)?;
         self.backups.control.view().bucket(bucket.id).map(drop).ok_or_else(superseded)
     }
 
     /// Fails unless this is still the latest attempt, and `bucket` is still closed.
-    async fn check(&self, bucket: Option<&String>) -> Result<(), NodeError> {
-        self.backups.control.recheck(&self.caller)?;
+    async fn check_current(&self, bucket: Option<&String>) -> Result<(), NodeError> {
+        self.backups.control.recheck_access(&self.caller)?;
         let Some(marker) = &self.marker else { return Ok(()) };
 
         self.backups.control.group.catch_up().await?;
@@ -250,13 +257,13 @@ async fn plan(
     let deadline = time::mono() + TAKEOVER_WAIT;
     loop {
         backups.control.group.catch_up().await?;
-        let start = backups.control.state().plan_restore(marker, backup_time, targets).map_err(refused)?;
+        let start = backups.control.state().plan_restore(marker, backup_time, targets).map_err(refusal_error)?;
         let Start::Again(earlier) = &start else { return Ok(start) };
         if backups.is_interrupted(earlier) {
             return Ok(start);
         }
         if time::mono() >= deadline {
-            return Err(refused("the same restore is still running; wait for it to finish"));
+            return Err(refusal_error("the same restore is still running; wait for it to finish"));
         }
         tokio::time::sleep(TAKEOVER_POLL).await;
     }

@@ -27,7 +27,7 @@ impl Write for SharedBuffer {
 
 /// Encrypts a stream. After an error the final chunk is missing, so that no reader mistakes the file for a complete
 /// one.
-pub(super) fn encrypted(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
+pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces> {
     let ciphertext = SharedBuffer::default();
     let mut writer = age_key::encrypt(keys, ciphertext.clone())?;
     let (sender, chunks) = mpsc::channel(1);
@@ -49,7 +49,7 @@ pub(super) fn encrypted(keys: &[AgeKey], mut plain: Pieces) -> io::Result<Pieces
 
 /// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and `key_file` is ignored.
 /// Does blocking I/O.
-pub fn opened<'r>(
+pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
 ) -> Result<Box<dyn Read + Send + 'r>, String> {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::format::{Part, Writer};
-use super::{Output, failed, refused};
+use super::{Output, backup_io_error, refusal_error};
 use ringfort_base::checksum::Running;
 use ringfort_base::id::BucketId;
 use ringfort_base::limits::LIST_PAGE_MAX;
@@ -29,7 +29,7 @@ use ringfort_runtime::worker;
 use ringfort_transfer::export::retries::PageRetries;
 
 /// The most files that a restore uploads concurrently. Concurrency lets small files share disk syncs.
-const UPLOADS_AT_ONCE: usize = 16;
+const CONCURRENT_UPLOADS_MAX: usize = 16;
 
 /// The metadata of a file. Its content follows in [`Part::Bytes`] lines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ enum SavedKey {
 }
 
 impl FileHead {
-    fn of(key: &Key, version: &Version) -> Self {
+    fn new(key: &Key, version: &Version) -> Self {
         let encoded = || SavedKey::KeyB64(codec::base64(key.as_bytes()));
         Self {
             key: key.as_text().map_or_else(encoded, |text| SavedKey::Key(text.to_owned())),
@@ -78,7 +78,7 @@ impl FileHead {
 }
 
 fn damaged() -> NodeError {
-    refused("the backup is damaged: one of its files does not match its SHA-256")
+    refusal_error("the backup is damaged: one of its files does not match its SHA-256")
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, NodeError> {
@@ -94,7 +94,7 @@ pub(super) async fn save(
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
     let bucket = &files.bucket_by_id(name, id).ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?;
-    writer.part(&head).map_err(failed)?;
+    writer.write_part(&head).map_err(backup_io_error)?;
 
     let mut next = Some(Vec::new());
     while let Some(after) = next {
@@ -107,7 +107,7 @@ pub(super) async fn save(
             };
             match listed {
                 Ok(page) => break page,
-                Err(error) => retries.after(error).await?,
+                Err(error) => retries.wait_or_give_up(error).await?,
             }
         };
 
@@ -130,27 +130,27 @@ async fn save_file(
     let mut wanted = Some(listed);
     let mut is_pinned = false;
     while let Some(version) = wanted.take() {
-        writer.part(&Part::File(FileHead::of(file.key(), &version))).map_err(failed)?;
-        let mut download = files.download(file.clone(), version.clone(), 0..version.size).at(snapshot);
+        writer.write_part(&Part::File(FileHead::new(file.key(), &version))).map_err(backup_io_error)?;
+        let mut download = files.download(file.clone(), version.clone(), 0..version.size).with_snapshot(snapshot);
         let mut retries = PageRetries::default();
 
         loop {
             let began = time::mono();
             match download.next().await {
                 Ok(Some(bytes)) => {
-                    let write = move |writer: &mut Writer| writer.part(&Part::Bytes(codec::base64(&bytes)));
+                    let write = move |writer: &mut Writer| writer.write_part(&Part::Bytes(codec::base64(&bytes)));
                     writer = output.write(writer, began, write).await?;
                     retries = PageRetries::default();
                 }
                 Ok(None) => break,
                 // Without the pin, a client that replaces the file in a loop would make every backup fail.
                 Err(NodeError::FileChanged) if !is_pinned => {
-                    writer.part(&Part::Abandoned {}).map_err(failed)?;
+                    writer.write_part(&Part::Abandoned {}).map_err(backup_io_error)?;
                     wanted = files.pin(file).await?;
                     is_pinned = true;
                     break;
                 }
-                Err(error) => retries.after(error).await?,
+                Err(error) => retries.wait_or_give_up(error).await?,
             }
         }
     }
@@ -212,7 +212,7 @@ impl Uploader {
         }
 
         if let Part::File(head) = part {
-            self.drain_to(UPLOADS_AT_ONCE - 1)?;
+            self.drain_to(CONCURRENT_UPLOADS_MAX - 1)?;
             let (key, options) = head.clone().parse()?;
             let (body, chunks) = mpsc::channel(2);
             let files = Arc::clone(&self.files);
@@ -224,7 +224,7 @@ impl Uploader {
                 loop {
                     match files.begin_upload(&Caller::local(), file.clone(), options.clone()).await {
                         Ok(upload) => return upload.receive(chunks).await,
-                        Err(error) => retries.after(error).await?,
+                        Err(error) => retries.wait_or_give_up(error).await?,
                     }
                 }
             }));

@@ -61,7 +61,7 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
 }
 
 /// The times of the backups that this node made of this cluster.
-pub(super) fn own_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
+pub(super) fn own_backup_times(dir: &Path, who: &Who) -> io::Result<Vec<u64>> {
     Ok(own_files(dir, who)?.into_iter().map(|(at_ms, _)| at_ms).collect())
 }
 

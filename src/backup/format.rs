@@ -46,12 +46,12 @@ use ringfort_proto::sources;
 /// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
 /// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
 /// bucket's `partition_by` and `left_out`.
-pub const FORMAT: u32 = of_level(Level::NEWEST);
+pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 
 /// The backup format for a cluster's format level, which is the data format version that all its nodes support. Every
 /// release that supports the level can restore the backup, so it stays usable after a rollback.
 #[must_use]
-pub const fn of_level(level: Level) -> u32 {
+pub const fn format_for_level(level: Level) -> u32 {
     level.0 as u32 + 1
 }
 
@@ -62,7 +62,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The first line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct BackupHeader {
     /// See [`FORMAT`].
     pub format: u32,
     /// The release that wrote the backup.
@@ -75,7 +75,7 @@ pub struct Head {
 
 /// Users, tokens and other cluster-wide configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Access {
+pub struct SavedConfiguration {
     /// The users by name, with their password hashes.
     pub users: BTreeMap<String, User>,
     /// The tokens, with the hashes of their secrets.
@@ -100,7 +100,7 @@ pub struct Access {
 
 /// The definition of a bucket. Its values follow this line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BucketHead {
+pub struct BucketHeader {
     pub name: String,
     pub definition: Definition,
     /// The order of its columns in a CSV export.
@@ -120,9 +120,9 @@ pub struct BucketHead {
     pub left_out: bool,
 }
 
-impl BucketHead {
+impl BucketHeader {
     /// Whether the bucket holds a queue's jobs or an app's objects.
-    pub(super) fn holds_work(&self) -> bool {
+    pub(super) fn holds_jobs_or_objects(&self) -> bool {
         let kind = self.definition.kind;
         kind == Kind::Queue || (kind == Kind::Strong && self.indexes.contains_key(ALARMS_INDEX))
     }
@@ -130,7 +130,7 @@ impl BucketHead {
 
 /// The last line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct End {
+pub struct Trailer {
     pub lines: u64,
     pub sha256: String,
 }
@@ -140,9 +140,9 @@ pub struct End {
 #[serde(rename_all = "snake_case")]
 pub enum Part {
     /// The first line.
-    Backup(Head),
+    Backup(BackupHeader),
     /// The second line, with the cluster-wide configuration.
-    Access(Access),
+    Access(SavedConfiguration),
     /// A fleet and its blocked devices. Fleets follow the second line.
     Fleet(SavedFleet),
     /// One version of a document. These come before the first bucket.
@@ -150,7 +150,7 @@ pub enum Part {
     /// The next bytes of the app's package, in base64. These come before the documents.
     App(String),
     /// Starts a bucket, whose values follow.
-    Bucket(BucketHead),
+    Bucket(BucketHeader),
     /// The timestamp of a bucket's highest version. It follows the bucket's values.
     Versions {
         highest_ms: u64,
@@ -166,10 +166,10 @@ pub enum Part {
     Abandoned {},
     /// A change that a sink has not delivered yet. These lines follow the last bucket.
     Undelivered(SavedChange),
-    End(End),
+    End(Trailer),
 }
 
-/// Writes a backup into a buffer that the caller drains with [`Writer::take`].
+/// Writes a backup into a buffer that the caller drains with [`Writer::take_compressed`].
 pub struct Writer {
     gzip: GzEncoder<Vec<u8>>,
     lines: u64,
@@ -184,14 +184,14 @@ impl Default for Writer {
 }
 
 impl Writer {
-    pub fn part(&mut self, part: &Part) -> io::Result<()> {
+    pub fn write_part(&mut self, part: &Part) -> io::Result<()> {
         let mut line = serde_json::to_vec(part)?;
         line.push(b'\n');
-        self.lines(&line)
+        self.write_lines(&line)
     }
 
     /// Writes complete lines of an export.
-    pub fn lines(&mut self, lines: &[u8]) -> io::Result<()> {
+    pub fn write_lines(&mut self, lines: &[u8]) -> io::Result<()> {
         self.lines += lines.iter().filter(|byte| **byte == b'\n').count() as u64;
         self.sum.add(lines);
         self.gzip.write_all(lines)
@@ -202,14 +202,14 @@ impl Writer {
     }
 
     /// Takes the compressed bytes that are ready.
-    pub fn take(&mut self) -> Vec<u8> {
+    pub fn take_compressed(&mut self) -> Vec<u8> {
         std::mem::take(self.gzip.get_mut())
     }
 
     /// Writes the last line and returns the remaining bytes.
-    pub fn end(mut self) -> io::Result<Vec<u8>> {
-        let end = End { lines: self.lines, sha256: codec::hex(&self.sum.sum()) };
-        self.part(&Part::End(end))?;
+    pub fn finish(mut self) -> io::Result<Vec<u8>> {
+        let end = Trailer { lines: self.lines, sha256: codec::hex(&self.sum.sum()) };
+        self.write_part(&Part::End(end))?;
         self.gzip.finish()
     }
 }
@@ -239,7 +239,7 @@ pub struct Reader<'r> {
     sum: Option<Running>,
 }
 
-fn damaged(error: io::Error) -> String {
+fn describe_read_error(error: io::Error) -> String {
     let is_truncated = error.kind() == io::ErrorKind::UnexpectedEof;
     if is_truncated { "the file ends too early".to_owned() } else { format!("the file is damaged: {error}") }
 }
@@ -248,14 +248,14 @@ impl<'r> Reader<'r> {
     /// Also accepts a backup that was unpacked or compressed again.
     pub fn open(from: impl Read + 'r) -> Result<Self, String> {
         let plain = compressed::unpacked(from).map_err(|error| {
-            if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { damaged(error) }
+            if error.kind() == io::ErrorKind::InvalidData { error.to_string() } else { describe_read_error(error) }
         })?;
         let from = BufReader::with_capacity(READ_BUFFER_BYTES, plain);
         Ok(Self { from, line: Vec::new(), position: Position::default(), sum: Some(Running::default()) })
     }
 
     /// The number of the line that was read last, from 1.
-    pub fn number(&self) -> u64 {
+    pub fn line_number(&self) -> u64 {
         self.position.lines
     }
 
@@ -267,7 +267,7 @@ impl<'r> Reader<'r> {
     /// verified.
     pub(super) fn skip_to(&mut self, position: Position) -> Result<(), String> {
         let skipped = position.bytes.saturating_sub(self.position.bytes);
-        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(damaged)?;
+        io::copy(&mut (&mut self.from).take(skipped), &mut io::sink()).map_err(describe_read_error)?;
         self.position = position;
         self.sum = None;
         Ok(())
@@ -276,7 +276,7 @@ impl<'r> Reader<'r> {
     /// Returns `None` after the last line, once the checksum has matched.
     pub fn next_line(&mut self) -> Result<Option<Line<'_>>, String> {
         self.line.clear();
-        (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).map_err(damaged)?;
+        (&mut self.from).take(LINE_BYTES_MAX).read_until(b'\n', &mut self.line).map_err(describe_read_error)?;
         if self.line.last() != Some(&b'\n') {
             let is_long = self.line.len() as u64 == LINE_BYTES_MAX;
             let message = if is_long { "the file is damaged: a line has no end" } else { "the file ends too early" };
@@ -315,7 +315,7 @@ impl<'r> Reader<'r> {
         if end.lines != lines || self.sum.as_ref().is_none_or(|sum| codec::hex(&sum.sum()) != end.sha256) {
             return Err("the file is damaged: its checksum is not that of its lines".to_owned());
         }
-        match self.from.fill_buf().map_err(damaged)? {
+        match self.from.fill_buf().map_err(describe_read_error)? {
             [] => Ok(None),
             _ => Err("the file is damaged: something follows its end".to_owned()),
         }

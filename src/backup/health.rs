@@ -8,19 +8,19 @@ use ringfort_runtime::subsystem::Subsystem;
 
 impl Subsystem for Backups {
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.missing_backup(me).into_iter().chain(self.interrupted_restore()).collect()
+        self.missing_backup_finding(me).into_iter().chain(self.interrupted_restore_finding()).collect()
     }
 }
 
 impl Backups {
-    fn missing_backup(&self, me: Subject) -> Option<Finding> {
-        let (dir, why) = self.overdue()?;
+    fn missing_backup_finding(&self, me: Subject) -> Option<Finding> {
+        let (dir, why) = self.scheduled_backup_failure()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, me, cause, remedy))
     }
 
-    fn interrupted_restore(&self) -> Option<Finding> {
+    fn interrupted_restore_finding(&self) -> Option<Finding> {
         let state = self.control.state();
         let me = self.cluster.who.node;
         let (node, closed, backup_time) = state

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::claim::Attempts;
-use crate::format::{Access, BucketHead, Head, Part, Writer};
-use crate::pace::Pace;
-use crate::plan::Planned;
+use crate::format::{BackupHeader, BucketHeader, Part, SavedConfiguration, Writer};
+use crate::pace::Throttle;
+use crate::plan::PlannedBucket;
 use crate::progress::{Job, Jobs, Step};
 use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime, WallTime};
@@ -71,7 +71,7 @@ pub mod view;
 const ACTIVITY: &str = "writing a backup";
 
 /// The most chunks that are buffered for a slow reader.
-const CHUNKS_AHEAD: usize = 2;
+const BUFFERED_CHUNKS_MAX: usize = 2;
 
 /// A backup that is being made.
 pub struct NewBackup {
@@ -118,11 +118,11 @@ pub struct BackupFile {
     pub at: String,
 }
 
-fn failed(source: io::Error) -> NodeError {
+fn backup_io_error(source: io::Error) -> NodeError {
     NodeError::Io { doing: ACTIVITY, source }
 }
 
-fn refused(what: impl std::fmt::Display) -> NodeError {
+fn refusal_error(what: impl std::fmt::Display) -> NodeError {
     NodeError::Unsuitable(format!("{what}; nothing was changed"))
 }
 
@@ -160,34 +160,37 @@ impl Backups {
 
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
     async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
-        let head = Head {
-            format: format::of_level(state.level()),
+        let head = BackupHeader {
+            format: format::format_for_level(state.level()),
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),
             at: time::rfc3339(at_ms),
         };
         let mut writer = Writer::default();
-        writer.part(&Part::Backup(head)).and_then(|()| writer.part(&Part::Access(access_of(state)))).map_err(failed)?;
-        manage::saved(state).try_for_each(|fleet| writer.part(&Part::Fleet(fleet))).map_err(failed)?;
+        writer
+            .write_part(&Part::Backup(head))
+            .and_then(|()| writer.write_part(&Part::Access(configuration_to_save(state))))
+            .map_err(backup_io_error)?;
+        manage::saved(state).try_for_each(|fleet| writer.write_part(&Part::Fleet(fleet))).map_err(backup_io_error)?;
 
         let Some(current) = state.sections.app.current() else { return Ok(writer) };
         let package = self.packages.read(current.package).await?;
-        worker::block(ACTIVITY, move || app::save(writer, &package).map_err(failed)).await
+        worker::block(ACTIVITY, move || app::save(writer, &package).map_err(backup_io_error)).await
     }
 
     /// Starts a backup. A later failure aborts the stream, and a file without its last line is invalid.
-    pub async fn make(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
-        self.make_without(caller, BTreeSet::new()).await
+    pub async fn start_backup(&self, caller: &Caller) -> Result<NewBackup, NodeError> {
+        self.start_backup_excluding(caller, BTreeSet::new()).await
     }
 
-    async fn make_automatic(&self) -> Result<NewBackup, NodeError> {
-        self.make_without(&Caller::local(), self.left_out()).await
+    async fn start_automatic_backup(&self) -> Result<NewBackup, NodeError> {
+        self.start_backup_excluding(&Caller::local(), self.excluded_buckets()).await
     }
 
     /// The buckets whose values automatic backups omit. Empty below format level 3, because an older release would
     /// silently restore them as empty.
-    pub fn left_out(&self) -> BTreeSet<String> {
+    pub fn excluded_buckets(&self) -> BTreeSet<String> {
         let state = self.control.state();
         let mut names = self.configuration.now().backup_without.clone();
 
@@ -201,20 +204,20 @@ impl Backups {
     }
 
     /// The size of an automatic backup before compression, as an estimate.
-    fn planned_bytes(&self) -> u64 {
-        let buckets = plan::buckets(&self.control.view(), &self.store, self.cluster.who.node, &self.left_out());
+    fn estimated_backup_bytes(&self) -> u64 {
+        let buckets = plan::buckets(&self.control.view(), &self.store, self.cluster.who.node, &self.excluded_buckets());
         buckets.iter().map(|planned| planned.size.bytes).sum()
     }
 
     /// Starts a backup that omits the values of the buckets in `without`. Encrypts it if `backup_keys` is set.
-    async fn make_without(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
+    async fn start_backup_excluding(&self, caller: &Caller, without: BTreeSet<String>) -> Result<NewBackup, NodeError> {
         let mut backup = Box::pin(self.stream(caller, without)).await?;
 
         // Refresh the settings, because an encryption key may have been set on another machine a moment ago.
         self.configuration.change_machine(|_| {});
         let keys = &self.configuration.now().backup_keys;
         if !keys.is_empty() {
-            backup.pieces = encryption::encrypted(keys, backup.pieces).map_err(failed)?;
+            backup.pieces = encryption::encrypt_stream(keys, backup.pieces).map_err(backup_io_error)?;
             backup.name += ringfort_proto::kv::backup::ENCRYPTED;
         }
         Ok(backup)
@@ -247,7 +250,7 @@ impl Backups {
         // runs.
         if self.control.group.catch_up().await.is_ok() {
             let omissions: String = without.iter().map(|name| format!(", without bucket `{name}`")).collect();
-            self.control.note(caller, AuditAction::Inspect, format!("makes a backup{omissions}")).await?;
+            self.control.record_audit(caller, AuditAction::Inspect, format!("makes a backup{omissions}")).await?;
         }
 
         let at_ms = self.cluster.time_ms();
@@ -263,25 +266,25 @@ impl Backups {
         let writer = self.begin_file(&state, at_ms).await?;
 
         let buckets = plan::buckets(&view, &self.store, self.cluster.who.node, &without);
-        let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(Planned::weight).sum());
+        let job = self.jobs.start(name.clone(), Step::Saving, buckets.iter().map(PlannedBucket::weight).sum());
         let has_values = Arc::new(OnceLock::new());
         let raw_bytes = buckets.iter().map(|planned| planned.size.bytes).sum();
-        let (to, pieces) = mpsc::channel(CHUNKS_AHEAD);
+        let (to, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let backup = NewBackup { name, pieces, has_values: has_values.clone(), _job: job.clone(), raw_bytes };
 
         let keys = self.keys.clone();
         let documents = Arc::clone(&self.documents);
         let sinks = Arc::clone(&self.sinks);
-        let pace = Pace::new(Arc::clone(&self.permits), Arc::clone(&self.store));
+        let pace = Throttle::new(Arc::clone(&self.permits), Arc::clone(&self.store));
         let files = Arc::clone(&self.files);
         worker::feed("backup", to.clone(), async move {
-            let rows_of = |bucket| export::rows_of(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit));
+            let rows_of = |bucket| export::backup_lines(&keys, snapshot.as_ref(), bucket, at_ms, Arc::clone(&permit));
             let mut saved = save_documents(writer, &documents, &state.sections.documents, &to).await;
-            for planned @ Planned { bucket, head: BucketHead { name, left_out, .. }, .. } in &buckets {
+            for planned @ PlannedBucket { bucket, head: BucketHeader { name, left_out, .. }, .. } in &buckets {
                 let Ok(mut writer) = saved else { break };
                 let head = Part::Bucket(planned.head.clone());
                 if *left_out {
-                    saved = writer.part(&head).map(|()| writer).map_err(failed);
+                    saved = writer.write_part(&head).map(|()| writer).map_err(backup_io_error);
                     continue;
                 }
 
@@ -293,18 +296,18 @@ impl Backups {
                     Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
                         .await
                 } else {
-                    save(writer, head, rows_of(bucket), stamp_floor, &output).await
+                    save_bucket(writer, head, rows_of(bucket), stamp_floor, &output).await
                 };
                 if let Some(refused) = state.buckets.get(&refused_bucket(bucket.id)) {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
-                    saved = save(writer, head, rows_of(refused), None, &output).await;
+                    saved = save_bucket(writer, head, rows_of(refused), None, &output).await;
                 }
             }
 
             let walks = saved::walks(&state, snapshot.as_ref());
             let last = match async { save_undelivered(saved?, &sinks, walks, &to).await }.await {
-                Ok(writer) => writer.end().map(Into::into),
+                Ok(writer) => writer.finish().map(Into::into),
                 // The client has gone.
                 Err(_) if to.is_closed() => return,
                 Err(error) => {
@@ -321,7 +324,7 @@ impl Backups {
 /// The output channel, throttle and progress tracker for saving one bucket.
 struct Output<'o> {
     to: &'o mpsc::Sender<io::Result<bytes::Bytes>>,
-    pace: &'o Pace,
+    pace: &'o Throttle,
     job: &'o Job,
     row_weight: u64,
     has_values: &'o OnceLock<()>,
@@ -336,41 +339,42 @@ impl Output<'_> {
         write_chunk: impl FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
     ) -> Result<Writer, NodeError> {
         let lines_before = writer.line_count();
-        writer = worker::block(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer).map_err(failed)).await?;
+        writer =
+            worker::block(ACTIVITY, move || write_chunk(&mut writer).map(|()| writer).map_err(backup_io_error)).await?;
         self.has_values.get_or_init(|| ());
         self.job.advance((writer.line_count() - lines_before) * self.row_weight);
 
-        let compressed = writer.take();
+        let compressed = writer.take_compressed();
         let took = began.elapsed();
         if !compressed.is_empty() && self.to.send(Ok(compressed.into())).await.is_err() {
             return Err(NodeError::Unknown);
         }
-        self.pace.yield_after(took).await;
+        self.pace.pause_if_busy(took).await;
         Ok(writer)
     }
 }
 
 /// Writes a bucket's header and values. If `stamp_floor` is given, also records the bucket's highest stamp (version
 /// timestamp), or that floor if it is higher.
-async fn save(
+async fn save_bucket(
     mut writer: Writer,
     head: Part,
     mut lines: Lines,
     stamp_floor: Option<Stamp>,
     output: &Output<'_>,
 ) -> Result<Writer, NodeError> {
-    writer.part(&head).map_err(failed)?;
+    writer.write_part(&head).map_err(backup_io_error)?;
     loop {
         let began = time::mono();
         let (chunk, rest) = lines.next().await?;
         let Some(chunk) = chunk else {
             if let Some(Stamp(highest)) = stamp_floor.and(stamp_floor.max(rest.highest_stamp())) {
-                writer.part(&Part::Versions { highest_ms: highest >> 16 }).map_err(failed)?;
+                writer.write_part(&Part::Versions { highest_ms: highest >> 16 }).map_err(backup_io_error)?;
             }
             return Ok(writer);
         };
         lines = rest;
-        writer = output.write(writer, began, move |writer| writer.lines(&chunk)).await?;
+        writer = output.write(writer, began, move |writer| writer.write_lines(&chunk)).await?;
     }
 }
 
@@ -386,13 +390,13 @@ async fn save_undelivered(
             let write = move || {
                 changes
                     .into_iter()
-                    .try_for_each(|change| writer.part(&Part::Undelivered(change)))
+                    .try_for_each(|change| writer.write_part(&Part::Undelivered(change)))
                     .map(|()| writer)
-                    .map_err(failed)
+                    .map_err(backup_io_error)
             };
             writer = worker::block(ACTIVITY, write).await?;
 
-            let ready = writer.take();
+            let ready = writer.take_compressed();
             if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
                 return Err(NodeError::Unknown);
             }
@@ -408,7 +412,7 @@ async fn next_undelivered(
     let mut retries = PageRetries::default();
     loop {
         match sinks.undelivered(walk).await {
-            Err(error) => retries.after(error).await?,
+            Err(error) => retries.wait_or_give_up(error).await?,
             page => return page,
         }
     }
@@ -422,8 +426,10 @@ async fn save_documents(
 ) -> Result<Writer, NodeError> {
     for (name, document) in &documents.all {
         for version in &document.versions {
-            writer.part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?)).map_err(failed)?;
-            let ready = writer.take();
+            writer
+                .write_part(&Part::Version(service.saved(name, version, documents.sealed_ms).await?))
+                .map_err(backup_io_error)?;
+            let ready = writer.take_compressed();
             if !ready.is_empty() && to.send(Ok(ready.into())).await.is_err() {
                 return Err(NodeError::Unknown);
             }
@@ -433,9 +439,9 @@ async fn save_documents(
 }
 
 /// Collects the users, tokens, settings, tasks, sources and sinks that a backup saves.
-fn access_of(state: &State) -> Access {
+fn configuration_to_save(state: &State) -> SavedConfiguration {
     let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
-    Access {
+    SavedConfiguration {
         users: (*state.users).clone(),
         tokens: state.tokens.values().cloned().collect(),
         layout_commit: state.layout_commit,

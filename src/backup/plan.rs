@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::format::BucketHead;
+use super::format::BucketHeader;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_base::sort;
@@ -15,15 +15,15 @@ use ringfort_store::partition::open::DiskStore;
 /// The fixed cost of saving or restoring a row, as the number of bytes that take the same time.
 pub(super) const ROW_WEIGHT: u64 = 500;
 /// A bucket up to this weight counts as small. It is saved in about a second.
-const SMALL_WEIGHT: u64 = 50_000_000;
+const SMALL_BUCKET_WEIGHT_MAX: u64 = 50_000_000;
 
-pub(super) struct Planned {
-    pub head: BucketHead,
+pub(super) struct PlannedBucket {
+    pub head: BucketHeader,
     pub bucket: Bucket,
     pub size: BucketSize,
 }
 
-impl Planned {
+impl PlannedBucket {
     /// The estimated cost of saving the bucket: its bytes, plus [`ROW_WEIGHT`] for each row.
     pub fn weight(&self) -> u64 {
         self.size.bytes + self.size.keys * ROW_WEIGHT
@@ -38,26 +38,26 @@ impl Planned {
 /// The buckets to save. Queues, app objects and small buckets come first, because a restore needs them first. File
 /// buckets precede other large buckets, because a file that is deleted before it is saved is much slower to read from
 /// the snapshot.
-pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<Planned> {
+pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<PlannedBucket> {
     let mut all = Vec::new();
 
     // Skip a bucket that is being restored, because a partial one would later look complete.
     for (name, bucket) in view.state.visible_buckets().filter(|(name, _)| view.check_open(name).is_ok()) {
-        let head = head_of(&view.state, name, bucket, without.contains(name));
+        let head = bucket_header(&view.state, name, bucket, without.contains(name));
         let stored = view.state.chunks_of(bucket.id).unwrap_or(bucket);
-        let size = if head.left_out { BucketSize::default() } else { estimate(&view.state, store, me, stored) };
-        all.push(Planned { head, bucket: bucket.clone(), size });
+        let size = if head.left_out { BucketSize::default() } else { estimate_size(&view.state, store, me, stored) };
+        all.push(PlannedBucket { head, bucket: bucket.clone(), size });
     }
 
     sort::by_key(&mut all, |planned| {
-        let is_large = planned.weight() > SMALL_WEIGHT && !planned.head.holds_work();
+        let is_large = planned.weight() > SMALL_BUCKET_WEIGHT_MAX && !planned.head.holds_jobs_or_objects();
         (is_large, planned.head.definition.kind != Kind::File, if is_large { planned.weight() } else { 0 })
     });
     all
 }
 
 /// Estimates the bucket's cluster-wide size from the partitions that this node owns and has counted.
-fn estimate(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
+fn estimate_size(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
     let owned = state.layout.assignments().filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));
     let mut size = BucketSize::default();
     let mut counted = 0;
@@ -70,9 +70,9 @@ fn estimate(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> Bu
     BucketSize { keys: extrapolate(size.keys), bytes: extrapolate(size.bytes) }
 }
 
-fn head_of(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHead {
+fn bucket_header(state: &State, name: &str, bucket: &Bucket, left_out: bool) -> BucketHeader {
     let Schema { strong, indexes } = state.schema(bucket.id).clone();
-    BucketHead {
+    BucketHeader {
         name: name.to_owned(),
         definition: bucket.definition.clone(),
         columns: bucket.columns.clone(),

@@ -25,7 +25,7 @@ pub enum Step {
 /// A backup or restore in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "RunningBackup")]
-pub struct Running {
+pub struct BackupProgress {
     /// The file of a backup, or the bucket of a restore; empty for the restore of a whole backup.
     pub name: String,
     pub step: Step,
@@ -36,7 +36,7 @@ pub struct Running {
     pub open: Vec<String>,
 }
 
-impl Running {
+impl BackupProgress {
     /// A one-line description, such as `restoring: 40 %, about 3 min left`.
     #[must_use]
     pub fn summary(&self) -> String {
@@ -55,12 +55,12 @@ impl Running {
 /// The progress of one backup or restore. [`Jobs`] lists the job until its last handle is dropped.
 pub(super) struct Job {
     name: String,
-    position: Mutex<Position>,
+    position: Mutex<StepProgress>,
     open: Mutex<Vec<String>>,
 }
 
 #[derive(Clone, Copy)]
-struct Position {
+struct StepProgress {
     step: Step,
     since: Instant,
     done: u64,
@@ -68,15 +68,15 @@ struct Position {
     total: u64,
 }
 
-impl Position {
+impl StepProgress {
     fn start_of(step: Step, total: u64) -> Self {
         Self { step, since: time::mono(), done: 0, total }
     }
 }
 
 impl Job {
-    pub fn begin(&self, step: Step, total: u64) {
-        *self.position.lock() = Position::start_of(step, total);
+    pub fn begin_step(&self, step: Step, total: u64) {
+        *self.position.lock() = StepProgress::start_of(step, total);
     }
 
     pub fn advance(&self, amount: u64) {
@@ -84,14 +84,14 @@ impl Job {
     }
 
     /// Records that these buckets are restored and available to clients.
-    pub fn opened(&self, buckets: impl IntoIterator<Item = String>) {
+    pub fn record_opened(&self, buckets: impl IntoIterator<Item = String>) {
         self.open.lock().extend(buckets);
     }
 
     /// Scales `so_far`, such as the elapsed time, to the whole step. `None` before any progress, or once the estimated
     /// total is exceeded.
     fn extrapolate(&self, so_far: u64) -> Option<u64> {
-        let Position { done, total, .. } = *self.position.lock();
+        let StepProgress { done, total, .. } = *self.position.lock();
         if done > total {
             return None;
         }
@@ -100,11 +100,11 @@ impl Job {
         whole.try_into().ok()
     }
 
-    fn view(&self) -> Running {
-        let Position { step, since, done, total } = *self.position.lock();
+    fn view(&self) -> BackupProgress {
+        let StepProgress { step, since, done, total } = *self.position.lock();
         let elapsed_ms = time::millis(since.elapsed());
         let whole_ms = self.extrapolate(elapsed_ms).filter(|_| since.elapsed() >= ESTIMATE_AFTER);
-        Running {
+        BackupProgress {
             name: self.name.clone(),
             step,
             percent: done.saturating_mul(100).checked_div(total).map(|percent| percent.min(99)),
@@ -119,14 +119,14 @@ pub(super) struct Jobs(Mutex<Vec<Weak<Job>>>);
 
 impl Jobs {
     pub fn start(&self, name: String, step: Step, total: u64) -> Arc<Job> {
-        let job = Arc::new(Job { name, position: Position::start_of(step, total).into(), open: Mutex::default() });
+        let job = Arc::new(Job { name, position: StepProgress::start_of(step, total).into(), open: Mutex::default() });
         let mut all = self.0.lock();
         all.retain(|job| job.strong_count() > 0);
         all.push(Arc::downgrade(&job));
         job
     }
 
-    pub fn running(&self) -> Vec<Running> {
+    pub fn running(&self) -> Vec<BackupProgress> {
         self.0.lock().iter().filter_map(Weak::upgrade).map(|job| job.view()).collect()
     }
 }

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::claim::Claim;
-use crate::format::Access;
+use crate::format::SavedConfiguration;
 use crate::progress::{Job, Step};
-use crate::{Backups, refused};
-use contents::{Contents, Section, Upload};
+use crate::{Backups, refusal_error};
+use contents::{BucketSection, Contents, Upload};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
@@ -31,7 +31,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_transfer::import::storing::{Progress, Storing};
+use ringfort_transfer::import::storing::{ImportWriter, Progress};
 use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 use stages::{Cursor, Target};
 
@@ -103,7 +103,7 @@ struct SavedApp {
 
 /// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
 /// from related settings.
-fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
+fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
     let secret_by_setting = [
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
@@ -126,7 +126,7 @@ fn missing_secrets(settings: &BTreeMap<String, String>, state: &State) -> Option
 impl RestoreOptions {
     /// Parses a list of bucket names, separated by commas or spaces, for the `without` option.
     #[must_use]
-    pub fn names_in(list: &str) -> BTreeSet<String> {
+    pub fn parse_bucket_names(list: &str) -> BTreeSet<String> {
         list.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect()
     }
 
@@ -137,26 +137,26 @@ impl RestoreOptions {
 
     fn check(&self) -> Result<(), NodeError> {
         if self.bucket.is_some() && (self.hold_app || !self.without.is_empty()) {
-            return Err(refused("only the restore of a whole backup can leave buckets out or hold the app"));
+            return Err(refusal_error("only the restore of a whole backup can leave buckets out or hold the app"));
         }
 
         let Some(called) = &self.called else { return Ok(()) };
         if self.bucket.is_none() {
-            return Err(refused("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
+            return Err(refusal_error("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
         }
         if restore::is_marker(called) {
-            return Err(refused("this name is reserved for restores"));
+            return Err(refusal_error("this name is reserved for restores"));
         }
         check_bucket_name(called).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
     }
 
-    fn wants(&self, bucket: &str) -> bool {
+    fn includes_bucket(&self, bucket: &str) -> bool {
         // A marker bucket records an unfinished restore. Skip it, because release 0.2.0 included it in backups.
         !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
     /// The name under which a bucket is restored.
-    fn name_of(&self, bucket: &str) -> String {
+    fn restored_name(&self, bucket: &str) -> String {
         self.called.clone().unwrap_or_else(|| bucket.to_owned())
     }
 }
@@ -170,10 +170,10 @@ impl Backups {
         body: Pieces,
     ) -> Result<Restore, NodeError> {
         let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
-        self.begin_restore_as(job, caller, options, body).await
+        self.begin_restore_with_job(job, caller, options, body).await
     }
 
-    pub(super) async fn begin_restore_as(
+    pub(super) async fn begin_restore_with_job(
         self: &Arc<Self>,
         job: Arc<Job>,
         caller: &Caller,
@@ -186,24 +186,24 @@ impl Backups {
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
-        self.control.recheck(caller)?;
+        self.control.recheck_access(caller)?;
         let file = Upload { file: file?, key: options.key.clone() };
 
         let permit = self.permits.long_job()?;
         let read_options = options.clone();
-        let read = move || Contents::of(&file, &read_options, &job).map(|contents| (file, contents, job));
+        let read = move || Contents::read_and_verify(&file, &read_options, &job).map(|contents| (file, contents, job));
         let (file, contents, job) = worker::block("reading a backup", read).await?;
 
-        let wanted: Vec<_> = contents.wanted(&options).into_iter().map(|section| section.head).collect();
+        let wanted: Vec<_> = contents.selected_buckets(&options).into_iter().map(|section| section.head).collect();
         let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
         if let Some(bucket) = options.bucket.as_ref().filter(|_| wanted.is_empty()).or(unknown) {
             let saved = restore::quoted(contents.buckets.iter().map(|section| &section.head.name));
-            return Err(refused(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
+            return Err(refusal_error(format!("there is no bucket `{bucket}` in this backup; it has {saved}")));
         }
         if let Some(bucket) = &options.bucket
             && wanted.iter().any(|head| head.left_out)
         {
-            return Err(refused(format!(
+            return Err(refusal_error(format!(
                 "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
             )));
         }
@@ -228,7 +228,8 @@ impl Backups {
         }
 
         let names = wanted.into_iter().map(|head| head.name).collect();
-        let claim = Claim::take(self, caller, &contents.made(), restore::marker_of(options.target()), names).await?;
+        let claim =
+            Claim::acquire(self, caller, &contents.created_at(), restore::marker_of(options.target()), names).await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
@@ -256,7 +257,7 @@ impl Restore {
     /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
     /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
     pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let (report, rows) = self.fill(to).await.map_err(|error| {
+        let (report, rows) = self.restore_contents(to).await.map_err(|error| {
             // A line number would not help the user of a restore.
             let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
             NodeError::RestoreStopped(error)
@@ -269,13 +270,16 @@ impl Restore {
         Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
     }
 
-    async fn fill(mut self, to: mpsc::Sender<ImportProgress>) -> Result<(RestoreReport, ImportReport), NodeError> {
+    async fn restore_contents(
+        mut self,
+        to: mpsc::Sender<ImportProgress>,
+    ) -> Result<(RestoreReport, ImportReport), NodeError> {
         let now_ms = self.backups.cluster.time_ms();
         self.contents.advance_fences(now_ms, self.options.bucket.is_none());
-        let mut report = RestoreReport { made: self.contents.made(), ..RestoreReport::default() };
+        let mut report = RestoreReport { made: self.contents.created_at(), ..RestoreReport::default() };
 
         if self.restores_definitions() {
-            self.backups.control.order(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
+            self.backups.control.submit(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
 
             // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
             // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
@@ -310,13 +314,13 @@ impl Restore {
 
     async fn create_buckets(&self) -> Result<Vec<Target>, NodeError> {
         let Self { backups, caller, options, contents, claim, .. } = self;
-        let mut sections = contents.wanted(options);
-        sections.retain(|section| claim.includes(&section.head.name));
-        let buckets = claim.create(sections.iter().map(|section| section.head.clone()).collect()).await?;
+        let mut sections = contents.selected_buckets(options);
+        sections.retain(|section| claim.must_fill(&section.head.name));
+        let buckets = claim.create_buckets(sections.iter().map(|section| section.head.clone()).collect()).await?;
 
         for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()) {
-            if claim.includes(&bucket) {
-                backups.control.order(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
+            if claim.must_fill(&bucket) {
+                backups.control.submit(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
             }
         }
         Ok(sections.into_iter().zip(buckets).map(|(section, bucket)| Target { section, bucket }).collect())
@@ -332,12 +336,12 @@ impl Restore {
         let Self { backups, caller, contents, claim, job, .. } = self;
         let runtime = tokio::runtime::Handle::current();
         let mut cursor = Cursor::new(&self.file);
-        job.begin(Step::Restoring, targets.iter().map(Target::weight).sum());
+        job.begin_step(Step::Restoring, targets.iter().map(Target::weight).sum());
 
         let rows = targets.iter().map(|it| it.section.lines.end.lines - it.section.lines.start.lines).sum();
         let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
         let mut storing = targets.first().map(|first| {
-            Storing::new(
+            ImportWriter::new(
                 backups.keys.clone(),
                 first.bucket.clone(),
                 existing,
@@ -348,12 +352,12 @@ impl Restore {
 
         let is_full_restore = self.options.bucket.is_none();
         let opens_early = is_full_restore && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
-        let stages = if opens_early { stages::in_stages(targets) } else { vec![targets] };
+        let stages = if opens_early { stages::group_into_stages(targets) } else { vec![targets] };
 
         for (number, stage) in stages.iter().enumerate() {
             for target in stage {
                 report.stored +=
-                    cursor.store(backups, claim, job, storing.as_mut().ok_or(NodeError::Unknown)?, target)?;
+                    cursor.store_bucket(backups, claim, job, storing.as_mut().ok_or(NodeError::Unknown)?, target)?;
             }
             let filled = stage.iter().map(|it| (it.section.head.name.clone(), it.bucket.clone())).collect();
 
@@ -369,19 +373,19 @@ impl Restore {
             }
 
             if number + 1 < stages.len() {
-                runtime.block_on(claim.open(&report.made, &filled))?;
-                job.opened(filled.into_keys());
+                runtime.block_on(claim.open_buckets(&report.made, &filled))?;
+                job.record_opened(filled.into_keys());
             } else {
                 runtime.block_on(claim.finish(&filled))?;
             }
         }
-        storing.map_or_else(|| Ok(ImportReport::default()), Storing::finish)
+        storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)
     }
 
     /// Restores the tasks, sources, settings and app, and the users and tokens if they were not restored earlier.
     async fn restore_definitions(&self, report: &mut RestoreReport) -> Result<(), NodeError> {
         let Self { backups, caller, options, contents, .. } = self;
-        let Access { tasks, sources, settings, app_outputs, .. } = &contents.access;
+        let SavedConfiguration { tasks, sources, settings, app_outputs, .. } = &contents.access;
         if !self.claim.is_exclusive() {
             backups.restore_access(caller, contents, report).await?;
         }
@@ -390,7 +394,7 @@ impl Restore {
             if backups.control.state().tasks.all.contains_key(name) {
                 report.kept.push(format!("task {name}"));
             }
-            backups.control.recheck(caller)?;
+            backups.control.recheck_access(caller)?;
             if backups.control.state().source(name).is_err() {
                 backups.tasks.restore(caller, name, task).await?;
             }
@@ -413,19 +417,19 @@ impl Restore {
     fn report_buckets(&self, report: &mut RestoreReport) {
         let Self { options, contents, claim, .. } = self;
         if options.bucket.is_none() {
-            report.notes.extend(missing_secrets(&contents.access.settings, &self.backups.control.state()));
+            report.notes.extend(missing_secrets_note(&contents.access.settings, &self.backups.control.state()));
         }
         let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
         if !contents.app.is_empty() && lacks_values {
             report.notes.push(OLD_OBJECTS_WARNING.to_owned());
         }
 
-        for Section { head, .. } in contents.wanted(options) {
+        for BucketSection { head, .. } in contents.selected_buckets(options) {
             let name = head.name;
-            report.notes.extend(self.missing_sinks(&name));
+            report.notes.extend(self.missing_sink_notes(&name));
             if head.left_out {
                 report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
-            } else if !claim.includes(&name) {
+            } else if !claim.must_fill(&name) {
                 if self.backups.control.local_bucket(&name).is_ok() {
                     report.kept.push(format!("bucket {name}"));
                 }
@@ -447,7 +451,7 @@ impl Restore {
 
     /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches sinks, and not to a
     /// bucket that was removed during the restore.
-    fn missing_sinks(&self, bucket: &String) -> Vec<String> {
+    fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
         let state = self.backups.control.state();
         let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
         saved
@@ -462,7 +466,7 @@ impl Restore {
     }
 
     /// Like [`Restore::run`], without progress events.
-    pub async fn finish(self) -> Result<RestoreReport, NodeError> {
+    pub async fn run_quietly(self) -> Result<RestoreReport, NodeError> {
         let (to, mut events) = mpsc::channel(1);
         let discard = async { while events.recv().await.is_some() {} };
         tokio::join!(self.run(to), discard).0

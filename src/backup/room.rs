@@ -11,7 +11,7 @@ use ringfort_store::partition::open::DiskStore;
 use ringfort_store::space;
 
 /// Space for two journal segments. A backup leaves this free, in addition to the disk's reserve.
-const JOURNAL_BYTES: u64 = 64 << 20;
+const JOURNAL_HEADROOM_BYTES: u64 = 64 << 20;
 /// The most space that a backup leaves free for one compaction of the index.
 const COMPACTION_BYTES_MAX: u64 = 512 << 20;
 
@@ -26,7 +26,7 @@ pub(super) struct SpaceBudget {
 impl SpaceBudget {
     pub fn new(dir: &Path, disk: &DataDisk, store: &DiskStore) -> Self {
         let reserved_bytes =
-            disk.reserve().saturating_add(JOURNAL_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX));
+            disk.reserve().saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX));
         Self { dir: dir.to_owned(), data_dir: disk.dir().to_owned(), reserved_bytes }
     }
 
@@ -42,7 +42,7 @@ impl SpaceBudget {
 
         // Subvolumes of btrfs and datasets of ZFS are devices of their own, but report the free space of their pool.
         let is_shared = self.dir.metadata()?.dev() == self.data_dir.metadata()?.dev()
-            || backup_space.free.abs_diff(data_space.free) < JOURNAL_BYTES;
+            || backup_space.free.abs_diff(data_space.free) < JOURNAL_HEADROOM_BYTES;
         Ok(if is_shared { backup_space.free.saturating_sub(self.reserved_bytes) } else { backup_space.free })
     }
 }

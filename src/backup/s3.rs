@@ -27,7 +27,7 @@ use self::scheduler::Announcement;
 use super::progress::Step;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
-use super::{Backups, encryption, refused};
+use super::{Backups, encryption, refusal_error};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -44,16 +44,16 @@ use ringfort_runtime::worker;
 use ringfort_transfer::import::ImportProgress;
 
 /// How long a failed request of an upload or download is retried.
-const RETRY_FOR: Duration = Duration::from_secs(120);
+const TRANSFER_RETRY_PERIOD: Duration = Duration::from_secs(120);
 /// The retry period for operations that are cheap to start over, such as listing.
-const RETRY_BRIEFLY: Duration = Duration::from_secs(2);
+const SHORT_RETRY_PERIOD: Duration = Duration::from_secs(2);
 /// Listing must end soon, because a console page waits for it.
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Enough for the header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
 /// How often a progress event is sent during the download, because proxies close an idle response.
 const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
-const CHUNKS_AHEAD: usize = 16;
+const BUFFERED_CHUNKS_MAX: usize = 16;
 /// Marks the name of a backup that has no values.
 const EMPTY_SUFFIX: &str = ".empty";
 
@@ -80,7 +80,7 @@ impl Status {
         Self { announcement: Announcement::default(), failure: None, good_at: SteadyTime::now() }
     }
 
-    fn succeed(&mut self) {
+    fn record_success(&mut self) {
         *self = Self { announcement: self.announcement, ..Self::new() };
     }
 }
@@ -150,7 +150,7 @@ impl S3Backups {
     /// The backups of all clusters in the folder, the newest first. `None` if S3 is not set up.
     pub async fn list(&self) -> Result<Option<Vec<S3Backup>>, NodeError> {
         let Some(folder) = self.folder() else { return Ok(None) };
-        let mut listed = with_timeout(LIST_TIMEOUT, self.client(folder, RETRY_BRIEFLY).list()).await?;
+        let mut listed = with_timeout(LIST_TIMEOUT, self.client(folder, SHORT_RETRY_PERIOD).list()).await?;
         sort::by_key(&mut listed, |object| Reverse(backup::time_of(&object.name)));
 
         let view = |Object { name, bytes }| {
@@ -170,7 +170,7 @@ impl S3Backups {
 
     /// Uploads, reads and deletes a small object.
     pub async fn test(&self) -> Result<String, String> {
-        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, RETRY_BRIEFLY);
+        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, SHORT_RETRY_PERIOD);
         let cannot = |what| move |error: S3Error| format!("it cannot {what}: {}", error.text);
         let who = &self.backups.cluster.who;
         let name = format!("ringfort-{}-{}.test", who.cluster, who.node);
@@ -186,7 +186,8 @@ impl S3Backups {
             return Err(cannot("upload")(error));
         }
 
-        let read = read_start(&client, Object { name: name.clone(), bytes }).await.map_err(cannot("read or restore"));
+        let read =
+            read_first_bytes(&client, Object { name: name.clone(), bytes }).await.map_err(cannot("read or restore"));
         if read.as_ref().is_ok_and(|read| *read != body) {
             return Err("S3 returns other bytes than were uploaded".to_owned());
         }
@@ -196,7 +197,7 @@ impl S3Backups {
         let caveats = [
             read.err(),
             client.delete(&name).await.err().map(cannot("prune old backups")),
-            client.uploads().await.err().map(cannot("find abandoned uploads")),
+            client.list_unfinished_uploads().await.err().map(cannot("find abandoned uploads")),
         ];
         let caveats: String = caveats.into_iter().flatten().map(|caveat| format!(". But {caveat}")).collect();
         Ok(format!("it can upload to S3; {}{caveats}", self.backups.describe_contents()))
@@ -211,13 +212,13 @@ impl S3Backups {
         to: mpsc::Sender<ImportProgress>,
     ) -> Result<RestoreReport, NodeError> {
         let begin = async {
-            let folder = self.folder().ok_or_else(|| refused("`backup_s3_url` is not set"))?;
-            let object = self.check_restore(&self.client(folder.clone(), RETRY_BRIEFLY), name, &options).await?;
+            let folder = self.folder().ok_or_else(|| refusal_error("`backup_s3_url` is not set"))?;
+            let object = self.check_restore(&self.client(folder.clone(), SHORT_RETRY_PERIOD), name, &options).await?;
             let job =
                 self.backups.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, object.bytes);
 
-            let mut download = self.client(folder, RETRY_FOR).download(object);
-            let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(CHUNKS_AHEAD);
+            let mut download = self.client(folder, TRANSFER_RETRY_PERIOD).download(object);
+            let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
             let feed = async {
                 while let Some(chunk) = download.next().await? {
                     job.advance(chunk.len() as u64);
@@ -228,7 +229,7 @@ impl S3Backups {
                 drop(chunks);
                 Ok(())
             };
-            let receive = Box::pin(self.backups.begin_restore_as(Arc::clone(&job), caller, options, body));
+            let receive = Box::pin(self.backups.begin_restore_with_job(Arc::clone(&job), caller, options, body));
             tokio::try_join!(biased; feed, receive)
         };
         let keep_alive = async {
@@ -264,7 +265,7 @@ impl S3Backups {
         options: RestoreOptions,
     ) -> Result<(), NodeError> {
         if matches!(self.detached.lock().replace(DetachedRestore::Running), Some(DetachedRestore::Running)) {
-            return Err(refused("this machine is restoring another backup; wait for it to finish"));
+            return Err(refusal_error("this machine is restoring another backup; wait for it to finish"));
         }
 
         let this = Arc::clone(self);
@@ -289,7 +290,7 @@ impl S3Backups {
         match control.state().plan_restore(&restore::marker_of(options.target()), "", &targets) {
             // Whether this is the backup of an unfinished restore is known only once the file is read.
             Ok(_) | Err(Obstacle::OtherBackup(_)) => {}
-            Err(obstacle) => return Err(refused(obstacle)),
+            Err(obstacle) => return Err(refusal_error(obstacle)),
         }
 
         let object = client.list().await?.into_iter().find(|object| object.name == name);
@@ -298,18 +299,19 @@ impl S3Backups {
                 .because("S3 has no such backup; give a name that `ringfort backups` lists, without the folder")
         })?;
 
-        let header = read_start(client, object.clone()).await?;
+        let header = read_first_bytes(client, object.clone()).await?;
         let key = options.key.clone();
         let budget = SpaceBudget::new(disk.dir(), disk, store);
         let available = worker::block("checking a backup", move || {
-            encryption::opened(&*header, key.as_ref().map(|key| key.reveal().as_bytes())).map_err(refused)?;
-            budget.available().map_err(refused)
+            encryption::decrypting_reader(&*header, key.as_ref().map(|key| key.reveal().as_bytes()))
+                .map_err(refusal_error)?;
+            budget.available().map_err(refusal_error)
         })
         .await?;
 
         if available < object.bytes {
             let [needed, available] = [object.bytes, available].map(units::size);
-            return Err(refused(format!(
+            return Err(refusal_error(format!(
                 "the download needs {needed} on this machine's disk, which can spare {available}"
             )));
         }
@@ -331,7 +333,7 @@ impl S3Backups {
     }
 }
 
-async fn read_start(client: &Client, object: Object) -> Result<Vec<u8>, S3Error> {
+async fn read_first_bytes(client: &Client, object: Object) -> Result<Vec<u8>, S3Error> {
     let mut download = client.download(object);
     let mut bytes = Vec::new();
     while bytes.len() < HEADER_BYTES

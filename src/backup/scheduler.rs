@@ -26,7 +26,7 @@ use ringfort_runtime::settings::Settings;
 use ringfort_runtime::worker;
 
 /// How often a node checks whether a backup is due.
-const BACKUP_TICK: Duration = Duration::from_secs(60);
+const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Names the operation in error messages.
 const ACTIVITY: &str = "keeping a backup";
@@ -73,7 +73,7 @@ impl Backups {
         // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
         // is needed most.
         if self.control.group.catch_up().await.is_ok() {
-            self.control.note(caller, AuditAction::Inspect, format!("downloads the backup `{name}`")).await?;
+            self.control.record_audit(caller, AuditAction::Inspect, format!("downloads the backup `{name}`")).await?;
         } else {
             tracing::warn!(name, "a backup is downloaded while the audit takes no entries");
         }
@@ -126,12 +126,12 @@ impl Backups {
 
             loop {
                 if let Some(schedule) = &schedule {
-                    self.take_turn(schedule, &mut history).await;
+                    self.attempt_scheduled_backup(schedule, &mut history).await;
                 }
                 tokio::select! {
                  () = self.stopping.begun() => return,
                  _changed = async { settings.wait_for(differs).await.is_ok() } => break,
-                 () = tokio::time::sleep(BACKUP_TICK), if schedule.is_some() => {}
+                 () = tokio::time::sleep(DUE_CHECK_INTERVAL), if schedule.is_some() => {}
                 }
             }
         }
@@ -142,7 +142,7 @@ impl Backups {
     }
 
     /// When this machine's next backup is due. `own` has the times of its existing backups.
-    pub(super) fn next_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
+    pub(super) fn next_backup_at_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
         let state = self.control.state();
         // The first node begins at once, and the others wait for their turns.
         let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
@@ -154,7 +154,7 @@ impl Backups {
     }
 
     /// Makes a backup if one is due, and records any failure for the alarm.
-    async fn take_turn(&self, schedule: &Schedule, history: &mut AttemptHistory) {
+    async fn attempt_scheduled_backup(&self, schedule: &Schedule, history: &mut AttemptHistory) {
         let failed = self.back_up_if_due(schedule, history).await.err();
         history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
 
@@ -168,7 +168,7 @@ impl Backups {
     }
 
     /// The directory and the reason, if this node's backup has failed or is overdue.
-    pub(crate) fn overdue(&self) -> Option<(PathBuf, String)> {
+    pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
         let Backups { failed, good_ms, .. } = self;
         let schedule = self.schedule()?;
         let failed = failed.lock().clone();
@@ -186,7 +186,7 @@ impl Backups {
         let who = self.cluster.who.clone();
         let dir = schedule.dir.clone();
         let owner = who.clone();
-        let list_files = move || Ok((files::list(&dir)?.len(), files::own_times(&dir, &owner)?));
+        let list_files = move || Ok((files::list(&dir)?.len(), files::own_backup_times(&dir, &owner)?));
         let (count, own) = worker::block(ACTIVITY, move || list_files().map_err(failed)).await?;
         let now_ms = WallTime::now().as_millis();
         let began = SteadyTime::now();
@@ -202,7 +202,7 @@ impl Backups {
             self.good_ms.store(began.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
-        if self.next_ms(schedule, own, now_ms) > now_ms {
+        if self.next_backup_at_ms(schedule, own, now_ms) > now_ms {
             return Ok(());
         }
 
@@ -248,7 +248,7 @@ impl Backups {
             worker::block(ACTIVITY, move || files::create(&partial_path, is_in_data_dir).map_err(failed)).await?;
 
         let budget = SpaceBudget::new(&schedule.dir, &self.disk, &self.store);
-        let data_bytes = self.planned_bytes();
+        let data_bytes = self.estimated_backup_bytes();
         let is_outdated = data_bytes < history.data_bytes / 10 * 9
             || (history.failures > 0 && history.expected_since.elapsed() >= schedule.every);
         if history.failures == 0 || is_outdated {
@@ -257,7 +257,7 @@ impl Backups {
         }
         self.check_space(schedule, budget.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
 
-        let mut new_backup = self.make_automatic().await?;
+        let mut new_backup = self.start_automatic_backup().await?;
         let mut written = 0;
         while let Some(chunk) = new_backup.pieces.recv().await {
             let chunk = chunk.map_err(failed)?;

@@ -6,7 +6,7 @@ use std::fs;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::progress::Running;
+use super::progress::BackupProgress;
 use super::room::SpaceBudget;
 use super::{BackupFile, Backups, files};
 use ringfort_base::sort;
@@ -18,7 +18,7 @@ use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::worker;
 
 /// The most backups that a machine lists in one response.
-const LISTED_MAX: usize = 100;
+const LISTED_BACKUPS_MAX: usize = 100;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineBackups {
@@ -33,35 +33,35 @@ pub struct MachineBackups {
     pub backups: Vec<BackupFile>,
     /// Its backups and restores in progress.
     #[serde(default)]
-    pub running: Vec<Running>,
+    pub running: Vec<BackupProgress>,
     /// The buckets whose values its automatic backups leave out.
     #[serde(default)]
     pub without: BTreeSet<String>,
 }
 
 impl Backups {
-    pub async fn of_all_machines(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
-        let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.of_this_machine()).await;
+    pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
+        let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.local_status()).await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
         (all, unanswered)
     }
 
-    pub async fn of_this_machine(&self) -> MachineBackups {
+    pub async fn local_status(&self) -> MachineBackups {
         let who = self.cluster.who.clone();
         let url = self.control.state().member(who.node).and_then(|member| member.url.clone());
         let mut view = MachineBackups {
             machine: who.name.clone(),
             url,
             running: self.jobs.running(),
-            without: self.left_out(),
+            without: self.excluded_buckets(),
             ..MachineBackups::default()
         };
         let Some(schedule) = self.schedule() else { return view };
 
         let dir = schedule.dir.clone();
-        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own_times(&dir, &who)?, all))));
+        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own_backup_times(&dir, &who)?, all))));
         view.dir = Some(schedule.dir.display().to_string());
-        view.failure = self.overdue().map(|(_, why)| why);
+        view.failure = self.scheduled_backup_failure().map(|(_, why)| why);
 
         match worker::block("listing backups", list)
             .await
@@ -73,8 +73,8 @@ impl Backups {
                 let own_files = all
                     .into_iter()
                     .filter(|(at_ms, file)| backup::plain_name(&file.name) == backup::name_of(&view.machine, *at_ms));
-                view.backups = own_files.map(|(_, file)| file).take(LISTED_MAX).collect();
-                view.next = Some(time::rfc3339(self.next_ms(&schedule, own, WallTime::now().as_millis())));
+                view.backups = own_files.map(|(_, file)| file).take(LISTED_BACKUPS_MAX).collect();
+                view.next = Some(time::rfc3339(self.next_backup_at_ms(&schedule, own, WallTime::now().as_millis())));
             }
             Err(why) => view.failure = Some(why),
         }
@@ -82,7 +82,7 @@ impl Backups {
     }
 
     /// Tests a backup directory by creating and removing a file, and describes the result.
-    pub async fn try_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
+    pub async fn test_directory(&self, Schedule { dir, .. }: Schedule) -> Result<String, String> {
         let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
         let dir_text = dir.display().to_string();
@@ -103,7 +103,7 @@ impl Backups {
     /// Describes whether backups are encrypted and which buckets they omit, for the result of a settings test.
     pub(super) fn describe_contents(&self) -> String {
         let settings = self.configuration.now();
-        let left_out = self.left_out();
+        let left_out = self.excluded_buckets();
         let not = if settings.backup_keys.is_empty() { "not " } else { "" };
 
         let mut text = format!("backups are {not}encrypted");

@@ -10,7 +10,10 @@ use crate::client::{Client, choice, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
-use ringfort_api::admin::{Claim, LinkDocument, LinkMade, TokenDocument, TokenMade, Tokens, UserDocument, Users};
+use ringfort_api::admin::{
+    ClaimCodeResponse, CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest, Tokens,
+    Users,
+};
 use ringfort_base::exit::Exit;
 
 /// `ringfort token`.
@@ -90,13 +93,13 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
     match command {
         TokenCommand::Create { name, scopes, only, ttl } => {
             let scopes = choice("--scope", scopes)?;
-            let document = TokenDocument { name: name.clone(), scopes, only: only.clone(), ttl: ttl.clone() };
+            let document = CreateTokenRequest { name: name.clone(), scopes, only: only.clone(), ttl: ttl.clone() };
             let made = client.tell(Method::POST, "/v1/tokens", &document).await?;
-            output::answer(&made, as_json, |made: TokenMade| {
+            output::answer(&made, as_json, |made: CreatedToken| {
                 output::line(made.token);
                 output::note("this token is shown once and kept nowhere; store it now");
             })?;
-            output::warnings(&read::<TokenMade>(&made)?.warnings);
+            output::warnings(&read::<CreatedToken>(&made)?.warnings);
         }
         TokenCommand::Ls => {
             output::answer(&client.ask(Method::GET, "/v1/tokens").await?, as_json, |Tokens { tokens }| {
@@ -125,12 +128,12 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 ));
             }
             let password = (!no_password).then(|| read_password(password_file.as_ref())).transpose()?;
-            let document = UserDocument { password, scopes: choice("--scope", scopes)? };
+            let document = PutUserRequest { password, scopes: choice("--scope", scopes)? };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} is there"));
         }
         UserCommand::Passwd { name, password_file } => {
-            let document = UserDocument { password: Some(read_password(password_file.as_ref())?), scopes: None };
+            let document = PutUserRequest { password: Some(read_password(password_file.as_ref())?), scopes: None };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} has a new password"));
         }
@@ -156,8 +159,9 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
 }
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
-    let request = LinkDocument { user: name.to_owned(), ttl: Some(ttl.to_owned()) };
-    let LinkMade { url, path, expires } = read(&client.tell(Method::POST, "/v1/sign-in-links", &request).await?)?;
+    let request = SignInLinkRequest { user: name.to_owned(), ttl: Some(ttl.to_owned()) };
+    let CreatedSignInLink { url, path, expires } =
+        read(&client.tell(Method::POST, "/v1/sign-in-links", &request).await?)?;
     // Release 0.1.0 gives only the path.
     let url = if url.is_empty() { path } else { url };
     if as_json {
@@ -179,7 +183,7 @@ pub async fn claim_code(client: &Client, as_json: bool) -> Done {
         output::json(&document);
         return Ok(());
     }
-    let Claim { code: Some(code), url } = read(&document)? else {
+    let ClaimCodeResponse { code: Some(code), url } = read(&document)? else {
         let message = "this cluster has a user already, so there is no code; `ringfort user link NAME` signs one in";
         return Err(Failure::new(Exit::NoInput, message));
     };

@@ -21,12 +21,12 @@ use crate::client::Connection;
 use crate::output::{Failure, read};
 use crate::place::RunArguments;
 use crate::{Global, connect, output};
-use ringfort_api::tasks::{LeaseView, TaskBeat, TaskReport};
+use ringfort_api::tasks::{LeaseView, TaskHeartbeat, TaskReport};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::{TASK_POLL, TIMEOUT_MS};
 use ringfort_base::rng;
 use ringfort_base::time::BootTime;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::tasks::definition::duration_ms;
 use ringfort_proto::tasks::ledger::Outcome;
 use ringfort_proto::tasks::program::Life;
@@ -210,7 +210,7 @@ impl TaskClient<'_> {
             };
             let path = format!("/v1/tasks/{}/{rest}", self.name);
             let body = document.map(|it| it.to_string()).unwrap_or_default();
-            let answer = connection.send(Method::POST, &path, &[], full(body)).await?.json().await?;
+            let answer = connection.send(Method::POST, &path, &[], full_body(body)).await?.json().await?;
             self.connection = Some(connection);
             let lease: Option<LeaseView> = read(&answer)?;
             Ok(lease.map(|it| Turn { fence: it.fence, until: sent + Duration::from_millis(it.good_for_ms) }))
@@ -250,7 +250,7 @@ impl TaskClient<'_> {
         // At least once a second, so that a pause takes effect soon.
         let every = Duration::from_millis((self.life.patience_ms / 10).min(1000));
         loop {
-            match self.post("beat", Some(json!(TaskBeat { fence }))).await {
+            match self.post("beat", Some(json!(TaskHeartbeat { fence }))).await {
                 Ok(turn) => {
                     until.set(until.get().max(turn.map_or(BootTime::ZERO, |turn| turn.until)));
                     sleep(every).await;

@@ -21,14 +21,14 @@ use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::{Line, LogView};
 use ringfort_apps::package;
 use ringfort_apps::servers::Address;
-use ringfort_apps::view::{AppExport, AppMachine, AppServer, AppStatus};
+use ringfort_apps::view::{AppMachineStatus, AppServer, AppStatus, HandlerStats};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::control::secret::Secret;
 
-const FOLLOW_EVERY: Duration = Duration::from_millis(500);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The subcommands of `ringfort app`.
 #[derive(Subcommand, Debug)]
@@ -96,11 +96,11 @@ pub enum AppCommand {
         follow: bool,
     },
     /// Call a method of an object, and print its result
-    Call(objects::Call),
+    Call(objects::CallArguments),
     /// Run an object's `wake` now, as if its timer were due
-    Wake(objects::Object),
+    Wake(objects::ObjectArguments),
     /// An object's state, timer and last failure
-    Show(objects::Object),
+    Show(objects::ObjectArguments),
     /// Give a server that the app calls its address at this site
     Server {
         /// The server's name in app.toml
@@ -131,7 +131,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Apply { file, plan, yes, no_rollback } => {
             let client = client()?;
             let package = read_package(file)?;
-            let planned = send(&client, Method::POST, "/v1/app/plan", &package).await?;
+            let planned = send_package(&client, Method::POST, "/v1/app/plan", &package).await?;
             if *plan || !as_json {
                 output::answer(&planned, as_json, print_plan)?;
             }
@@ -144,9 +144,13 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
                 prompt::confirm("Apply this package?", "yes")?;
             }
 
-            let applied =
-                send(&client, Method::PUT, &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"), &package)
-                    .await?;
+            let applied = send_package(
+                &client,
+                Method::PUT,
+                &format!("/v1/app?revision={revision}&no_rollback={no_rollback}"),
+                &package,
+            )
+            .await?;
             output::answer(&applied, as_json, |Plan { name, version, notes, .. }| {
                 notes.iter().filter(|note| !known.contains(note)).for_each(output::line);
                 output::line(format_args!("{name} {version} is in force"));
@@ -159,7 +163,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Rollback => {
             output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)
         }
-        AppCommand::Logs { follow } => logs(&client()?, *follow, as_json).await,
+        AppCommand::Logs { follow } => print_logs(&client()?, *follow, as_json).await,
         AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
         AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
         AppCommand::Show(object) => objects::show(&client()?, object, as_json).await,
@@ -195,13 +199,18 @@ fn read_package(file: &Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = Source::open(file)?.reader.take(PACKAGE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes);
     if read.map_err(|error| Failure::io(file.display(), &error))? > PACKAGE_BYTES_MAX {
-        return Err(Failure::new(Exit::BadData, format!("{}: {}", file.display(), package::TOO_LARGE)));
+        return Err(Failure::new(Exit::BadData, format!("{}: {}", file.display(), package::TOO_LARGE_MESSAGE)));
     }
     Ok(bytes)
 }
 
-pub(crate) async fn send(client: &Client, method: Method, path: &str, package: &[u8]) -> Result<Value, Failure> {
-    client.send(method, path, &[("content-type", "application/gzip")], full(package.to_vec())).await?.json().await
+pub(crate) async fn send_package(
+    client: &Client,
+    method: Method,
+    path: &str,
+    package: &[u8],
+) -> Result<Value, Failure> {
+    client.send(method, path, &[("content-type", "application/gzip")], full_body(package.to_vec())).await?.json().await
 }
 
 fn print_list(heading: &str, items: &[String]) {
@@ -232,17 +241,17 @@ fn print_status(status: AppStatus) {
         output::line(format_args!("Rolled back {why}"));
     }
 
-    let row = |it: &AppMachine| {
+    let row = |it: &AppMachineStatus| {
         let counts = [it.calls, it.failures, it.restarts].map(units::count);
         let names = [it.machine.clone(), it.version.clone().unwrap_or_else(|| "-".to_owned())];
         names.into_iter().chain(counts).chain([units::latency(it.mean_us())]).collect()
     };
     let head = ["MACHINE", "VERSION", "CALLS", "FAILURES", "RESTARTS", "MEAN TIME"].map(str::to_owned).to_vec();
     output::table(&std::iter::once(head).chain(status.machines.iter().map(row)).collect::<Vec<_>>());
-    print_work(&status);
+    print_handlers_timers_and_servers(&status);
 
     let mut problems: Vec<_> = status.unanswered.iter().map(|it| format!("{}: {}", it.machine, it.why)).collect();
-    for AppMachine { machine, problem, causes, .. } in &status.machines {
+    for AppMachineStatus { machine, problem, causes, .. } in &status.machines {
         problems.extend(problem.iter().map(|problem| format!("{machine}: {problem}")));
         problems.extend(causes.iter().map(|cause| format!("{machine}, {} ×: {}", cause.count, cause.reason)));
     }
@@ -256,10 +265,10 @@ fn print_status(status: AppStatus) {
     );
 }
 
-fn print_work(status: &AppStatus) {
+fn print_handlers_timers_and_servers(status: &AppStatus) {
     let exports = status.exports();
     if exports.iter().any(|export| export.name != "fetch") {
-        let row = |it: &AppExport| {
+        let row = |it: &HandlerStats| {
             vec![
                 it.name.clone(),
                 units::count(it.calls),
@@ -272,7 +281,7 @@ fn print_work(status: &AppStatus) {
         output::table(&std::iter::once(head).chain(exports.iter().map(row)).collect::<Vec<_>>());
     }
 
-    let timers = |AppMachine { machine, timers, .. }: &AppMachine| {
+    let timers = |AppMachineStatus { machine, timers, .. }: &AppMachineStatus| {
         format!(
             "{machine}: {} fired, {} of them over 2 s late; the lag is {} ms",
             timers.fired, timers.late, timers.lag_ms
@@ -295,7 +304,7 @@ pub(crate) fn format_log_line(Line { at, machine, version, level, text }: &Line)
     format!("{at} {machine} {version} {level}: {}", text.replace('\n', "\n  "))
 }
 
-async fn logs(client: &Client, follow: bool, as_json: bool) -> Done {
+async fn print_logs(client: &Client, follow: bool, as_json: bool) -> Done {
     let mut last = LogView::default();
     loop {
         let page: LogView = client.get(&format!("/v1/app/logs?after={}", last.next)).await?;
@@ -310,6 +319,6 @@ async fn logs(client: &Client, follow: bool, as_json: bool) -> Done {
             return Ok(());
         }
         last = page;
-        tokio::time::sleep(FOLLOW_EVERY).await;
+        tokio::time::sleep(LOG_POLL_INTERVAL).await;
     }
 }

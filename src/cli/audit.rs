@@ -11,7 +11,7 @@ use crate::output::{Done, Failure};
 use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
 use ringfort_observe::logline::text;
-use ringfort_proto::access::audit::{Chain, EntryDocument};
+use ringfort_proto::access::audit::{AuditEntryView, Chain};
 
 /// Between two questions for new entries.
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
@@ -63,7 +63,7 @@ pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -
 
 impl Walk {
     /// All entries from here to the head, every one checked against the one before.
-    async fn on(&mut self, client: &Client) -> Result<Vec<EntryDocument>, Failure> {
+    async fn on(&mut self, client: &Client) -> Result<Vec<AuditEntryView>, Failure> {
         let mut all = Vec::new();
         loop {
             let page: AuditPage = client.get(&self.path()).await?;
@@ -131,7 +131,7 @@ impl Walk {
     }
 }
 
-fn print(entries: &[EntryDocument], as_json: bool) {
+fn print(entries: &[AuditEntryView], as_json: bool) {
     for entry in entries {
         if as_json {
             output::line(serde_json::to_string(entry).unwrap_or_default());

@@ -82,7 +82,7 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
 fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source, Failure> {
     let key = key.as_deref().map(|key| secret::read_whole(key, PEM_BYTES_MAX)).transpose()?;
     let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}; nothing was sent", file.display()));
-    let opened = |source: Source| encryption::opened(source.reader, key.as_deref()).map_err(bad);
+    let opened = |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
     let source = Source::open(file)?;
     let mut len = source.len;
     if key.is_some() && len.is_some() {
@@ -134,7 +134,7 @@ fn from_s3(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     let request = S3RestoreRequest {
         bucket: arguments.bucket.clone(),
         called: arguments.called.clone(),
-        without: RestoreOptions::names_in(&arguments.without.join(",")),
+        without: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
         hold_app: arguments.hold_app,
         without_app: arguments.without_app,
         key: arguments.key.as_deref().map(|key| secret::read_text(key, PEM_BYTES_MAX)).transpose()?,

@@ -10,7 +10,7 @@ use crate::client::{Client, choice, escape};
 use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::print_fields;
-use ringfort_api::bucket::{BucketDocument, BucketView, Buckets};
+use ringfort_api::bucket::{BucketView, Buckets, PutBucketRequest};
 use ringfort_base::units;
 
 /// `ringfort bucket`.
@@ -76,9 +76,9 @@ fn field(given: &str) -> Result<(String, String), &'static str> {
 }
 
 impl DefinitionArguments {
-    fn document(&self) -> Result<BucketDocument, Failure> {
+    fn document(&self) -> Result<PutBucketRequest, Failure> {
         let fields: BTreeMap<_, _> = self.fields.iter().cloned().collect();
-        Ok(BucketDocument {
+        Ok(PutBucketRequest {
             kind: self.kind.clone(),
             n: self.n,
             r: self.r,

@@ -20,7 +20,7 @@ use crate::table::{print_fields, shown};
 use ringfort_api::bundle::Bundles;
 use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, compressed, user_file};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]
@@ -176,7 +176,7 @@ async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> 
 
 async fn download(client: &Client, id: &str, to: &Path) -> Done {
     let answer =
-        client.send(Method::GET, &format!("/v1/debug/bundles/{}", escape(id.as_bytes())), &[], full("")).await?;
+        client.send(Method::GET, &format!("/v1/debug/bundles/{}", escape(id.as_bytes())), &[], full_body("")).await?;
     write_new(to, &answer.bytes().await?)
 }
 
@@ -205,7 +205,7 @@ async fn preview(client: &Client, choice: &Choice, file: Option<&str>, as_json: 
     output::note(format_args!("with `--id {}`, preview, create and send take this same bundle", made.id));
     if let Some(file) = file {
         let path = format!("/v1/debug/bundles/{}?file={}", escape(made.id.as_bytes()), escape(file.as_bytes()));
-        let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;
+        let bytes = client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?;
         return output::raw(&bytes).map_err(|error| Failure::io("standard output", &error));
     }
     if as_json {

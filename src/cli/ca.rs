@@ -17,7 +17,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::user_file;
 use ringfort_config::Config;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::control::trust::Step;
 use ringfort_runtime::certificate;
 use ringfort_store::identity::replacement;
@@ -134,7 +134,7 @@ async fn show(arguments: &ShowArguments, global: &Global, config: &Config) -> Do
 }
 
 async fn pem(client: &Client, path: &str) -> Result<String, Failure> {
-    let bytes = client.send(Method::GET, path, &[], full("")).await?.bytes().await?;
+    let bytes = client.send(Method::GET, path, &[], full_body("")).await?.bytes().await?;
     String::from_utf8(bytes).map_err(|_binary| not_one())
 }
 

@@ -10,7 +10,7 @@ use crate::output;
 use crate::output::{Done, Failure};
 use crate::transfer::with_query;
 use ringfort_base::exit::Exit;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 const TICKET: &str = "ringfort-ticket";
 /// Computations whose sources change meanwhile.
@@ -50,7 +50,7 @@ fn print(result: &[u8]) -> Done {
 /// Computes and stores a result; none if a source has changed meanwhile.
 async fn fill(client: &Client, path: &str, ticket: &str, command: &[String]) -> Result<Option<Vec<u8>>, Failure> {
     let result = compute(command)?;
-    let stored = client.send(Method::PUT, path, &[(TICKET, ticket)], full(result.clone())).await?;
+    let stored = client.send(Method::PUT, path, &[(TICKET, ticket)], full_body(result.clone())).await?;
     if stored.head.status == StatusCode::CONFLICT {
         return Ok(None);
     }
@@ -62,14 +62,14 @@ pub async fn cache(client: &Client, CacheArguments { bucket, id, of, ttl, comman
     parameters.extend(of.iter().map(|source| ("of", Some(source.as_str()))));
     let path = with_query(&format!("/v1/cache/{}/{}", escape(bucket.as_bytes()), escape(id.as_bytes())), &parameters);
     for _ in 0..TRIES_MAX {
-        let answer = client.send(Method::GET, &path, &[], full("")).await?;
+        let answer = client.send(Method::GET, &path, &[], full_body("")).await?;
         let Some(ticket) = answer.header(TICKET) else { return print(&answer.bytes().await?) };
         match fill(client, &path, ticket, command).await {
             Ok(Some(result)) => return print(&result),
             Ok(None) => {}
             Err(failure) => {
                 let _else_it_ends_by_the_clock =
-                    client.send(Method::DELETE, &path, &[(TICKET, ticket)], full("")).await;
+                    client.send(Method::DELETE, &path, &[(TICKET, ticket)], full_body("")).await;
                 return Err(failure);
             }
         }

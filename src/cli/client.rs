@@ -21,7 +21,7 @@ use crate::trust::Trust;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_http::problem::ProblemDocument;
-use ringfort_net::client::{RequestBody, Response, Stream, full};
+use ringfort_net::client::{RequestBody, Response, Stream, full_body};
 use ringfort_net::{client, resolve};
 
 /// Where nodes listen unless they are told otherwise.
@@ -193,7 +193,7 @@ impl Client {
         let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
         let name = ServerName::try_from(bare).map_err(|error| refused(Exit::Usage, error.to_string()))?;
         let stream = self.connect_tcp(host, port).await?;
-        client::secure(stream, Arc::clone(&trust.config), name).await.map_err(|error| {
+        client::tls_handshake(stream, Arc::clone(&trust.config), name).await.map_err(|error| {
             if error.kind() == io::ErrorKind::TimedOut {
                 return self.unreachable(&error);
             }
@@ -221,7 +221,7 @@ impl Client {
 
     /// Sends a request without a body and reads a JSON answer.
     pub(crate) async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
-        self.send(method, path, &[], full("")).await?.json().await
+        self.send(method, path, &[], full_body("")).await?.json().await
     }
 
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
@@ -231,7 +231,7 @@ impl Client {
     /// Sends a JSON document and reads a JSON answer.
     pub(crate) async fn tell(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
         let headers = [("content-type", "application/json")];
-        self.send(method, path, &headers, full(json!(document).to_string())).await?.json().await
+        self.send(method, path, &headers, full_body(json!(document).to_string())).await?.json().await
     }
 }
 
@@ -271,7 +271,10 @@ impl Answer {
 
     /// The next piece of the body; `None` at its end.
     pub async fn piece(&mut self) -> Result<Option<Bytes>, Failure> {
-        self.0.strict_chunk().await.map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
+        self.0
+            .next_chunk_strict()
+            .await
+            .map_err(|error| Failure::new(Exit::Io, format!("the answer broke off: {error}")))
     }
 
     /// The whole body of a success.

@@ -12,8 +12,10 @@ use crate::invite::InviteCommand;
 use crate::output::{Done, Failure, read};
 use crate::table::{print_fields, print_pairs, text};
 use crate::{output, prompt};
-use ringfort_api::cluster::{DrainDocument, Found, InviteDocument, Members, ReplacementDocument, SearchDocument};
-use ringfort_api::ring::PauseDocument;
+use ringfort_api::cluster::{
+    CreateInviteRequest, DrainRequest, FindMembersRequest, FindMembersResponse, Members, ReplaceMemberRequest,
+};
+use ringfort_api::ring::PauseRequest;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
 use ringfort_base::{units, user_file};
@@ -181,11 +183,11 @@ fn print_members(Members { members }: Members) {
 
 async fn find(client: &Client, addresses: &[String], as_json: bool) -> Done {
     let found =
-        client.tell(Method::POST, "/v1/members/find", &SearchDocument { addresses: addresses.to_vec() }).await?;
-    output::answer(&found, as_json, |Found { addresses }| {
+        client.tell(Method::POST, "/v1/members/find", &FindMembersRequest { addresses: addresses.to_vec() }).await?;
+    output::answer(&found, as_json, |FindMembersResponse { addresses }| {
         print_fields(addresses, &["ADDRESS", "NODE", "NAME", "REASON"], |it| (it.address, it.node, it.name, it.reason));
     })?;
-    let missing = read::<Found>(&found)?.addresses.iter().filter(|it| it.node.is_none()).count();
+    let missing = read::<FindMembersResponse>(&found)?.addresses.iter().filter(|it| it.node.is_none()).count();
     if missing > 0 {
         let reason = format!("no node of this cluster was found at {missing} of {} addresses", addresses.len());
         return Err(Failure::new(Exit::Unavailable, reason));
@@ -234,7 +236,7 @@ fn print_ring(ring: RingView, with_partitions: bool) {
 async fn order_ring(client: &Client, order: &RingOrder) -> Done {
     match order {
         RingOrder::Pause { reason, lasts } => {
-            let document = PauseDocument { reason: reason.clone(), lasts: lasts.clone().into() };
+            let document = PauseRequest { reason: reason.clone(), lasts: lasts.clone().into() };
             client.tell(Method::POST, "/v1/ring/pause", &document).await?;
             output::note(format_args!(
                 "copying is paused on all machines for {lasts}; `ringfort ring resume` continues it"
@@ -284,7 +286,7 @@ pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool)
     if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
         return Ok(());
     }
-    let document = InviteDocument { ttl: arguments.ttl.clone().into(), replaces: None, gone_for_good: false };
+    let document = CreateInviteRequest { ttl: arguments.ttl.clone().into(), replaces: None, gone_for_good: false };
     let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
     let Some(path) = &arguments.save else {
         show_invite(made, as_json);
@@ -396,7 +398,7 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
     };
     let Some(new) = new else {
         let document =
-            InviteDocument { ttl: ttl.clone().into(), replaces: Some(old.clone()), gone_for_good: *gone_for_good };
+            CreateInviteRequest { ttl: ttl.clone().into(), replaces: Some(old.clone()), gone_for_good: *gone_for_good };
         show_invite(read(&client.tell(Method::POST, "/v1/invites", &document).await?)?, as_json);
         if !as_json {
             output::note(format_args!("it takes the place of `{old}`, which leaves when its data is copied"));
@@ -407,13 +409,13 @@ pub async fn replace(client: &Client, arguments: &ReplaceArguments, as_json: boo
         return Err(Failure::new(Exit::NoInput, format!("there is no machine `{new}`; nothing was changed")));
     };
     confirm(client, old, &format!("goes for good when {new} has all that it had")).await?;
-    let document = ReplacementDocument { by, gone_for_good: *gone_for_good };
+    let document = ReplaceMemberRequest { by, gone_for_good: *gone_for_good };
     output::answer(&client.tell(Method::POST, &path(old, "replace"), &document).await?, as_json, show_part)
 }
 
 pub async fn drain(client: &Client, arguments: &DrainArguments, as_json: bool) -> Done {
     let DrainArguments { node, reason, lasts } = arguments;
-    let document = DrainDocument { reason: reason.clone(), lasts: lasts.clone() };
+    let document = DrainRequest { reason: reason.clone(), lasts: lasts.clone() };
     let part = client.tell(Method::POST, &path(node, "drain"), &document).await?;
     output::answer(&part, as_json, |MemberChange { name, .. }| {
         output::note(format_args!(

@@ -25,9 +25,9 @@ use crate::output::{Done, Failure, read};
 use crate::transfer::ImportArguments;
 use crate::transfer::source::ImportFile;
 use crate::{Global, output, transfer};
-use ringfort_api::admin::{LinkDocument, LinkMade, TokenDocument, TokenMade, UserDocument};
+use ringfort_api::admin::{CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest};
 use ringfort_api::bucket::Buckets;
-use ringfort_api::cluster::InviteDocument;
+use ringfort_api::cluster::CreateInviteRequest;
 use ringfort_api::lists::ListPage;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
@@ -253,7 +253,7 @@ async fn start_all(arguments: &DevArguments, nodes: &mut [DevNode], verbose: boo
         let Some((first, rest)) = nodes.split_first_mut() else { return Ok(()) };
         let Some(node) = rest.get_mut(at - 1).filter(|node| node.child.is_none()) else { continue };
         let token = arguments.data.join(format!("n{}.join", node.number));
-        let request = InviteDocument { ttl: Some("10m".to_owned()), replaces: None, gone_for_good: false };
+        let request = CreateInviteRequest { ttl: Some("10m".to_owned()), replaces: None, gone_for_good: false };
         let invite: Invitation = read(&order(&first.local(), Method::POST, "/v1/invites", &request).await?)?;
         data_dir::write_whole(&token, invite.token.as_bytes()).map_err(failed)?;
         node.start(Some(&token), verbose).map_err(failed)?;
@@ -373,7 +373,7 @@ async fn patiently<T, F: Future<Output = Result<T, Failure>>>(request: impl Fn()
 
 /// A token of this name, replacing one whose secret is lost.
 async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<String, Failure> {
-    let document = TokenDocument { name: name.to_owned(), scopes: scopes.to_vec(), only: Vec::new(), ttl: None };
+    let document = CreateTokenRequest { name: name.to_owned(), scopes: scopes.to_vec(), only: Vec::new(), ttl: None };
     let made = match order(local, Method::POST, "/v1/tokens", &document).await {
         Ok(made) => made,
         Err(_taken) => {
@@ -381,15 +381,15 @@ async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<Stri
             order(local, Method::POST, "/v1/tokens", &document).await?
         }
     };
-    Ok(read::<TokenMade>(&made)?.token)
+    Ok(read::<CreatedToken>(&made)?.token)
 }
 
 /// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
-    let user = UserDocument { password: None, scopes: Some(vec![Scope::Admin]) };
+    let user = PutUserRequest { password: None, scopes: Some(vec![Scope::Admin]) };
     order(local, Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
-    let link = LinkDocument { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
-    Ok(read::<LinkMade>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?.path)
+    let link = SignInLinkRequest { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
+    Ok(read::<CreatedSignInLink>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?.path)
 }
 
 /// Where to look, and a command that works when it is pasted.

@@ -12,10 +12,10 @@ use crate::table::{print_table, text};
 use crate::transfer::with_query;
 use crate::{output, secret};
 use ringfort_api::documents::{DocumentReceipt, Documents};
-use ringfort_api::routing::RouteTrial;
+use ringfort_api::routing::RouteTestResult;
 use ringfort_base::{compressed, units};
 use ringfort_features::documents::view::{DocumentView, VersionView, VersionsView};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::documents::routes;
 
 const ROUTES: &str = "/v1/routes";
@@ -211,7 +211,7 @@ async fn change(
     let etag = terms.if_match.map(|number| format!("\"{number}\""));
     let mut headers = vec![("content-type", content_type)];
     headers.extend(etag.as_deref().map(|etag| ("if-match", etag)));
-    client.send(method, path, &headers, full(body)).await?.json().await
+    client.send(method, path, &headers, full_body(body)).await?.json().await
 }
 
 async fn put(client: &Client, path: &str, upload: &Upload, as_json: bool) -> Done {
@@ -232,7 +232,7 @@ async fn get(client: &Client, path: &str, which: &Which) -> Done {
     let path = which
         .number
         .map_or_else(|| with_query(path, &[("at", which.at.as_deref())]), |number| format!("{path}/versions/{number}"));
-    let answer = client.send(Method::GET, &path, &[], full("")).await?;
+    let answer = client.send(Method::GET, &path, &[], full_body("")).await?;
     let version = answer.header("etag").zip(answer.header("ringfort-from"));
     let about = [
         version.map(|(etag, from)| format!("version {} from {from}", etag.trim_matches('"'))),
@@ -257,7 +257,7 @@ async fn versions(client: &Client, path: &str, page: &Page, as_json: bool) -> Do
 
 async fn diff(client: &Client, path: &str, pair: &Pair) -> Done {
     let path = with_query(&format!("{path}/diff"), &[("old", pair.old.as_deref()), ("new", pair.new.as_deref())]);
-    print_raw(&client.send(Method::GET, &path, &[], full("")).await?.bytes().await?)
+    print_raw(&client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?)
 }
 
 async fn cancel(client: &Client, path: &str, number: u64) -> Done {
@@ -282,7 +282,7 @@ fn print_documents(Documents { documents }: Documents) {
     )
 }
 
-fn print_trial(RouteTrial { version, rule, location, bucket, key, .. }: RouteTrial) {
+fn print_trial(RouteTestResult { version, rule, location, bucket, key, .. }: RouteTestResult) {
     let by = text(rule.map(|rule| format!("by rule {} (`{}`) of version {}", rule.number, rule.path, text(version))));
     output::line(match (location, bucket, version) {
         (Some(location), ..) => format!("307 to {location}, {by}"),

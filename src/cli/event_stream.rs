@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::client::{Answer, Client};
 use crate::output::Failure;
 use ringfort_base::exit::Exit;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// Bytes of one line: above a value of 64 KiB in which every byte is escaped.
 const LINE_BYTES_MAX: usize = 512 * 1024;
@@ -33,7 +33,8 @@ pub struct EventStream {
 impl EventStream {
     pub async fn open(client: &Client, path: &str, last_id: &str) -> Result<Self, Failure> {
         let header = [("last-event-id", last_id)];
-        let answer = client.send(Method::GET, path, if last_id.is_empty() { &[] } else { &header }, full("")).await?;
+        let answer =
+            client.send(Method::GET, path, if last_id.is_empty() { &[] } else { &header }, full_body("")).await?;
         if answer.head.status != StatusCode::OK {
             let message = format!("the node answered {}", answer.head.status);
             return answer.bytes().await.and(Err(Failure::new(Exit::Internal, message)));

@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use crate::client::Client;
 use crate::kv;
 use crate::output::Done;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum FieldCommand {
@@ -109,6 +109,6 @@ pub async fn run(client: &Client, command: &FieldCommand, as_json: bool) -> Done
     let mut headers =
         vec![("content-type", if is_merge { "application/merge-patch+json" } else { "application/json" })];
     headers.extend(record.idempotency_key.as_deref().map(|id| ("idempotency-key", id)));
-    let answer = client.send(Method::PATCH, &kv::path(&record.bucket, &record.key), &headers, full(patch)).await?;
+    let answer = client.send(Method::PATCH, &kv::path(&record.bucket, &record.key), &headers, full_body(patch)).await?;
     kv::told(&answer.json().await?, "changed", as_json)
 }

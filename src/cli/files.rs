@@ -21,7 +21,7 @@ use crate::transfer::{self, Progress};
 use ringfort_api::files::{FileList, FileView};
 use ringfort_base::exit::Exit;
 use ringfort_base::{units, user_file};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// `ringfort file`.
 #[derive(Subcommand, Debug)]
@@ -79,7 +79,7 @@ pub struct PutArguments {
     if_absent: bool,
 }
 
-fn path(bucket: &str, key: &str) -> Result<String, Failure> {
+fn file_api_path(bucket: &str, key: &str) -> Result<String, Failure> {
     if key.is_empty() {
         return Err(Failure::new(Exit::Usage, "the key is empty; nothing was changed"));
     }
@@ -90,13 +90,13 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
     match command {
         FileCommand::Put(arguments) => put(client, arguments, as_json).await,
         FileCommand::Get { bucket, key, to } => {
-            download::get(client, &path(bucket, key)?, &output_path(key, to.as_deref())?, as_json).await
+            download::get(client, &file_api_path(bucket, key)?, &output_path(key, to.as_deref())?, as_json).await
         }
         FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
         FileCommand::Rm { bucket, key, if_match } => {
             // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
-            let response = client.send(Method::DELETE, &path(bucket, key)?, &headers, full("")).await?;
+            let response = client.send(Method::DELETE, &file_api_path(bucket, key)?, &headers, full_body("")).await?;
             if if_match.is_none() && response.head.status == StatusCode::PRECONDITION_FAILED {
                 return Err(Failure::new(
                     Exit::NoInput,
@@ -125,7 +125,7 @@ fn output_path(key: &str, to: Option<&Path>) -> Result<PathBuf, Failure> {
 
 async fn put(client: &Client, arguments: &PutArguments, as_json: bool) -> Done {
     let PutArguments { bucket, key, file, content_type, sha256, if_match, if_absent } = arguments;
-    let path = transfer::with_query(&path(bucket, key)?, &[("sha256", sha256.as_deref())]);
+    let path = transfer::with_query(&file_api_path(bucket, key)?, &[("sha256", sha256.as_deref())]);
     let has_changed = Arc::new(AtomicBool::new(false));
     let Source { reader, len } = open(file, &has_changed).map_err(|error| Failure::io(file.display(), &error))?;
 

@@ -14,7 +14,7 @@ use crate::output::{Done, Failure};
 use crate::place::RunArguments;
 use crate::settings;
 use crate::{Arguments, Global, connect, output};
-use ringfort_api::admin::Claim;
+use ringfort_api::admin::ClaimCodeResponse;
 use ringfort_api::config::Configuration;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
@@ -307,7 +307,7 @@ fn go_on_as_before(configured: Option<Vec<u8>>, said: &str) -> Failure {
 async fn welcome(client: &Client) -> Done {
     let status: Status = client.get("/v1/status").await?;
     output::line("Ringfort runs on this machine, and starts with it.");
-    if let Ok(Claim { code: Some(code), url }) = client.get("/v1/claim-code").await {
+    if let Ok(ClaimCodeResponse { code: Some(code), url }) = client.get("/v1/claim-code").await {
         let config: Configuration = client.get("/v1/config").await?;
         output::line(format_args!("\n1. Open {url} in a browser."));
         output::line(

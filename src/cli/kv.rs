@@ -12,10 +12,10 @@ use crate::fields::{self, FieldCommand};
 use crate::lists::{self, FindArguments, ListArguments};
 use crate::output;
 use crate::output::{Done, Failure};
-use ringfort_api::topics::Appended;
+use ringfort_api::topics::AppendResponse;
 use ringfort_base::exit::Exit;
 use ringfort_kv::requests::Receipt;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// `ringfort kv`.
 #[derive(Subcommand, Debug)]
@@ -115,8 +115,8 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             let path = format!("/v1/kv/{}?prefix={}{ttl}", escape(bucket.as_bytes()), escape(prefix.as_bytes()));
             let value = given(value.as_deref())?;
             let headers = [("content-type", type_of(&value, content_type.as_deref()))];
-            let receipt = client.send(Method::POST, &path, &headers, full(value)).await?.json().await?;
-            output::answer(&receipt, as_json, |appended: Appended| output::line(appended.key))
+            let receipt = client.send(Method::POST, &path, &headers, full_body(value)).await?.json().await?;
+            output::answer(&receipt, as_json, |appended: AppendResponse| output::line(appended.key))
         }
         KvCommand::Put { bucket, key, value, content_type, ttl, blind, if_match, if_absent } => {
             let value = given(value.as_deref())?;
@@ -126,12 +126,13 @@ pub async fn kv(client: &Client, command: &KvCommand, as_json: bool) -> Done {
             headers.extend(if_match.as_deref().map(|etag| ("if-match", etag)));
             headers.extend(if_absent.then_some(("if-none-match", "*")));
             let path = format!("{}{ttl}", path(bucket, key));
-            let receipt = client.send(Method::PUT, &path, &headers, full(value)).await?.json().await?;
+            let receipt = client.send(Method::PUT, &path, &headers, full_body(value)).await?.json().await?;
             told(&receipt, "stored", as_json)
         }
         KvCommand::Rm { bucket, key, if_match } => {
             let headers = Vec::from_iter(if_match.as_deref().map(|etag| ("if-match", etag)));
-            let receipt = client.send(Method::DELETE, &path(bucket, key), &headers, full("")).await?.json().await?;
+            let receipt =
+                client.send(Method::DELETE, &path(bucket, key), &headers, full_body("")).await?.json().await?;
             told(&receipt, "deleted", as_json)
         }
         KvCommand::Ls(asked) => lists::ls(client, asked, as_json).await,
@@ -151,7 +152,7 @@ pub(crate) fn given(value: Option<&str>) -> Result<Vec<u8>, Failure> {
 }
 
 async fn get(client: &Client, bucket: &str, key: &str, with_etag: bool) -> Done {
-    let answer = client.send(Method::GET, &path(bucket, key), &[], full("")).await?;
+    let answer = client.send(Method::GET, &path(bucket, key), &[], full_body("")).await?;
     let several = answer.head.status == StatusCode::MULTIPLE_CHOICES;
     let etag = answer.header("etag").filter(|_| with_etag).map(str::to_owned);
     let unavailable = answer.header("ringfort-unavailable-fields").map(str::to_owned);

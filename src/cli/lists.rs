@@ -8,9 +8,9 @@ use serde_json::value::RawValue;
 
 use crate::client::{Client, escape};
 use crate::output::{self, Done, Failure};
-use ringfort_api::batch::Reading;
+use ringfort_api::batch::EncodedValue;
 use ringfort_api::lists::{ListPage, ListRow};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 #[derive(Args, Debug)]
 pub struct ListArguments {
@@ -56,7 +56,8 @@ pub struct FindArguments {
 fn print(row: &RawValue, with_value: bool, as_json: bool) {
     let flat = |json: &RawValue| json.get().replace(['\n', '\r', '\t'], " ");
     let key = serde_json::from_str(row.get()).ok().and_then(|it: ListRow| it.key).filter(|_| !as_json);
-    let value = serde_json::from_str(row.get()).ok().and_then(|it: Reading| it.value.as_deref().map(flat).or(it.text));
+    let value =
+        serde_json::from_str(row.get()).ok().and_then(|it: EncodedValue| it.value.as_deref().map(flat).or(it.text));
     match (key, value) {
         (Some(key), _) if !with_value => output::line(one_line(&key)),
         (Some(key), Some(value)) => output::line(format_args!("{}\t{}", one_line(&key), one_line(&value))),
@@ -85,7 +86,7 @@ async fn list(client: &Client, asked: &ListArguments, more: &[(&str, Option<&str
     let mut left = limit.unwrap_or(usize::MAX);
     while left > 0 {
         let path = format!("{path}&limit={}{after}", left.min(LIST_PAGE_MAX));
-        let bytes = client.send(Method::GET, &path, &[], full("")).await?.bytes().await?;
+        let bytes = client.send(Method::GET, &path, &[], full_body("")).await?.bytes().await?;
         let page: ListPage<&RawValue> =
             serde_json::from_slice(&bytes).map_err(|error| Failure::io("the list", &error.into()))?;
         page.keys.iter().for_each(|row| print(row, *values, as_json));

@@ -16,11 +16,11 @@ use crate::load::plan::{Plan, Shape};
 use crate::load::tally::{Tally, Verdict, milliseconds};
 use crate::output;
 use crate::output::{Done, Failure, read};
-use ringfort_api::bucket::{BucketDocument, BucketView};
+use ringfort_api::bucket::{BucketView, PutBucketRequest};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_http::problem::ProblemDocument;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 mod fill;
 mod fleet;
@@ -222,10 +222,10 @@ pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> 
 /// Sees to it that the bucket is there; whether it was made now. A token for devices suffices where it is there.
 async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
     let bucket_path = format!("/v1/buckets/{}", escape(bucket.as_bytes()));
-    let shown = client.send(Method::GET, &bucket_path, &[], full("")).await?;
+    let shown = client.send(Method::GET, &bucket_path, &[], full_body("")).await?;
     match shown.head.status {
         StatusCode::NOT_FOUND => {
-            let lww = BucketDocument { kind: Some("lww".to_owned()), ..BucketDocument::default() };
+            let lww = PutBucketRequest { kind: Some("lww".to_owned()), ..PutBucketRequest::default() };
             client.tell(Method::PUT, &bucket_path, &lww).await?;
             output::note(format_args!("bucket {bucket} is new, of kind lww"));
             Ok(true)
@@ -233,7 +233,7 @@ async fn prepare(client: &Client, bucket: &str) -> Result<bool, Failure> {
         // A device's token may not see definitions; whether there is a bucket shows with the first value.
         StatusCode::FORBIDDEN => {
             let path = format!("/v1/kv/{}/device-0", escape(bucket.as_bytes()));
-            let mut first = client.send(Method::GET, &path, &[], full("")).await?;
+            let mut first = client.send(Method::GET, &path, &[], full_body("")).await?;
             let mut body = Vec::new();
             while let Some(piece) = first.piece().await? {
                 body.extend_from_slice(&piece);

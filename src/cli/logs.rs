@@ -9,7 +9,7 @@ use crate::event_stream::EventStream;
 use crate::output;
 use crate::output::{Done, Failure, read};
 use crate::table::shown;
-use ringfort_api::logs::{LevelChanged, LevelDocument, SilentEvent};
+use ringfort_api::logs::{SetLogLevelRequest, SetLogLevelResponse, UnresponsiveNodesEvent};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::LOG_PAGE_LINES;
 use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
@@ -95,7 +95,7 @@ async fn follow(client: &Client, path: &str, last: &str, as_json: bool) -> Done 
     loop {
         match stream.next().await {
             Ok(Some(event)) if event.name == "silent" => {
-                read::<SilentEvent>(&event.data)?.silent.iter().for_each(tell_silent)
+                read::<UnresponsiveNodesEvent>(&event.data)?.silent.iter().for_each(tell_silent)
             }
             Ok(Some(event)) => show(&read(&event.data)?, as_json),
             Ok(None) | Err(_) => stream.reopen(client, &path).await?,
@@ -127,14 +127,15 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         return Err(Failure::new(Exit::Usage, message));
     };
     let node = Some(json!(arguments.node));
-    let document = LevelDocument { target: target.into(), level: level.into(), lasts: arguments.lasts.clone(), node };
+    let document =
+        SetLogLevelRequest { target: target.into(), level: level.into(), lasts: arguments.lasts.clone(), node };
     let done = client.tell(Method::POST, "/v1/log-level", &document).await?;
     if as_json {
         output::json(&done);
     } else {
         output::line(format_args!("{target} is logged as {level} for {}", arguments.lasts));
     }
-    let LevelChanged { refused, .. } = read(&done)?;
+    let SetLogLevelResponse { refused, .. } = read(&done)?;
     let refused: Vec<String> = refused.iter().map(|it| format!("node {}: {}", it.node, it.reason)).collect();
     if refused.is_empty() {
         return Ok(());

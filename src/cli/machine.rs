@@ -10,7 +10,7 @@ use crate::client::{Client, escape};
 use crate::output::{Done, Failure};
 use crate::{output, secret};
 use ringfort_api::cluster::Members;
-use ringfort_api::machine::CertificateDocument;
+use ringfort_api::machine::UploadCertificateRequest;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::time;
@@ -45,7 +45,8 @@ pub async fn certificate(client: &Client, command: &CertificateCommand, as_json:
         secret::read_whole(path, PEM_BYTES_MAX).map(|bytes| String::from_utf8_lossy(&bytes).replace('\0', ""))
     };
     let certificate = read(certificate)?;
-    let files = CertificateDocument { certificate, key: key.as_deref().map(read).transpose()?.unwrap_or_default() };
+    let files =
+        UploadCertificateRequest { certificate, key: key.as_deref().map(read).transpose()?.unwrap_or_default() };
     let shown = client.tell(Method::PUT, "/v1/certificate", &files).await?;
     if as_json {
         output::json(&shown)

@@ -84,7 +84,7 @@ async fn requests(client: &Client, as_json: bool) -> Done {
 async fn refused(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/refused").await?, as_json, |view: RefusalsView| {
         let row = |it: RefusalView| {
-            let token = it.token_in_words();
+            let token = it.token_label();
             let state = if it.keeps_failing { "keeps failing" } else { "" }.to_owned();
             [
                 it.code,

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::output;
 use crate::output::Done;
 use crate::table::{print_fields, print_pairs, shown};
-use ringfort_api::ring::{CommitDocument, Committed};
+use ringfort_api::ring::{CommitPlanRequest, CommitPlanResponse};
 use ringfort_cluster::plan::{Margins, PlansView};
 use ringfort_proto::control::members::LayoutCommit;
 
@@ -46,10 +46,14 @@ pub async fn plan(client: &Client, command: &PlanCommand, as_json: bool) -> Done
 /// Losses are accepted for those that the node names as removed, as it shows them now.
 async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) -> Done {
     let removed = if accept_loss { client.get::<PlansView>("/v1/plan").await?.removed } else { Vec::new() };
-    let document = CommitDocument { version: number, accept_loss: removed.into_iter().collect() };
-    output::answer(&client.tell(Method::POST, "/v1/plan/commit", &document).await?, as_json, |done: Committed| {
-        output::note(format_args!("plan {} has begun; `ringfort ring` shows how far it is", done.committed));
-    })
+    let document = CommitPlanRequest { version: number, accept_loss: removed.into_iter().collect() };
+    output::answer(
+        &client.tell(Method::POST, "/v1/plan/commit", &document).await?,
+        as_json,
+        |done: CommitPlanResponse| {
+            output::note(format_args!("plan {} has begun; `ringfort ring` shows how far it is", done.committed));
+        },
+    )
 }
 
 fn show(PlansView { commit, removed, plan }: PlansView) {

@@ -10,7 +10,7 @@ use crate::table::print_table;
 use crate::transfer::with_query;
 use ringfort_api::presence::PresenceReceipt;
 use ringfort_features::presence::view::{Listing, Present};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum PresenceCommand {
@@ -93,7 +93,7 @@ pub async fn presence(client: &Client, command: &PresenceCommand, as_json: bool)
         }
         PresenceCommand::Rm { bucket, id } => (Method::DELETE, path_of(&[bucket, id]), None),
     };
-    let answer = client.send(method, &path, &[], full(body.unwrap_or_default())).await?.json().await?;
+    let answer = client.send(method, &path, &[], full_body(body.unwrap_or_default())).await?.json().await?;
     match command {
         PresenceCommand::Rm { id, .. } => output::note(format_args!("{id} has departed")),
         _ if as_json => output::json(&answer),

@@ -12,15 +12,15 @@ use crate::output::{self, Done, Failure};
 use crate::{kv, table};
 use ringfort_base::exit::Exit;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
-use ringfort_features::queues::view::{JobPut, JobView, Jobs, QueueList, QueueView, type_of};
-use ringfort_net::client::full;
+use ringfort_features::queues::view::{JobView, Jobs, PutJobResponse, QueueList, QueueView, guess_content_type};
+use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum QueueCommand {
     /// Put a job, and print its id
-    Put(Put),
+    Put(PutArguments),
     /// Run a command for each job, with the job on its standard input
-    Work(work::Work),
+    Work(work::WorkArguments),
     /// Count the jobs of all queues or of one, or list those of a group
     Ls {
         /// The queue
@@ -53,7 +53,7 @@ pub enum QueueCommand {
 }
 
 #[derive(Args, Debug)]
-pub struct Put {
+pub struct PutArguments {
     /// A bucket of kind `queue`
     queue: String,
     /// The job; without it, or with `-`, the standard input
@@ -97,7 +97,7 @@ pub struct Selection {
     all: bool,
 }
 
-fn path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
+fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]) -> String {
     let given = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", escape((*value)?.as_bytes()))));
     format!("/v1/queue/{}{suffix}?{}", escape(queue.as_bytes()), given.collect::<Vec<_>>().join("&"))
 }
@@ -116,7 +116,7 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
         QueueCommand::Ls { queue: Some(queue), group: group @ Some(_) } => {
             list(&connect()?, queue, group.as_deref(), as_json).await
         }
-        QueueCommand::Ls { queue, .. } => count(&connect()?, queue.as_deref(), as_json).await,
+        QueueCommand::Ls { queue, .. } => print_counts(&connect()?, queue.as_deref(), as_json).await,
         QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
         QueueCommand::Retry(which) => change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
         QueueCommand::Drop(which) => change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
@@ -127,16 +127,16 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
     }
 }
 
-async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
-    let Put { queue, value, group, delay, ttl, tries, backoff, once, content_type } = job;
+async fn put(client: &Client, job: &PutArguments, as_json: bool) -> Done {
+    let PutArguments { queue, value, group, delay, ttl, tries, backoff, once, content_type } = job;
     let options = [("group", group), ("delay", delay), ("ttl", ttl), ("tries", tries), ("backoff", backoff)];
-    let path = path(queue, "", &options.map(|(name, value)| (name, value.as_deref())));
+    let path = queue_api_path(queue, "", &options.map(|(name, value)| (name, value.as_deref())));
     let body = kv::given(value.as_deref())?;
-    let mut headers = vec![("content-type", content_type.as_deref().unwrap_or(type_of(&body)))];
+    let mut headers = vec![("content-type", content_type.as_deref().unwrap_or(guess_content_type(&body)))];
     headers.extend(once.as_deref().map(|once| ("idempotency-key", once)));
 
-    let response = client.send(Method::POST, &path, &headers, full(body)).await?.json().await?;
-    output::answer(&response, as_json, |JobPut { id, duplicate }| {
+    let response = client.send(Method::POST, &path, &headers, full_body(body)).await?.json().await?;
+    output::answer(&response, as_json, |PutJobResponse { id, duplicate }| {
         output::line(id);
         if duplicate {
             output::note("this job was put before");
@@ -144,9 +144,9 @@ async fn put(client: &Client, job: &Put, as_json: bool) -> Done {
     })
 }
 
-async fn count(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
+async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
     let response = match queue {
-        Some(queue) => json!({ "queues": [client.ask(Method::GET, &path(queue, "", &[])).await?] }),
+        Some(queue) => json!({ "queues": [client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?] }),
         None => client.ask(Method::GET, "/v1/queue").await?,
     };
 
@@ -172,8 +172,12 @@ async fn count(client: &Client, queue: Option<&str>, as_json: bool) -> Done {
 async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) -> Done {
     let mut all = Jobs::default();
     loop {
-        let path = path(queue, group.map_or("/dead", |_| "/jobs"), &[("group", group), ("after", all.next.as_deref())]);
-        let page = parse_jobs(client.send(Method::GET, &path, &[], full("")).await?).await?;
+        let path = queue_api_path(
+            queue,
+            group.map_or("/dead", |_| "/jobs"),
+            &[("group", group), ("after", all.next.as_deref())],
+        );
+        let page = parse_jobs(client.send(Method::GET, &path, &[], full_body("")).await?).await?;
         all.jobs.extend(page.jobs);
         all.next = page.next;
         if all.next.is_none() {
@@ -215,7 +219,7 @@ async fn list(client: &Client, queue: &str, group: Option<&str>, as_json: bool) 
 
 async fn change_jobs(client: &Client, which: &Selection, (suffix, verb): (&str, &str), as_json: bool) -> Done {
     let selection = JobSelection { id: which.id.clone(), group: which.group.clone(), all: which.all };
-    let response = client.tell(Method::POST, &path(&which.queue, suffix, &[]), &selection).await?;
+    let response = client.tell(Method::POST, &queue_api_path(&which.queue, suffix, &[]), &selection).await?;
     output::answer(&response, as_json, |JobsChanged { jobs, .. }| {
         output::line(format_args!("{jobs} {} {verb}", if jobs == 1 { "job" } else { "jobs" }));
     })?;

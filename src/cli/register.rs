@@ -13,7 +13,7 @@ use ringfort_api::register::{RefusedStates, RegisterIds};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::register::{IdView, RefusedView};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 #[derive(Subcommand, Debug)]
 pub enum RegisterCommand {
@@ -159,7 +159,7 @@ async fn change(client: &Client, method: Method, path: String, done: &str) -> Do
 }
 
 async fn print_state(client: &Client, path: &str) -> Done {
-    let state = client.send(Method::GET, path, &[], full("")).await?.bytes().await?;
+    let state = client.send(Method::GET, path, &[], full_body("")).await?.bytes().await?;
     output::raw(&state).map_err(|error| Failure::io("standard output", &error))
 }
 

@@ -14,7 +14,7 @@ use ringfort_api::rescue::RescueView;
 use ringfort_base::exit::Exit;
 use ringfort_config::Config;
 use ringfort_diagnostics::rescue::look::{DataLocation, State, Well};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_store::data_dir;
 
 /// `ringfort rescue`.
@@ -55,7 +55,7 @@ pub async fn rescue(arguments: &RescueArguments, as_json: bool) -> Done {
 async fn look(config: &Config) -> Result<Value, Failure> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     if config.control_socket().exists()
-        && let Ok(answer) = client.send(Method::GET, "/v1/rescue", &[], full("")).await
+        && let Ok(answer) = client.send(Method::GET, "/v1/rescue", &[], full_body("")).await
         // A node of an older release knows no such path, and runs.
         && answer.head.status != StatusCode::NOT_FOUND
     {

@@ -10,7 +10,7 @@ use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{cell, print_table};
 use crate::{output, prompt, secret};
-use ringfort_api::settings::{SettingChanged, SettingDocument, SettingsTest};
+use ringfort_api::settings::{PutSettingRequest, SettingChanged, SettingsTestResult};
 use ringfort_base::exit::Exit;
 use ringfort_base::proxy;
 use ringfort_config::shared;
@@ -87,7 +87,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Set { key, value, file } => {
             let value = read_value(key, value.as_deref(), file.as_ref())?.into();
             output::answer(
-                &client.tell(Method::PUT, &path(key), &SettingDocument { value }).await?,
+                &client.tell(Method::PUT, &path(key), &PutSettingRequest { value }).await?,
                 as_json,
                 print_change,
             )?;
@@ -108,7 +108,7 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
         SettingCommand::Test { group } => {
             let test = client.ask(Method::POST, &format!("{}/test", path(group))).await?;
             output::answer(&test, as_json, print_trials)?;
-            read::<SettingsTest>(&test)?
+            read::<SettingsTestResult>(&test)?
                 .ok
                 .then_some(())
                 .ok_or_else(|| Failure::new(Exit::CheckFailed, "the test failed"))
@@ -132,7 +132,7 @@ async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
     let before = client.get::<SettingView>(&path(key)).await?.value.unwrap_or_default();
     let all: BTreeSet<&str> =
         before.split(',').chain(entries.split(',')).map(str::trim).filter(|it| !it.is_empty()).collect();
-    let document = SettingDocument { value: all.into_iter().collect() };
+    let document = PutSettingRequest { value: all.into_iter().collect() };
     output::answer(&client.tell(Method::PUT, &path(key), &document).await?, as_json, print_change)
 }
 
@@ -216,7 +216,7 @@ fn print_contacts(all: ContactList) {
     crate::monitoring::note_unanswered(&all.unanswered);
 }
 
-fn print_trials(all: SettingsTest) {
+fn print_trials(all: SettingsTestResult) {
     let row = |it: Trial| [it.machine, if it.ok { "ok" } else { "failed" }.to_owned(), it.text];
     print_table(all.machines, ["MACHINE", "RESULT", "DETAILS"], row, "")
 }

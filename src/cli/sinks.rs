@@ -12,7 +12,7 @@ use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{print_pairs, print_table, text};
 use crate::{output, secret};
-use ringfort_api::sinks::{SinkPark, SinkParked, SinkParkedChoice, SinkResend, SinkWaiting, Sinks};
+use ringfort_api::sinks::{ParkRequest, ParkedEventsPage, ParkedSelection, ResendRequest, Sinks, WaitingEventsPage};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_features::sinks::view::{Affected, ParkedView, SinkView};
@@ -212,7 +212,7 @@ async fn order_ids(client: &Client, path: &str, ids: &[&str]) -> Result<Affected
     let mut total = Affected::default();
     for ids in ids.chunks(IDS_PER_ORDER) {
         let ids = ids.iter().map(|id| (*id).to_owned()).collect();
-        let part: Affected = read(&client.tell(Method::POST, path, &SinkPark { ids }).await?)?;
+        let part: Affected = read(&client.tell(Method::POST, path, &ParkRequest { ids }).await?)?;
         total = Affected { events: total.events + part.events, gone: total.gone + part.gone };
     }
     Ok(total)
@@ -241,7 +241,7 @@ async fn resend(client: &Client, arguments: &ResendArguments, as_json: bool) -> 
         let ids: Vec<&str> = file.ids()?.into_iter().collect();
         (order_ids(client, &sink.path("/resend"), &ids).await?, ids.len())
     } else {
-        let span = SinkResend { from: from.clone(), to: to.clone(), ids: None };
+        let span = ResendRequest { from: from.clone(), to: to.clone(), ids: None };
         (read(&client.tell(Method::POST, &sink.path("/resend"), &span).await?)?, 0)
     };
     report(affected, (named, "delivered"), "to send again", as_json)
@@ -255,7 +255,7 @@ async fn settle(client: &Client, arguments: &ParkedArguments, (order, done): (&s
     let path = arguments.sink.path(&format!("/parked/{order}"));
     let ids = distinct(&arguments.id);
     let affected = if arguments.all {
-        read(&client.tell(Method::POST, &path, &SinkParkedChoice { ids: None, all: true }).await?)?
+        read(&client.tell(Method::POST, &path, &ParkedSelection { ids: None, all: true }).await?)?
     } else {
         order_ids(client, &path, &ids).await?
     };
@@ -287,15 +287,15 @@ fn portable(events: &[ParkedView]) -> Result<Value, Failure> {
 }
 
 async fn waiting(client: &Client, sink: &Named, limit: usize, as_json: bool) -> Done {
-    let all = listed(client, &sink.path("/waiting"), limit, |it: SinkWaiting| (it.waiting, it.next)).await?;
-    output::answer(&json!({ "waiting": portable(&all)? }), as_json, |SinkWaiting { waiting, .. }| {
+    let all = listed(client, &sink.path("/waiting"), limit, |it: WaitingEventsPage| (it.waiting, it.next)).await?;
+    output::answer(&json!({ "waiting": portable(&all)? }), as_json, |WaitingEventsPage { waiting, .. }| {
         print_table(waiting, ["ID", "BUCKET", "KEY"], |it| [it.id, it.bucket, it.key], "no event waits");
     })
 }
 
 async fn parked(client: &Client, sink: &Named, as_json: bool) -> Done {
-    let all = listed(client, &sink.path("/parked"), usize::MAX, |it: SinkParked| (it.parked, it.next)).await?;
-    output::answer(&json!({ "parked": portable(&all)? }), as_json, |SinkParked { parked, .. }| {
+    let all = listed(client, &sink.path("/parked"), usize::MAX, |it: ParkedEventsPage| (it.parked, it.next)).await?;
+    output::answer(&json!({ "parked": portable(&all)? }), as_json, |ParkedEventsPage { parked, .. }| {
         let head = ["ID", "BUCKET", "KEY", "WHY"];
         print_table(parked, head, |it| [it.id, it.bucket, it.key, it.why], "no event is parked");
     })

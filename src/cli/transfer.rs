@@ -28,7 +28,7 @@ use ringfort_base::file::Privacy;
 use ringfort_base::user_file::Output;
 use ringfort_base::{compressed, time, user_file};
 use ringfort_http::lines::Line;
-use ringfort_net::client::{RequestBody, full};
+use ringfort_net::client::{RequestBody, full_body};
 use ringfort_proto::kv::backup;
 use ringfort_transfer::export::table::as_formula;
 use ringfort_transfer::import::rows::Format;
@@ -142,7 +142,7 @@ impl From<Format> for FileFormat {
 }
 
 fn by_name(path: &Path) -> Option<FileFormat> {
-    Format::by_name(path).map(FileFormat::from)
+    Format::from_extension(path).map(FileFormat::from)
 }
 
 /// A path with a query.
@@ -487,7 +487,7 @@ pub async fn receive(client: &Client, receiving: Receiving<'_>) -> Done {
     let failed = |error: io::Error| Failure::io(&name, &error);
     // Before the request, because opening a named pipe waits for its reader.
     let mut to = Output::create(file, privacy).map_err(failed)?;
-    let mut answer = client.send(Method::GET, path, &[], full("")).await?;
+    let mut answer = client.send(Method::GET, path, &[], full_body("")).await?;
     if !answer.head.status.is_success() {
         return answer.bytes().await.map(drop);
     }

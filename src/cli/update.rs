@@ -16,7 +16,7 @@ use ringfort_admin::update::view::{RolloutView, UpdateView};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
 use ringfort_base::{release, user_file};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::{Channel, Vendor};
 use ringfort_runtime::worker;
@@ -101,7 +101,7 @@ async fn apply(client: &Client, from: Option<&Path>, channel: Channel) -> Result
         Some(url) => download(url.to_owned(), channel).await?,
         None => user_file::read(from).map_err(|error| Failure::io(from.display(), &error))?,
     };
-    client.send(Method::POST, "/v1/update", &[], full(bytes)).await?.json().await
+    client.send(Method::POST, "/v1/update", &[], full_body(bytes)).await?.json().await
 }
 
 /// Gets the newest release from a list; the machine checks it like any file.
@@ -110,7 +110,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let vendor = Vendor { url, proxy, authorities, ignored: None };
     let fetched = worker::block("downloading the release", move || {
         let mut bytes = Vec::new();
-        Ok(vendor.fetch("", channel, &mut bytes).map_err(NodeError::Unsuitable)?.map(|_release| bytes))
+        Ok(vendor.fetch_newest_release("", channel, &mut bytes).map_err(NodeError::Unsuitable)?.map(|_release| bytes))
     });
     let fetched = fetched.await.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     fetched.ok_or_else(|| Failure::new(Exit::NoInput, "the list has no release; `--pre-releases` takes those too"))

@@ -56,7 +56,7 @@ pub struct Declaration {
 impl Membership {
     /// Proposes the declaration whenever the control state differs from it, until the node stops.
     pub async fn announce(self: Arc<Self>, said: Declaration) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut said = said;
         self.note_said_at(&said);
         loop {

@@ -24,7 +24,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::REPORT_AGAIN;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::durability::{
     ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
 };
@@ -528,10 +528,14 @@ impl Checker {
 
     async fn audit_partial_refill(&self) -> Result<(), NodeError> {
         let name = self.durability.cluster.who.name.clone();
-        let by = By { name, via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
+        let by = Attribution { name, via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
         let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry =
-            Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), self.durability.control.state().level());
+        let entry = Command::NoteAccess.with_audit(
+            by,
+            what,
+            AuditAction::Recover.into(),
+            self.durability.control.state().level(),
+        );
         self.durability.control.group.propose(entry).await?;
         Ok(())
     }

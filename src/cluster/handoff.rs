@@ -193,7 +193,7 @@ impl Handoff {
             Ok(Pause { reason, since_ms: since.as_millis(), until_ms: (since + lasts).as_millis() })
         });
         let pause = pause.transpose().map_err(NodeError::Control)?;
-        self.control.order(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
+        self.control.submit(caller, Command::Cluster(Change::PauseHandoff { pause })).await?;
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl Handoff {
 
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut mover = Mover::new();
         loop {
             self.save_hints().await;
@@ -399,7 +399,7 @@ impl Mover {
                     Err(error) => {
                         handoff.cleanup_failures.record(Job::MovedKeys, SteadyTime::now());
                         tracing::warn!(%error, "what others own now could not be given up");
-                        let mut moved = handoff.control.moved();
+                        let mut moved = handoff.control.watch_index();
                         let passes = async {
                             while handoff.control.view().state.layout.version == version
                                 && moved.changed().await.is_ok()
@@ -505,7 +505,7 @@ mod tests {
     use ringfort_proto::cluster::ring::layout::Candidate;
     use ringfort_proto::cluster::ring::plan::Plan;
     use ringfort_proto::control::members::LayoutCommit;
-    use ringfort_proto::control::{Birth, Command, State};
+    use ringfort_proto::control::{ClusterIdentity, Command, State};
     use ringfort_proto::kv::bucket::Definition;
     use ringfort_proto::kv::key::{IndexKey, Key};
     use ringfort_runtime::cluster::view::View;
@@ -541,7 +541,7 @@ mod tests {
     #[test]
     fn a_place_is_given_up_by_the_numbers_that_its_bucket_has_now() {
         let mut state = State::default();
-        let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
         state.apply(Command::Begin(birth)).unwrap();
         state.layout_commit = LayoutCommit::Manual;
         let put = |n| Command::PutBucket {

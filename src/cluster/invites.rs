@@ -12,7 +12,7 @@ use ringfort_control::group::Group;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::{AuditAction, AuditRecord};
 use ringfort_proto::access::maker;
-use ringfort_proto::access::maker::Maker;
+use ringfort_proto::access::maker::IssuingAdmin;
 use ringfort_proto::control::members::{Change, Invite};
 use ringfort_proto::control::{Applied, Command, Refused};
 use ringfort_runtime::caller::Caller;
@@ -50,7 +50,7 @@ impl<'g> Invites<'g> {
         let now_ms = WallTime::now().as_millis();
 
         let view = |(id, invite): (&u64, &Invite)| {
-            let maker = Maker::of_invite(&state, invite)?;
+            let maker = IssuingAdmin::of_invite(&state, invite)?;
             maker.still_authorizes(&state, invite.made_ms, now_ms).then(|| InviteView {
                 id: *id,
                 by: maker.name,
@@ -143,6 +143,6 @@ impl<'g> Invites<'g> {
         what: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        Ok(self.group.propose(command.audited(caller.by(), what, record, self.group.state().level())).await?)
+        Ok(self.group.propose(command.with_audit(caller.by(), what, record, self.group.state().level())).await?)
     }
 }

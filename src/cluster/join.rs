@@ -20,7 +20,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, listen, program, release, rng, schema};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::peer::guest;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::invite;
 use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_proto::cluster::join::{Admitted, JoinRequest, JoinResponse, Neighbour};
@@ -262,7 +262,7 @@ impl Joins {
     /// The seed addresses for a token. Waits briefly if no node has announced one yet.
     async fn seeds(&self) -> Vec<String> {
         let deadline = time::mono() + SEEDS_TIMEOUT;
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
             let seeds = spread(&self.neighbours());
             let left = deadline.saturating_duration_since(time::mono());
@@ -376,7 +376,7 @@ impl Joins {
     async fn propose(&self, from: SocketAddr, admission: Admission) -> Result<Applied, NodeError> {
         self.control.check_membership()?;
         self.invites().check(&admission.secret_hash).await?;
-        let by = By {
+        let by = Attribution {
             name: "an invite".to_owned(),
             via: Via::Anonymous,
             from: Some(from.ip()),
@@ -385,8 +385,8 @@ impl Joins {
         let command = Command::Cluster(Change::Admit(Box::new(admission)));
         let what = command.in_words();
         let state = self.control.state();
-        let record = command.record(&state);
-        Ok(self.control.group.propose(command.audited(by, what, record, state.level())).await?)
+        let record = command.audit_record(&state);
+        Ok(self.control.group.propose(command.with_audit(by, what, record, state.level())).await?)
     }
 }
 

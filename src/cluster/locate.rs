@@ -76,7 +76,7 @@ pub fn phase_of(assignment: &Assignment) -> &'static str {
 
 impl Ring {
     pub async fn key_location(&self, bucket: &str, key: &Key) -> Result<KeyLocation, NodeError> {
-        let view = self.control.view_with(bucket).await?;
+        let view = self.control.view_with_bucket(bucket).await?;
         let bucket = view.of_any_kind(bucket)?;
         let index_key = IndexKey::new(bucket.id, key);
         let assignment = view.assignment(index_key.partition());

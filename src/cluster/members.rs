@@ -353,7 +353,7 @@ struct Gossiper {
 
 impl Gossiper {
     async fn run(mut self, mut gossip: mpsc::Receiver<GossipMessage>) {
-        let mut moved = self.membership.control.moved();
+        let mut moved = self.membership.control.watch_index();
         let mut changes = self.peers.changes();
         let mut tick = Ticks::every(MEMBERS_TICK);
         self.follow();

@@ -184,13 +184,13 @@ impl Ring {
 
     /// Stages a plan for all members, even if there are only two.
     pub async fn stage_plan(&self, caller: &Caller) -> Result<PlansView, NodeError> {
-        self.control.order(caller, Command::Cluster(Change::StagePlan)).await?;
+        self.control.submit(caller, Command::Cluster(Change::StagePlan)).await?;
         Ok(self.plans())
     }
 
     /// Drops the staged plan, if there is one.
     pub async fn clear_plan(&self, caller: &Caller) -> Result<(), NodeError> {
-        self.control.order(caller, Command::Cluster(Change::ClearPlan)).await?;
+        self.control.submit(caller, Command::Cluster(Change::ClearPlan)).await?;
         Ok(())
     }
 
@@ -201,7 +201,7 @@ impl Ring {
         version: u64,
         accept_loss: BTreeSet<NodeId>,
     ) -> Result<u64, NodeError> {
-        self.control.order(caller, Command::Cluster(Change::CommitPlan { version, accept_loss })).await?;
+        self.control.submit(caller, Command::Cluster(Change::CommitPlan { version, accept_loss })).await?;
         Ok(self.control.state().layout.version)
     }
 
@@ -287,10 +287,10 @@ impl Ring {
             let seen = Some(self.control.state().partings);
             self.check_voters(node)?;
             let index = self.control.view().index;
-            match self.control.order(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
+            match self.control.submit(caller, Command::Cluster(Change::Parting { part: part.clone(), seen })).await {
                 Err(NodeError::Control(Refused::Outrun)) => {
                     let until = SteadyTime::now() + DEPARTURE_TIMEOUT;
-                    let _judged_by_what_is_here = self.control.reach(index.saturating_add(1), until).await;
+                    let _judged_by_what_is_here = self.control.wait_for_index(index.saturating_add(1), until).await;
                 }
                 ended => return ended.and_then(|_applied| self.part_of(node)),
             }
@@ -308,7 +308,7 @@ impl Ring {
         let node = self.control.node_named(which)?;
         let until = |lasts: Duration| (WallTime::now() + lasts).as_millis();
         let drain = drain.map(|(reason, lasts)| Drain { reason, until_ms: lasts.map(until) });
-        self.control.order(caller, Command::Cluster(Change::Drain { node, drain })).await?;
+        self.control.submit(caller, Command::Cluster(Change::Drain { node, drain })).await?;
         self.part_of(node)
     }
 

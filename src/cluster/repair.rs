@@ -122,7 +122,7 @@ impl Repair {
         let assignment = view.assignment(partition);
         let me = self.cluster.who.node;
         let is_shared = move |id| view.bucket(id).is_some_and(|known| assignment.shares(me, other, known.numbers));
-        self.handoff.may_give(view, partition).then_some(is_shared)
+        self.handoff.may_be_source(view, partition).then_some(is_shared)
     }
 
     /// The root over the shared buckets. `None` also while the partition has no summary.

@@ -27,7 +27,7 @@ use ringfort_runtime::settings::{Configuration, Reload};
 pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
 /// The timeout of a restart request. The target validates its configuration before it responds.
 const RESTART_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stopping leader waits for each peer in [`Restarts::share_view`].
+/// How long a stopping leader waits for each peer in [`Restarts::wait_for_peers_to_catch_up`].
 const SHARE_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Restarts {
@@ -38,7 +38,7 @@ pub struct Restarts {
     switch: watch::Sender<bool>,
 }
 
-fn refused(why: impl Into<String>) -> NodeError {
+fn conflict_error(why: impl Into<String>) -> NodeError {
     Reason::Conflict.because(why).into()
 }
 
@@ -54,7 +54,7 @@ impl Restarts {
 
     /// Restarts `node`, and returns when it has begun to stop. Refuses if the restart would fail requests or disturb an
     /// update, or if the machine would not start again.
-    pub async fn order(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
+    pub async fn restart_node(&self, caller: &Caller, node: NodeId) -> Result<(), NodeError> {
         self.control.group.catch_up().await?;
         let state = self.control.state();
         let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
@@ -63,18 +63,18 @@ impl Restarts {
         self.claim_restart(caller, node, format!("asks node {node} ({name}) to restart")).await?;
 
         let result = if node == self.cluster.who.node {
-            self.here().await
+            self.restart_on_request().await
         } else {
             self.cluster.ask_json(node, Question::Restart, RESTART_REQUEST_TIMEOUT).await.map(drop)
         };
-        result.map_err(|why| refused(format!("{name} does not restart: {why}")))
+        result.map_err(|why| conflict_error(format!("{name} does not restart: {why}")))
     }
 
     /// Records the restart in the audit log, unless another machine is restarting.
     async fn claim_restart(&self, caller: &Caller, node: NodeId, audit_text: String) -> Result<(), NodeError> {
         let record = AuditAction::RestartNode.on_node(node);
         check_no_recent_restart(&self.control.state(), node, u64::MAX)?;
-        self.control.note(caller, record.clone(), audit_text).await?;
+        self.control.record_audit(caller, record.clone(), audit_text).await?;
 
         // The audit log has the same order on all machines, so the later of two concurrent restarts is refused.
         let state = self.control.state();
@@ -123,7 +123,7 @@ impl Restarts {
 
     fn check_restart(&self, state: &State, node: NodeId, name: &str) -> Result<(), NodeError> {
         if state.update.rollout.as_ref().is_some_and(|rollout| !rollout.is_complete(&state.members)) {
-            return Err(refused("an update is under way; let it finish, or go back"));
+            return Err(conflict_error("an update is under way; let it finish, or go back"));
         }
 
         let others: BTreeSet<NodeId> =
@@ -135,10 +135,13 @@ impl Restarts {
 
         let down: Vec<&str> = others.difference(&up).filter_map(|it| Some(state.member(*it)?.name.as_str())).collect();
         if !down.is_empty() {
-            return Err(refused(format!("requests would fail without {name}; bring {} back first", down.join(", "))));
+            return Err(conflict_error(format!(
+                "requests would fail without {name}; bring {} back first",
+                down.join(", ")
+            )));
         }
         if !is_synced(state) {
-            return Err(refused(format!("requests would fail without {name}; wait until all data is copied")));
+            return Err(conflict_error(format!("requests would fail without {name}; wait until all data is copied")));
         }
         // All peers are up and synced, so this cluster simply has no spare replica. Waiting would not help.
         Ok(())
@@ -146,7 +149,7 @@ impl Restarts {
 
     /// Delays a stopping leader until all peers know its last commit. Otherwise a peer that knows the commit would send
     /// requests that a lagging peer cannot serve before the next election, and they would time out.
-    pub async fn share_view(&self) {
+    pub async fn wait_for_peers_to_catch_up(&self) {
         let me = self.cluster.who.node;
         let is_leader = self.control.group.leader() == Some(me);
         let others = self.cluster.serving().into_iter().filter(|node| is_leader && *node != me);
@@ -160,7 +163,7 @@ impl Restarts {
     }
 
     /// Restarts this machine, unless its configuration would keep it from starting again.
-    pub async fn here(&self) -> Result<(), String> {
+    pub async fn restart_on_request(&self) -> Result<(), String> {
         self.check_configuration().await?;
         tracing::info!("this machine restarts on request");
         self.switch.send_replace(true);
@@ -182,7 +185,7 @@ fn check_no_recent_restart(state: &State, node: NodeId, before_seq: u64) -> Resu
     let mut entries = state.audit.entries().rev().filter(|entry| entry.seq < before_seq);
     let last = entries.find(|entry| entry.record.action == AuditAction::RestartNode && entry.record.node != Some(node));
     match last.filter(|entry| WallTime::now().as_millis().abs_diff(entry.by.at_ms) < time::millis(RESTART_GAP_MIN)) {
-        Some(_) => Err(refused("another machine is restarting; try again when it is back")),
+        Some(_) => Err(conflict_error("another machine is restarting; try again when it is back")),
         None => Ok(()),
     }
 }

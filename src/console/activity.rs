@@ -134,7 +134,7 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
 
 async fn lines(node: &Node, search: &Search, level: &str) -> Vec<Row> {
     let Ok(query) = search.asks(logs::LOGS, level) else { return Vec::new() };
-    logs::newest(node, &query, ROWS_MAX).await
+    logs::newest_rows(node, &query, ROWS_MAX).await
 }
 
 async fn found(node: &Node, search: &Search) -> Vec<Group> {

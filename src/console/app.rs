@@ -91,7 +91,7 @@ pub async fn log(State(node): State<Node>, visit: Visit) -> Answer {
 pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let mut form = Upload::begin(&headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
     form.fields().await?;
-    match async { node.deployments.plan(receive(form).await?.into()).await }.await {
+    match async { node.deployments.plan(receive_package(form).await?.into()).await }.await {
         Ok(plan) => {
             page::render(&PlanPage { page: Page::new(&node, &visit, Section::Jobs, "Plan"), plan, is_applied: false })
         }
@@ -99,19 +99,19 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     }
 }
 
-async fn receive(form: Upload) -> Result<Vec<u8>, NodeError> {
+async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {
     let mut chunks = form.file();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.recv().await {
         bytes.extend_from_slice(&chunk.map_err(|error| NodeError::UploadBroken(error.to_string()))?);
         if bytes.len() > PACKAGE_BYTES_MAX {
-            return Err(NodeError::Unsuitable(package::TOO_LARGE.to_owned()));
+            return Err(NodeError::Unsuitable(package::TOO_LARGE_MESSAGE.to_owned()));
         }
     }
     Ok(bytes)
 }
 
-pub async fn order(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+pub async fn submit_action(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     match execute_action(&node, &visit, &form).await {
         // No redirect, because the result may show a sink's secret once.
@@ -134,7 +134,7 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
     match form.text("do") {
         "apply" => {
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
-            deployments.apply(&visit.caller, deployments.planned(form.text("sha256"))?, options).await.map(Some)
+            deployments.apply(&visit.caller, deployments.planned_package(form.text("sha256"))?, options).await.map(Some)
         }
         "start" => deployments.start(&visit.caller).await.map(|_| None),
         "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),

@@ -16,7 +16,7 @@ use ringfort_node::Node;
 use ringfort_observe::crash::{Kind, Report};
 use ringfort_observe::logline::text;
 
-const REPORT_PARAM: Param = Param::at(ONE);
+const REPORT_PARAM: Param = Param::from_pattern(ONE);
 
 /// All of them.
 pub const LIST: &str = "/crashes";
@@ -121,7 +121,7 @@ impl View {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let report = node.crash_reports.report(&REPORT_PARAM.of(&uri)?).await.map_err(Problem::from)?;
+    let report = node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await.map_err(Problem::from)?;
     let parts = parts(&report);
     page::render(&One { page: Page::new(&node, &visit, Section::Activity, "Crash report"), report, parts })
 }

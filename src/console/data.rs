@@ -15,7 +15,7 @@ use ringfort_http::query::Query;
 use ringfort_proto::kv::key::Key;
 use ringfort_runtime::error::NodeError;
 
-const BUCKET_PARAM: Param = Param::at(BUCKET);
+const BUCKET_PARAM: Param = Param::from_pattern(BUCKET);
 
 pub mod about;
 pub mod buckets;
@@ -108,7 +108,7 @@ pub fn body_bytes(bucket: &str, key: &Key) -> usize {
 
 /// The bucket in an address.
 pub fn bucket_of(uri: &Uri) -> Result<String, Problem> {
-    BUCKET_PARAM.of(uri)
+    BUCKET_PARAM.extract(uri)
 }
 
 /// The key in an address's query.

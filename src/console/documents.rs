@@ -23,7 +23,7 @@ use ringfort_proto::documents::routes::{Table, Target};
 use ringfort_proto::documents::{parse_time, routes};
 use ringfort_runtime::error::NodeError;
 
-const DOCUMENT_PARAM: Param = Param::at(ONE);
+const DOCUMENT_PARAM: Param = Param::from_pattern(ONE);
 
 mod rules;
 
@@ -93,7 +93,7 @@ fn url_of(name: &str) -> String {
 }
 
 fn name_of(uri: &Uri) -> Result<String, Problem> {
-    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.of(uri) }
+    if uri.path() == ROUTES { Ok(routes::NAME.to_owned()) } else { DOCUMENT_PARAM.extract(uri) }
 }
 
 impl Editor {

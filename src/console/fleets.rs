@@ -19,7 +19,7 @@ use ringfort_proto::access::rights;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_runtime::error::NodeError;
 
-const FLEET_PARAM: Param = Param::at(ONE);
+const FLEET_PARAM: Param = Param::from_pattern(ONE);
 
 pub mod device;
 pub mod devices;
@@ -129,7 +129,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = FLEET_PARAM.of(&uri)?;
+    let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
     let shown = Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?;
     let choice = Choice::of(&query)?;
@@ -153,7 +153,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = FLEET_PARAM.of(&uri)?;
+    let name = FLEET_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let before = Fleets::of(&node, &visit, Some(&name), "").await?;
     let changed = async { node.fleets.put(&visit.caller, &name, &document(&form)?).await };
@@ -164,7 +164,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = FLEET_PARAM.of(&uri)?;
+    let name = FLEET_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     if form.text("confirm").trim() != name {
         return Err(
@@ -177,7 +177,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 
 /// `POST /fleets/{name}/device`: blocks it, or lets it in again.
 pub async fn block(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = FLEET_PARAM.of(&uri)?;
+    let name = FLEET_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let id = form.text("id");
     let done = if form.text("do") == "unblock" { "unblock" } else { "block" };

@@ -74,7 +74,7 @@ impl View {
     fn of(uri: &Uri, visitor: &Caller) -> Result<Self, Refused> {
         let may = |need| visitor.may(need);
         let all = ["view", "range", "show", "find", "after", "id", "p", "node", "kind", "since"];
-        let named = Query::parse(uri, &[&all[..], &logs::parameters()].concat())?;
+        let named = Query::parse(uri, &[&all[..], &logs::parameter_names()].concat())?;
         let (view, known): (_, &[&str]) = match named.text("view")? {
             None => (Self::Frame, &["range"]),
             Some("overview") => (Self::Overview(overview::range(&named)?), &["view", "range"]),
@@ -112,7 +112,7 @@ impl View {
     }
 
     fn of_logs(uri: &Uri) -> Result<Self, Refused> {
-        Query::parse(uri, &[&["view"][..], &logs::parameters()].concat())?;
+        Query::parse(uri, &[&["view"][..], &logs::parameter_names()].concat())?;
         Ok(Self::Logs(uri.to_string()))
     }
 
@@ -152,7 +152,7 @@ impl View {
             return Some(("crashes", drawn.into()));
         }
         let Self::Logs(uri) = self else { return None };
-        let query = Query::parse(&uri.parse().ok()?, &[&["view"][..], &logs::parameters()].concat()).ok()?;
+        let query = Query::parse(&uri.parse().ok()?, &[&["view"][..], &logs::parameter_names()].concat()).ok()?;
         let drawn = logs::live(node, &query).await.ok()?.render().ok()?;
         Some(("logs", drawn.into()))
     }

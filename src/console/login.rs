@@ -19,7 +19,7 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 
-const CODE_PARAM: Param = Param::at(LINK);
+const CODE_PARAM: Param = Param::from_pattern(LINK);
 
 /// A one-time link's path, as axum matches it.
 pub const LINK: &str = "/sign-in/link/{code}";
@@ -129,7 +129,7 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 }
 
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
-    let code = CODE_PARAM.of(uri)?;
+    let code = CODE_PARAM.extract(uri)?;
     let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),

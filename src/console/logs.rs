@@ -24,7 +24,7 @@ use ringfort_proto::diagnostics::search::Level;
 const LOG_SHOWN_BYTES_MAX: usize = 400;
 
 /// The log target of lines that mirror audit log entries.
-const AUDIT: &str = "ringfort::audit";
+const AUDIT_TARGET: &str = "ringfort::audit";
 
 /// The path of the log page.
 pub const LOGS: &str = "/logs";
@@ -36,7 +36,7 @@ const FILTERS: [&str; 7] = ["node", "level", "target", "text", "regex", "since",
 
 #[derive(Template)]
 #[template(path = "logs.html")]
-struct Whole {
+struct LogsTemplate {
     page: Page,
     view: View,
 }
@@ -44,7 +44,7 @@ struct Whole {
 /// The part of the page that live updates replace.
 #[derive(Template)]
 #[template(path = "logs.html", block = "live")]
-pub struct Live {
+pub struct LiveFragment {
     view: View,
 }
 
@@ -67,7 +67,7 @@ struct View {
 pub struct FilterForm([String; 7]);
 
 impl FilterForm {
-    pub(super) fn of(query: &Query) -> Result<Self, Problem> {
+    pub(super) fn from_query(query: &Query) -> Result<Self, Problem> {
         let mut given = Self::default();
         for (name, slot) in FILTERS.into_iter().zip(&mut given.0) {
             *slot = query.text(name)?.unwrap_or_default().to_owned();
@@ -88,7 +88,7 @@ impl FilterForm {
         self.0.iter().all(String::is_empty)
     }
 
-    fn has_more_than_text(&self) -> bool {
+    fn has_advanced_filters(&self) -> bool {
         FILTERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
     }
 
@@ -114,7 +114,7 @@ pub(super) struct Row {
 
 /// The CSS class and icon name for a log level.
 #[must_use]
-pub fn kind(level: &Level) -> (&'static str, &'static str) {
+pub fn level_style(level: &Level) -> (&'static str, &'static str) {
     match level {
         Level::Error => ("bad", "bad"),
         Level::Warn => ("warn", "warn"),
@@ -126,7 +126,7 @@ pub fn kind(level: &Level) -> (&'static str, &'static str) {
 pub(super) fn row(line: LineView) -> Row {
     let LineView { at, name, mut record } = line;
     // All audit lines have the same message, so build a useful one from their fields.
-    if record.target == AUDIT
+    if record.target == AUDIT_TARGET
         && let (Some(by), Some(what)) = (record.fields.get("by"), record.fields.get("what"))
     {
         record.message = format!("{by}: {what}");
@@ -154,14 +154,14 @@ pub(super) fn row(line: LineView) -> Row {
 fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
     let mut changes = BTreeSet::new();
     lines.retain(|LineView { record, .. }| {
-        record.target != AUDIT || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
+        record.target != AUDIT_TARGET || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
     });
     lines.into_iter().rev().map(row).collect()
 }
 
 /// Parses the filters, and searches the logs of all machines.
-async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
-    let given = FilterForm::of(query)?;
+async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
+    let given = FilterForm::from_query(query)?;
     let state = node.control.state();
     let nodes = state.members.iter().map(|(id, member)| (id.to_string(), member.name.clone())).collect();
     let before = query.text("before")?.unwrap_or_default().to_owned();
@@ -194,7 +194,7 @@ async fn view(node: &Node, query: &Query) -> Result<View, Problem> {
 }
 
 /// The newest matching lines, newest first. Empty if the query is invalid or the search fails.
-pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<Row> {
+pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) -> Vec<Row> {
     let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
     asked.lines_max = lines_max;
     let page = node.log_search.page(&asked).await;
@@ -202,37 +202,37 @@ pub(super) async fn newest(node: &Node, query: &Query, lines_max: usize) -> Vec<
 }
 
 /// Builds the fragment for a live update of the page.
-pub async fn live(node: &Node, query: &Query) -> Result<Live, Problem> {
-    Ok(Live { view: view(node, query).await? })
+pub async fn live(node: &Node, query: &Query) -> Result<LiveFragment, Problem> {
+    Ok(LiveFragment { view: load_view(node, query).await? })
 }
 
 /// The names of the query parameters that the page accepts.
 #[must_use]
-pub fn parameters() -> Vec<&'static str> {
+pub fn parameter_names() -> Vec<&'static str> {
     FILTERS.into_iter().chain(["before"]).collect()
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &parameters())?;
-    let view = view(&node, &query).await?;
+    let query = Query::parse(&uri, &parameter_names())?;
+    let view = load_view(&node, &query).await?;
     let mut page = Page::new(&node, &visit, Section::Activity, "Logs");
     if view.is_newest && view.refused.is_empty() {
         page.live = format!("/live?view=logs&{}", view.given.query()).trim_end_matches('&').to_owned();
     }
-    page::render(&Whole { page, view })
+    page::render(&LogsTemplate { page, view })
 }
 
 /// `GET /logs/{file}`: the matching records, untruncated, as one JSON object per line.
 pub async fn download(State(node): State<Node>, uri: Uri) -> Answer {
-    check_name(&uri)?;
-    let query = Query::parse(&uri, &[&parameters()[..], &["limit"]].concat())?;
+    check_download_name(&uri)?;
+    let query = Query::parse(&uri, &[&parameter_names()[..], &["limit"]].concat())?;
     let asked = logs::read(&node, &query)?;
     let found = node.log_search.page(&asked).await;
     let found = found.map_err(|error| Refused(Problem::bad_request("bad_parameter", error.to_string())))?;
-    Ok(as_file(&found))
+    Ok(download_response(&found))
 }
 
-pub(super) fn check_name(uri: &Uri) -> Result<(), Refused> {
+pub(super) fn check_download_name(uri: &Uri) -> Result<(), Refused> {
     if uri.path().ends_with(".ndjson") {
         return Ok(());
     }
@@ -240,7 +240,7 @@ pub(super) fn check_name(uri: &Uri) -> Result<(), Refused> {
     Err(Refused(Problem::new(StatusCode::NOT_FOUND, "not_found", detail)))
 }
 
-pub(super) fn as_file(found: &LogPage) -> Response {
+pub(super) fn download_response(found: &LogPage) -> Response {
     let mut lines = Vec::new();
     for line in &found.lines {
         lines.extend_from_slice(&serde_json::to_vec(line).unwrap_or_default());

@@ -12,7 +12,7 @@ use ringfort_proto::access::scope::Need;
 
 #[derive(Template)]
 #[template(path = "queues.html")]
-struct Queues {
+struct QueuesPage {
     page: Page,
     list: QueueList,
     may_read: bool,
@@ -21,5 +21,5 @@ struct Queues {
 pub async fn list(State(node): State<Node>, visit: Visit) -> Answer {
     let list = node.queues.views(|name| check_access(&visit.caller, Need::Observe, name, None).is_ok()).await;
     let page = Page::new(&node, &visit, Section::Jobs, "Queues");
-    page::render(&Queues { page, list, may_read: visit.caller.may(Need::ReadData) })
+    page::render(&QueuesPage { page, list, may_read: visit.caller.may(Need::ReadData) })
 }

@@ -29,7 +29,7 @@ pub const OVERVIEW: &str = "/";
 /// The page that shows disk problems.
 pub const DISK: &str = "/disk";
 /// The action that tries to start the worker process again.
-pub const AGAIN: &str = "/again";
+pub const RETRY_START: &str = "/again";
 
 /// An entry in the navigation bar.
 pub struct Tab {
@@ -51,7 +51,7 @@ fn routes() -> Vec<Route<Rescue>> {
     vec![
         Route::get(asset::PATH, Need::Nothing, "Style and icons of the console", asset::show),
         Route::get(OVERVIEW, Need::Observe, "The failure and the next steps", pages::overview),
-        Route::post(AGAIN, Need::Operate, "Start the worker process now", pages::again),
+        Route::post(RETRY_START, Need::Operate, "Start the worker process now", pages::again),
         Route::post("/back", Need::Admin, "Go back to the previous release", pages::back),
         Route::get(crashes::LIST, Need::Observe, "This machine's crash reports", pages::crashes),
         Route::get(crashes::ONE, Need::Observe, "One crash report", pages::crash),
@@ -77,7 +77,7 @@ pub fn route_set() -> RouteSet {
     RouteSet {
         rows: ROWS.get_or_init(routes),
         layers: |rescue, router| router.layer(middleware::from_fn_with_state(rescue.clone(), wrap_response)),
-        refuse: refuse_at_the_gate,
+        refuse: rejection_response,
     }
 }
 
@@ -120,7 +120,7 @@ impl Frame {
 
 /// The CSS class for a verdict.
 #[must_use]
-pub fn kind(verdict: &Verdict) -> &'static str {
+pub fn verdict_class(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Ok => "ok",
         Verdict::Warn => "warn",
@@ -142,12 +142,12 @@ async fn wrap_response(State(rescue): State<Rescue>, request: Request, next: Nex
     let visit = Visit::of(request.uri(), request.headers(), request.extensions());
     let mut response = next.run(request).await;
     if let Some(Refused(problem)) = response.extensions_mut().remove::<Refused>() {
-        response = refuse(&rescue, &visit, &problem);
+        response = render_error_page(&rescue, &visit, &problem);
     }
     page::lock_down(response)
 }
 
-fn refuse(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
+fn render_error_page(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
     let page = Frame::new(rescue, visit, "", page::title(problem));
     let heading = page::heading(problem.status);
     let sentence = show::sentence(&problem.detail);
@@ -157,7 +157,7 @@ fn refuse(rescue: &Rescue, visit: &Visit, problem: &Problem) -> Response {
 
 /// Builds the response for a request that is rejected before it reaches a handler, such as one that lacks access or
 /// matches no route.
-fn refuse_at_the_gate(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
+fn rejection_response(rescue: &Rescue, problem: Problem, request: &RefusedRequest) -> Response {
     if !request.accepts_html {
         return page::lock_down(problem.into_response());
     }
@@ -173,5 +173,5 @@ fn refuse_at_the_gate(rescue: &Rescue, problem: Problem, request: &RefusedReques
         partial: false,
         secure: false,
     };
-    page::lock_down(refuse(rescue, &visit, &problem))
+    page::lock_down(render_error_page(rescue, &visit, &problem))
 }

@@ -29,8 +29,8 @@ use ringfort_proto::log::sink::{Document, PULL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const SINK_PARAM: Param = Param::at(ONE);
-const ACTION_PARAM: Param = Param::at(ACTION);
+const SINK_PARAM: Param = Param::from_pattern(ONE);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION);
 
 pub const LIST: &str = "/sinks";
 pub const ONE: &str = "/sinks/{name}";
@@ -275,7 +275,7 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
 
 pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
     let name = name(&uri, SINK_PARAM)?;
-    let action = ACTION_PARAM.of(&uri)?;
+    let action = ACTION_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     match Box::pin(carry_out(&node, &visit.caller, &name, &action, &form)).await {
         Ok(_) if action == "remove" => Ok(page::see_other(&format!("{LIST}?done=remove"))),

@@ -22,8 +22,8 @@ use ringfort_proto::sources::definition::Document;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const SOURCE_PARAM: Param = Param::at(ONE);
-const ACTION_PARAM: Param = Param::at(ACTION);
+const SOURCE_PARAM: Param = Param::from_pattern(ONE);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION);
 
 pub const LIST: &str = "/sources";
 pub const ONE: &str = "/sources/{name}";
@@ -133,7 +133,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = SOURCE_PARAM.of(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
     page::render(&Frame { done: page::done(&uri, DONE)?, ..Frame::of(&node, &visit, Some(&name)).await? })
 }
 
@@ -153,7 +153,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = SOURCE_PARAM.of(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let frame = Frame::of(&node, &visit, Some(&name)).await?;
     let changed = async { node.sources.put(&visit.caller, &name, document(&form)?).await };
@@ -164,8 +164,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 }
 
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = SOURCE_PARAM.of(&uri)?;
-    let action = ACTION_PARAM.of(&uri)?;
+    let name = SOURCE_PARAM.extract(&uri)?;
+    let action = ACTION_PARAM.extract(&uri)?;
     match action.as_str() {
         "approve" => {
             let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;

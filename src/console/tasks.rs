@@ -21,8 +21,8 @@ use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
-const TASK_PARAM: Param = Param::at(ONE);
-const ACTION_PARAM: Param = Param::at(ACTION);
+const TASK_PARAM: Param = Param::from_pattern(ONE);
+const ACTION_PARAM: Param = Param::from_pattern(ACTION);
 
 pub const LIST: &str = "/tasks";
 pub const ONE: &str = "/tasks/{name}";
@@ -148,7 +148,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = TASK_PARAM.of(&uri)?;
+    let name = TASK_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["before", "done"])?;
     page::render(&Frame {
         done: page::done_of(&query, DONE)?,
@@ -172,7 +172,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
 }
 
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = TASK_PARAM.of(&uri)?;
+    let name = TASK_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
     let frame = Frame::of_task(&node, &visit, &name, None).await?;
     let changed = async { node.tasks.put(&visit.caller, &name, &FIELDS.document(&form)?).await };
@@ -183,8 +183,8 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
 }
 
 pub async fn act(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = TASK_PARAM.of(&uri)?;
-    let action = ACTION_PARAM.of(&uri)?;
+    let name = TASK_PARAM.extract(&uri)?;
+    let action = ACTION_PARAM.extract(&uri)?;
     if action == "remove" {
         node.tasks.act(&visit.caller, &name, TaskAction::Remove).await?;
         return Ok(page::see_other(&format!("{LIST}?done=remove")));

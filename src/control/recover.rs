@@ -222,19 +222,24 @@ fn reaches_back(entries: &BTreeMap<u64, Line>, behind: u64, purged: Option<Id>, 
     from_the_first && purged.is_none_or(|purged| purged.index < reached) && !(unreadable && reached == behind)
 }
 
-fn begins(line: &Line) -> Option<&control::Birth> {
+fn begins(line: &Line) -> Option<&control::ClusterIdentity> {
     let Content::Command(command) = &line.content else { return None };
     if let Command::Begin(birth) = &**command { Some(birth) } else { None }
 }
 
-/// The cluster's original `Birth` if it survived. Otherwise one with a new secret, which invalidates anything sealed
+/// The cluster's original `ClusterIdentity` if it survived. Otherwise one with a new secret, which invalidates anything sealed
 /// with the old.
-fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::Birth, JournalError> {
+fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::ClusterIdentity, JournalError> {
     if let Some(known) = entries.values().find_map(begins) {
         return Ok(known.clone());
     }
     let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
-    Ok(control::Birth { cluster: birth.cluster, node: birth.node, at_ms: WallTime::now().as_millis(), context_secret })
+    Ok(control::ClusterIdentity {
+        cluster: birth.cluster,
+        node: birth.node,
+        at_ms: WallTime::now().as_millis(),
+        context_secret,
+    })
 }
 
 struct NewGroup<'a> {

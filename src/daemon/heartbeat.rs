@@ -9,7 +9,7 @@ use ringfort_base::{flight, tick};
 /// Starts the thread that spawns a heartbeat task at each interval. A tokio timer would not work: while the thread that
 /// last drove timers and sockets is stuck in a long poll, the idle threads keep sleeping, which would look like a
 /// deadlock. A task spawned from outside wakes one of them, which then drives the timers.
-pub(super) fn begin() -> io::Result<()> {
+pub(super) fn start() -> io::Result<()> {
     let runtime = tokio::runtime::Handle::current();
     let beat = move || {
         loop {
@@ -32,7 +32,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn timers_go_on_while_one_thread_is_blocked() {
-        super::begin().unwrap();
+        super::start().unwrap();
 
         let (blocking, is_blocking) = oneshot::channel();
         let (release, released) = mpsc::sync_channel(1);

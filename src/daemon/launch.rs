@@ -35,10 +35,10 @@ use ringfort_store::{data_dir, slots};
 mod output;
 mod probation;
 
-use output::Output;
+use output::StderrTail;
 
 /// The environment variable with the launcher's pid. It is set for a supervisor that the launcher has started.
-pub const LAUNCHED_BY: &str = "RINGFORT_LAUNCHED_BY";
+pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
 /// How long an abandoned release may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often the launcher tries to persist which release runs.
@@ -90,7 +90,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
     };
 
     loop {
-        let end = match launcher.choose() {
+        let end = match launcher.choose_release() {
             Choice::Installed => {
                 let environment = launcher.environment();
                 let code = supervisor::run(&launcher.arguments, &launcher.data, logs, &environment).await?;
@@ -110,7 +110,7 @@ pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::
 
 impl Launcher {
     /// Chooses the release to start. A release on probation is chosen only if its start can be recorded on disk.
-    fn choose(&self) -> Choice {
+    fn choose_release(&self) -> Choice {
         let mut slots = Slots::read(&self.data);
         let before = slots.clone();
         let mut choice = slots.choose(release::own());
@@ -154,9 +154,9 @@ impl Launcher {
         let mut command = Command::new(slots::program(&self.data, release));
         command.args(&self.arguments).envs(self.environment()).env(INSTALLED, release::own());
         // The new supervisor notifies systemd's watchdog. During the probation this process does so too.
-        command.env(LAUNCHED_BY, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
+        command.env(LAUNCHER_PID_ENV, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
         let mut beat = trial.and_then(|_trial| Beat::begin());
-        let mut output = Output::of(&mut command);
+        let mut output = StderrTail::capture(&mut command);
 
         let began = time::mono();
         let started = command.spawn();
@@ -166,7 +166,7 @@ impl Launcher {
             Ok(child) => child,
             Err(error) => {
                 self.unusable = Some(release.to_owned());
-                return Ok(self.give_up(&format!("its program cannot be started: {error}")));
+                return Ok(self.abandon_release(&format!("its program cannot be started: {error}")));
             }
         };
 
@@ -179,29 +179,29 @@ impl Launcher {
                 status = child.wait() => {
                     let status = status?;
                     let uptime = began.elapsed();
-                    output.end().await;
+                    output.wait_for_eof().await;
                     if is_probation_over && !supervisor::is_crash(status) {
-                        let code = code_of(status);
+                        let code = exit_code(status);
                         self.crash_history = Lives::default();
                         return Ok(if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) });
                     }
 
-                    let reason = output.report(&self.data, release, status, uptime);
+                    let reason = output.report_crash(&self.data, release, status, uptime);
                     if !is_probation_over {
-                        return Ok(self.give_up(&format!("it ended by itself ({reason})")));
+                        return Ok(self.abandon_release(&format!("it ended by itself ({reason})")));
                     }
-                    return Ok(self.after_crash(status, uptime, &reason).await);
+                    return Ok(self.handle_crash(status, uptime, &reason).await);
                 }
                 signal = self.signals.next() => {
-                    send(&child, signal);
+                    send_signal(&child, signal);
                     if signal == Signal::TERM {
                         // A requested stop is no failure, so this start does not count against the release.
                         if !is_probation_over {
                             let uncount_start = |trial: &mut Trial| trial.starts -= 1;
                             self.update_slots(|slots| slots.trial.iter_mut().for_each(uncount_start)).await;
                         }
-                        let code = code_of(child.wait().await?);
-                        output.end().await;
+                        let code = exit_code(child.wait().await?);
+                        output.wait_for_eof().await;
                         return Ok(Outcome::Finished(code));
                     }
                 }
@@ -210,7 +210,7 @@ impl Launcher {
                     drop(beat.take());
                     if let Err(reason) = verdict {
                         stop(&mut child).await;
-                        return Ok(self.give_up(&reason));
+                        return Ok(self.abandon_release(&reason));
                     }
                     tracing::info!("the new release has proved itself");
                     self.update_slots(Slots::approve).await;
@@ -221,20 +221,20 @@ impl Launcher {
 
     /// Restarts a release that died with its supervisor. After a crash loop the previous release starts, if that is
     /// allowed.
-    async fn after_crash(&mut self, status: ExitStatus, uptime: Duration, reason: &str) -> Outcome {
+    async fn handle_crash(&mut self, status: ExitStatus, uptime: Duration, reason: &str) -> Outcome {
         tracing::error!(reason, "the release ended together with its supervisor");
         match self.crash_history.ended(uptime, WallTime::now().as_millis()) {
             Next::Again(pause) => tokio::time::sleep(pause).await,
             Next::Rescue if supervisor::fall_back(&self.data, CRASH_LOOP, reason) => {
                 self.crash_history = Lives::default()
             }
-            Next::Rescue => return Outcome::Finished(code_of(status)),
+            Next::Rescue => return Outcome::Finished(exit_code(status)),
         }
         Outcome::Next
     }
 
     /// Records that the release has failed its probation or cannot be executed, so that another one starts next.
-    fn give_up(&self, reason: &str) -> Outcome {
+    fn abandon_release(&self, reason: &str) -> Outcome {
         tracing::error!(reason, "the release is given up; the one before it starts again");
         let mut slots = Slots::read(&self.data);
         slots.give_up(reason);
@@ -260,13 +260,13 @@ impl Launcher {
 }
 
 async fn stop(child: &mut Child) {
-    send(child, Signal::TERM);
+    send_signal(child, Signal::TERM);
     if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
         let _gone = child.kill().await;
     }
 }
 
-fn send(child: &Child, signal: Signal) {
+fn send_signal(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
         // The child may have just exited.
@@ -274,6 +274,6 @@ fn send(child: &Child, signal: Signal) {
     }
 }
 
-fn code_of(status: ExitStatus) -> u8 {
+fn exit_code(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(Exit::Internal.code())
 }

@@ -10,7 +10,7 @@ use ringfort_proto::control::update::Progress;
 use ringfort_store::{identity, slots};
 
 /// Reads the node's files. The caller has already validated the configuration by loading it.
-pub(super) fn process(config: &Config) -> Result<u8, Failure> {
+pub(super) fn run(config: &Config) -> Result<u8, Failure> {
     let unreadable =
         |what: &str, error: &dyn std::fmt::Display| Failure::new(Exit::BadData, format!("{what}: {error}"));
     config.tls_files().map_err(|error| Failure::new(Exit::Config, error.to_string()))?;

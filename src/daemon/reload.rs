@@ -26,7 +26,7 @@ use ringfort_runtime::settings::{Machine, Reload, ReloadRequest, Reloaded};
 const CERTIFICATE_CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// Changes the log filter.
-pub type SetLog = Box<dyn Fn(&str) + Send + Sync>;
+pub type SetLogFilter = Box<dyn Fn(&str) + Send + Sync>;
 
 /// The sole owner of the active configuration, and of the TLS certificate and log filter that follow it.
 pub struct Reloader {
@@ -39,12 +39,17 @@ pub struct Reloader {
     certificate: Option<CertificateView>,
     /// The whole certificate chain that is served.
     chain: Vec<CertificateDer<'static>>,
-    set_log: SetLog,
+    set_log: SetLogFilter,
 }
 
 impl Reloader {
     /// Checks or issues the certificate, if HTTPS is used. An error means that nothing was changed.
-    pub fn start(arguments: &RunArguments, config: &Config, node: &Node, set_log: SetLog) -> Result<Self, String> {
+    pub fn start(
+        arguments: &RunArguments,
+        config: &Config,
+        node: &Node,
+        set_log: SetLogFilter,
+    ) -> Result<Self, String> {
         let mut reloader = Self {
             arguments: arguments.clone(),
             in_force: config.clone(),
@@ -99,10 +104,10 @@ impl Reloader {
                     None => return,
                 },
                 _ = ticker.tick() => {
-                    let error = self.renew().err();
+                    let error = self.renew_certificate().err();
                     if let Some(reason) = &error && error != last_error {
                         tracing::error!("the server certificate is not renewed: {reason}");
-                        self.note_refused(format!("the server certificate is not renewed: {reason}"));
+                        self.publish_error(format!("the server certificate is not renewed: {reason}"));
                     }
 
                     // Clear the error even if the served certificate did not change.
@@ -126,7 +131,7 @@ impl Reloader {
             Reload::Check => block_in_place(|| {
                 let read = self.arguments.read().map_err(|error| error.to_string())?;
                 // Ignore the validity period, because a starting node ignores it too.
-                let files = customer_files(&read)?;
+                let files = customer_cert_files(&read)?;
                 files
                     .map(|files| certificate::customers_of_any_date(&files))
                     .transpose()
@@ -137,7 +142,7 @@ impl Reloader {
         Ok(Reloaded::default())
     }
 
-    fn note_refused(&self, reason: String) {
+    fn publish_error(&self, reason: String) {
         self.node.configuration.change_machine(|machine| machine.refused = Some(reason));
     }
 
@@ -148,7 +153,7 @@ impl Reloader {
             Ok(done) => tracing::info!(?done, "the configuration was read anew"),
             Err(reason) => {
                 tracing::error!("the configuration was not taken: {reason}; what ran before runs on");
-                self.note_refused(reason.clone());
+                self.publish_error(reason.clone());
             }
         }
         done
@@ -181,7 +186,7 @@ impl Reloader {
 
     /// Renews a certificate that the node issued itself, if needed. The customer's certificate is read again only on
     /// request.
-    fn renew(&mut self) -> Result<(), String> {
+    fn renew_certificate(&mut self) -> Result<(), String> {
         if self.certificate.as_ref().is_some_and(CertificateView::is_own) {
             let server_cert = block_in_place(|| self.certificate_for(&self.in_force))?;
             if self.install_certificate(server_cert)? {
@@ -198,7 +203,7 @@ impl Reloader {
         let advertised = Vec::from_iter(self.node.configuration.now().advertised_host.clone());
         let names = [config.names(), advertised, shared].concat();
 
-        let wanted = CertificateOptions { files: customer_files(config)?, names, listen: config.listen() };
+        let wanted = CertificateOptions { files: customer_cert_files(config)?, names, listen: config.listen() };
         let uses_tls = wanted.listen.iter().any(|listen| listen.tls);
         if !uses_tls && wanted.files.is_none() {
             return Ok(None);
@@ -219,7 +224,7 @@ impl Reloader {
     /// The certificate to start with if the configured one fails. A full disk or a lost CA key must not stop a node
     /// that has a valid certificate, and neither must an expired customer certificate.
     fn fallback_certificate(&self, reason: String) -> Result<Option<ServerCertificate>, String> {
-        if let Some(files) = customer_files(&self.in_force).map_err(|_invalid_config| reason.clone())? {
+        if let Some(files) = customer_cert_files(&self.in_force).map_err(|_invalid_config| reason.clone())? {
             let server_cert = certificate::customers_of_any_date(&files).map_err(|_unusable| reason.clone())?;
             tracing::error!("{reason}; devices that check it do not connect");
             return Ok(Some(server_cert));
@@ -262,7 +267,7 @@ impl Reloader {
 }
 
 /// The files of the customer's certificate: those named in the configuration file, or else the uploaded ones.
-fn customer_files(config: &Config) -> Result<Option<Files>, String> {
+fn customer_cert_files(config: &Config) -> Result<Option<Files>, String> {
     let files = config.tls_files().map_err(|error| error.to_string())?;
     Ok(files
         .map(|(certificate, key)| Files { certificate, key })

@@ -37,8 +37,8 @@ const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(u32::MAX as u64);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Serves until a stop, or until another start of the worker process is requested. Returns the exit status.
-pub(super) fn process(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
-    let runtime = runtime().map_err(|error| Failure::io("starting", &error))?;
+pub(super) fn run(config: &Config, logs: &Logs, handover: &str) -> Result<u8, Failure> {
+    let runtime = build_runtime().map_err(|error| Failure::io("starting", &error))?;
     let served = runtime.block_on(serve(config, logs, handover));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     logs.close();
@@ -47,7 +47,7 @@ pub(super) fn process(config: &Config, logs: &Logs, handover: &str) -> Result<u8
 
 /// Builds a single-threaded runtime and reserves one blocking thread for disk access. That is enough for a few
 /// browsers, and keeps the console working if the system allows no more threads.
-fn runtime() -> io::Result<Runtime> {
+fn build_runtime() -> io::Result<Runtime> {
     // The runtime would panic if it could not get even one thread.
     thread::Builder::new().spawn(|| ())?.join().map_err(|_panicked| io::Error::other("a thread failed at once"))?;
 

@@ -246,7 +246,7 @@ impl Alarms {
         found.extend(self.findings_of_the_store());
         found.extend(self.findings_of_the_process());
         let (token_refusals, others): (Vec<_>, Vec<_>) =
-            self.refusals.failing().into_iter().partition(RefusalView::is_caused_by_token);
+            self.refusals.failing_groups().into_iter().partition(RefusalView::is_caused_by_token);
         found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());

@@ -130,7 +130,7 @@ impl BlackBox {
     pub async fn run(self: Arc<Self>) {
         let Some(logs) = self.logs().cloned() else { return };
         let mut written = logs.written();
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut filled = self.filled.subscribe();
         let mut far: BTreeMap<(NodeId, &'static str), Progress> = BTreeMap::new();
         loop {

@@ -117,7 +117,7 @@ impl CrashReports {
 
     /// Reports panics, delivers pending reports, and keeps the crash sender's peer list current, until the node stops.
     pub async fn run(self: Arc<Self>, mut panics: mpsc::Receiver<PanicRecord>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut lists = tokio::time::interval(PEER_LIST_EVERY);
         let mut delivery = tokio::time::interval(CRASH_DELIVERY_EVERY);
         for tick in [&mut lists, &mut delivery] {
@@ -183,7 +183,7 @@ impl CrashReports {
         report.fatal = false;
         report.uptime_ms = time::millis(self.cluster.started.elapsed());
         report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
-        report.open_files = procfs::open_files(me);
+        report.open_files = procfs::open_file_count(me);
         report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
         let report = report.finish();
         let id = report.id.clone();

@@ -115,7 +115,7 @@ impl DiskMonitor {
         let mut rest = Rest::default();
         loop {
             every.tick().await;
-            if rest.is_due(self.telemetry.total()) {
+            if rest.is_due(self.telemetry.requests_total()) {
                 let _only_later = worker::block("giving memory back", || {
                     allocator::give_back();
                     Ok(())

@@ -260,7 +260,7 @@ impl Introspection {
             window_s: window.as_secs(),
             threads: threads(),
             tasks,
-            askers: self.clients.askers(),
+            askers: self.clients.busiest_clients(),
             peers: self.peers_inside(),
             disk: self.disk_inside(),
             config: config.collect(),

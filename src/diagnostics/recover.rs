@@ -27,7 +27,7 @@ use ringfort_net::peer::{Inbox, LaneState, Peers, Settings};
 use ringfort_net::tls::PeerIdentity;
 use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire::Lane;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::State;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_runtime::join::join_all;
@@ -120,7 +120,8 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
     if !accept_loss {
         return Ok(Outcome::Surveyed(survey));
     }
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
+    let by =
+        Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
     let recovery = Recovery { generation: known.state.generation.saturating_add(1), lost, by };
     let aside = offline::free_name(&dir.sub("control"));
     renumber_control_journal(&dir).map_err(failed)?;

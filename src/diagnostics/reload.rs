@@ -36,7 +36,7 @@ impl Reloads {
         // The timeline gets an entry of its own kind, which also works without a majority.
         self.timeline.record_reload(&caller.name, &changed);
         self.control
-            .note(caller, AuditAction::Internal, format!("reads the configuration anew: changes {changed}"))
+            .record_audit(caller, AuditAction::Internal, format!("reads the configuration anew: changes {changed}"))
             .await?;
         Ok(())
     }

@@ -251,7 +251,7 @@ impl SnmpAgent {
         put(&[2, 0], text(&status.release));
         put(&[3, 0], gauge(status.survives.machines as u64));
         put(&[4, 0], gauge(status.alarms.len() as u64));
-        put(&[5, 0], Value::Counter64(self.telemetry.total()));
+        put(&[5, 0], Value::Counter64(self.telemetry.requests_total()));
         put(&[6, 0], gauge(status.disk.free >> 20));
         put(&[7, 0], gauge(status.disk.total >> 20));
         for member in self.membership.list() {

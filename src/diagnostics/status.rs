@@ -255,8 +255,14 @@ impl StatusReporter {
             self.permits.shares.gauge(),
         ]);
         gauges.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.gauges()));
-        let process = procfs::prometheus(SteadyTime::origin().as_millis() / 1000);
-        [self.telemetry.prometheus(&gauges), self.refusals.prometheus(), by_code(&status.alarms), process].concat()
+        let process = procfs::prometheus_metrics(SteadyTime::origin().as_millis() / 1000);
+        [
+            self.telemetry.prometheus_metrics(&gauges),
+            self.refusals.render_prometheus(),
+            by_code(&status.alarms),
+            process,
+        ]
+        .concat()
     }
 }
 

@@ -41,7 +41,7 @@ impl Mailer {
             return Err(NodeError::Unsuitable("an upload has no parts; nothing was sent".to_owned()));
         }
         let to = private(&redact::addresses(&vendor.url));
-        let sending = move || vendor.send(&bundle.name(), &bundle.bytes).map_err(NodeError::Unsuitable);
+        let sending = move || vendor.upload(&bundle.name(), &bundle.bytes).map_err(NodeError::Unsuitable);
         worker::block("sending a bundle", sending).await?;
         self.bundles.note_bundle(caller, format!("sends diagnostics bundle {id} to {to}")).await;
         Ok(())

@@ -17,7 +17,7 @@ use crate::alarms::Alarms;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{codec, tick};
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
-use ringfort_proto::access::audit::{Anchor, EntryDocument, Log};
+use ringfort_proto::access::audit::{Anchor, AuditEntryView, Log};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -224,8 +224,8 @@ impl Syslog {
                 &gap,
             ));
         }
-        for (before, entry) in audit.after(after).take(limit) {
-            let document = EntryDocument::new(before, entry);
+        for (before, entry) in audit.entries_after(after).take(limit) {
+            let document = AuditEntryView::new(before, entry);
             messages.push(transport::message(LOG_AUDIT + NOTICE, entry.by.at_ms, &self.machine, "audit", &document));
             *sent = Anchor { seq: entry.seq, hash: entry.hash };
         }

@@ -101,7 +101,7 @@ pub struct EntryView {
     /// For a cleared alarm, the id of the entry that raised the alarm.
     pub ends: Option<String>,
     /// Null in the response of an older release.
-    #[serde(default, deserialize_with = "facts::if_known")]
+    #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<EventFacts>,
 }
 

@@ -41,7 +41,7 @@ pub struct ClientCounter {
 
 impl ClientCounter {
     /// Counts one data request of this caller.
-    pub fn note_caller(&self, caller: &Caller) {
+    pub fn record_request(&self, caller: &Caller) {
         // Sampling still finds a busy client, and costs the other requests nothing.
         if !self.requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
             return;
@@ -52,7 +52,7 @@ impl ClientCounter {
     }
 
     /// The busiest clients of the last minute. Empty if there were few requests.
-    pub(crate) fn askers(&self) -> Vec<ClientView> {
+    pub(crate) fn busiest_clients(&self) -> Vec<ClientView> {
         let mut counts = self.counts.lock();
         let TopClients { all, most } = counts.lately(CLIENTS_SHOWN, SteadyTime::now().as_millis());
         if all.saturating_mul(SAMPLE_EVERY) < REQUESTS_MIN {
@@ -70,7 +70,7 @@ impl ClientCounter {
 
     /// A sentence on the dominant client, if there is one, to append to an overload alarm.
     pub(crate) fn describe_dominant_client(&self) -> String {
-        self.askers()
+        self.busiest_clients()
             .first()
             .filter(|busiest| busiest.percent >= DOMINANT_PERCENT)
             .map_or_else(String::new, describe_client)

@@ -82,7 +82,9 @@ impl Trials {
         let group = shared::group(name).ok_or_else(|| Reason::NotFound.because(shared::why_not_shared(name)))?;
         // The test must also work while the cluster has no majority.
         if self.control.group.catch_up().await.is_ok() {
-            self.control.note(caller, AuditAction::Inspect, format!("tests the settings for {}", group.name)).await?;
+            self.control
+                .record_audit(caller, AuditAction::Inspect, format!("tests the settings for {}", group.name))
+                .await?;
         }
         let question = Question::Test(group.name.to_owned());
         let (mut trials, unanswered) = self.cluster.ask_all(question, ASK_WITHIN, self.here(group.name)).await;
@@ -130,7 +132,7 @@ impl Trials {
             "s3" => self.s3_backups.test().await,
             "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => self.s3_backups.test().await,
             "backups" => {
-                self.backups.try_directory(settings.backups.clone().ok_or_else(|| missing("backup_dir"))?).await
+                self.backups.test_directory(settings.backups.clone().ok_or_else(|| missing("backup_dir"))?).await
             }
             "mail" => {
                 let mail = settings.mail.as_ref().ok_or_else(|| missing("mail_server"))?;
@@ -142,7 +144,8 @@ impl Trials {
             }
             "support" => support(settings).await,
             "updates" => {
-                ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::try_list).await
+                ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::probe_release_list)
+                    .await
             }
             "snmp" => snmp::try_master(settings.snmp.as_ref().ok_or_else(|| missing("snmp_master"))?).await,
             "syslog" => {
@@ -171,7 +174,7 @@ impl Trials {
 /// Sends nothing: a vendor should not get a mail from each machine of each site.
 async fn support(settings: &Settings) -> Result<String, String> {
     if let Some(vendor) = settings.support.upload.clone() {
-        return ask_vendor(vendor, Vendor::try_upload).await;
+        return ask_vendor(vendor, Vendor::probe_upload_url).await;
     }
     let to = settings.support.mail.clone();
     if to.is_empty() {

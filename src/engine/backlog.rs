@@ -10,7 +10,7 @@ use std::time::Duration;
 /// input.
 const LONG_TURN: Duration = Duration::from_millis(5);
 /// The CPU time that one sender's short turns may use in one round of the event loop.
-const ROUND_CPU: Duration = Duration::from_millis(10);
+const ROUND_CPU_MAX: Duration = Duration::from_millis(10);
 
 /// The call that a turn belongs to, and its sender: the number that identifies the calling device.
 #[derive(Clone, Copy)]
@@ -21,12 +21,12 @@ pub(crate) struct Origin {
 
 /// The deferred turns, by sender. All times come from the monotonic clock.
 pub(crate) struct Backlog<T> {
-    paused: BTreeMap<u64, Paused<T>>,
+    paused: BTreeMap<u64, PausedSender<T>>,
     round_cpu: BTreeMap<u64, Duration>,
     arrivals: u64,
 }
 
-struct Paused<T> {
+struct PausedSender<T> {
     until: Duration,
     /// Keyed by call number, then by arrival. The oldest call runs first, because otherwise all calls would time out
     /// together.
@@ -42,19 +42,19 @@ impl<T> Backlog<T> {
         self.round_cpu.clear();
     }
 
-    /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up [`ROUND_CPU`].
-    pub(crate) fn note_turn(&mut self, sender: u64, cpu: Duration, now: impl FnOnce() -> Duration) {
+    /// Charges a finished turn to its sender. Pauses the sender if the turn was long or has used up [`ROUND_CPU_MAX`].
+    pub(crate) fn record_turn(&mut self, sender: u64, cpu: Duration, now: impl FnOnce() -> Duration) {
         let round_cpu = self.round_cpu.entry(sender).or_default();
         *round_cpu += cpu;
 
         let until = if cpu >= LONG_TURN {
             now() + cpu
-        } else if *round_cpu >= ROUND_CPU {
+        } else if *round_cpu >= ROUND_CPU_MAX {
             now()
         } else {
             return;
         };
-        self.paused.entry(sender).or_insert(Paused { until, turns: BTreeMap::new() }).until = until;
+        self.paused.entry(sender).or_insert(PausedSender { until, turns: BTreeMap::new() }).until = until;
     }
 
     /// Queues the turn if its sender is paused. Returns false if the turn may run now.
@@ -76,12 +76,12 @@ impl<T> Backlog<T> {
     }
 
     /// Among the senders with deferred turns, the one whose pause ends first.
-    fn first(&mut self) -> Option<&mut Paused<T>> {
+    fn earliest_waiting_sender(&mut self) -> Option<&mut PausedSender<T>> {
         self.paused.values_mut().filter(|paused| !paused.turns.is_empty()).min_by_key(|paused| paused.until)
     }
 
-    pub(crate) fn end_first_pause(&mut self) {
-        if let Some(first) = self.first() {
+    pub(crate) fn end_earliest_pause(&mut self) {
+        if let Some(first) = self.earliest_waiting_sender() {
             first.until = Duration::ZERO;
         }
     }
@@ -89,7 +89,7 @@ impl<T> Backlog<T> {
     /// The next turn of the sender whose pause ends first, if it ends by `time`.
     pub(crate) fn take_due(&mut self, time: Duration) -> Option<T> {
         self.paused.retain(|_, paused| paused.until > time || !paused.turns.is_empty());
-        let (_, turn) = self.first().filter(|paused| paused.until <= time)?.turns.pop_first()?;
+        let (_, turn) = self.earliest_waiting_sender().filter(|paused| paused.until <= time)?.turns.pop_first()?;
         Some(turn)
     }
 }
@@ -103,7 +103,7 @@ mod tests {
         let ms = Duration::from_millis;
         let mut backlog = Backlog::new();
         for (sender, cpu) in [(1, 600), (2, 20), (3, 1)] {
-            backlog.note_turn(sender, ms(cpu), || ms(1000));
+            backlog.record_turn(sender, ms(cpu), || ms(1000));
         }
 
         let turns = [(1, 2, "b"), (1, 1, "a"), (2, 3, "c"), (3, 4, "d")];
@@ -123,7 +123,7 @@ mod tests {
 
         let deferred = [2, 2, 3].map(|turns| {
             backlog.begin_round();
-            (0..turns).for_each(|_| backlog.note_turn(1, ms(4), || ms(1000)));
+            (0..turns).for_each(|_| backlog.record_turn(1, ms(4), || ms(1000)));
             backlog.defer(Origin { sender: 1, call: 1 }, || ())
         });
         assert_eq!((deferred, backlog.next_due()), ([false, false, true], Some(ms(1000))));

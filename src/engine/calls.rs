@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::link::Output;
 use crate::sandbox;
-use crate::wire::{self, CALL_CPU, CALL_TIMEOUT, Cause, Content, JOB_CPU, TEXT_BYTES_MAX, Thrown, ToNode};
+use crate::wire::{self, CALL_CPU_MAX, CALL_TIMEOUT, Cause, Content, JOB_CPU_MAX, TEXT_BYTES_MAX, ThrownError, ToNode};
 
 /// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out itself.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
@@ -29,7 +29,7 @@ const LOG_MESSAGES_MAX: u32 = 200;
 /// A value that JavaScript has thrown.
 #[derive(Default)]
 pub(crate) struct Exception {
-    pub(crate) thrown: Thrown,
+    pub(crate) thrown: ThrownError,
     /// The HTTP status, if the exception comes from a nested request and is not this call's fault: a transient error,
     /// or the failure of a method that it called.
     pub(crate) excused_status: Option<u16>,
@@ -49,7 +49,7 @@ pub(crate) struct Call {
 }
 
 /// A nested request that awaits its reply.
-struct Request {
+struct PendingRequest {
     call: Rc<Call>,
     sent: Duration,
     /// The request goes to Ringfort itself, which usually replies at once, and not to an external server.
@@ -63,7 +63,7 @@ pub(crate) struct Calls {
     /// Set by the allocator when the heap exceeds its limit.
     pub(crate) overflowed: Rc<Cell<bool>>,
     open: BTreeMap<u64, Rc<Call>>,
-    requests: BTreeMap<u64, Request>,
+    requests: BTreeMap<u64, PendingRequest>,
     /// When the store was last slow or unavailable, or a turn was last queued for long behind other devices' calls.
     last_stall: Option<Duration>,
     /// The process has exceeded a limit, and starts no more calls.
@@ -77,15 +77,15 @@ pub(crate) struct Calls {
     /// The thread's CPU time when the watchdog timer was last reset.
     armed: Option<Duration>,
     /// The limit that the current turn has exceeded, with the exception whose stack shows where.
-    exceeded: Option<(Cause, Thrown)>,
+    exceeded: Option<(Cause, ThrownError)>,
 }
 
-fn read(clock: ClockId) -> Duration {
+fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
 pub(crate) fn now() -> Duration {
-    read(ClockId::Monotonic)
+    read_clock(ClockId::Monotonic)
 }
 
 impl Call {
@@ -96,7 +96,7 @@ impl Call {
 
 impl Calls {
     fn cpu_limit(&self) -> Duration {
-        if self.runs_jobs { JOB_CPU } else { CALL_CPU }
+        if self.runs_jobs { JOB_CPU_MAX } else { CALL_CPU_MAX }
     }
 
     fn time_limit(&self) -> Duration {
@@ -117,14 +117,18 @@ impl Calls {
             return None;
         }
 
-        let call =
-            Rc::new(Call { number, sender, deadline: read(ClockId::Monotonic) + self.time_limit(), ..Call::default() });
+        let call = Rc::new(Call {
+            number,
+            sender,
+            deadline: read_clock(ClockId::Monotonic) + self.time_limit(),
+            ..Call::default()
+        });
         self.open.insert(number, Rc::clone(&call));
         Some(call)
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
-        sandbox::RUNNING.store(call.number, Ordering::Relaxed);
+        sandbox::RUNNING_CALL.store(call.number, Ordering::Relaxed);
         if self.runs_jobs && self.open.contains_key(&call.number) {
             call.cpu.take();
         }
@@ -132,26 +136,26 @@ impl Calls {
 
         if self.runs_jobs || self.armed.is_none_or(|armed| self.turn_began - armed >= REARM_AFTER_CPU) {
             self.armed = Some(self.turn_began);
-            sandbox::die_after_cpu(self.cpu_limit() * 3 / 2);
+            sandbox::arm_cpu_watchdog(self.cpu_limit() * 3 / 2);
         }
     }
 
     /// The interrupt handler, which QuickJS calls every few thousand instructions.
     pub(crate) fn must_interrupt(&mut self) -> bool {
-        let used = read(ClockId::ThreadCPUTime) - self.turn_began;
+        let used = read_clock(ClockId::ThreadCPUTime) - self.turn_began;
         if used >= FLUSH_AFTER_CPU {
             let _next_read_fails_too = self.output.flush();
         }
         if self.current.cpu.get() + used >= self.cpu_limit() && !self.current.is_stopped() {
-            self.exceeded.get_or_insert((Cause::OutOfCpu, Thrown::default()));
+            self.exceeded.get_or_insert((Cause::OutOfCpu, ThrownError::default()));
         }
         self.exceeded_limit().is_some()
     }
 
     /// Checks for a heap overflow. If the current turn has exceeded any limit, returns the exception to report for it.
-    fn exceeded_limit(&mut self) -> Option<&mut Thrown> {
+    fn exceeded_limit(&mut self) -> Option<&mut ThrownError> {
         if self.overflowed.take() {
-            self.exceeded.get_or_insert((Cause::OutOfMemory, Thrown::default()));
+            self.exceeded.get_or_insert((Cause::OutOfMemory, ThrownError::default()));
         }
         self.exceeded.as_mut().map(|(_, thrown)| thrown)
     }
@@ -159,7 +163,7 @@ impl Calls {
     /// Ends the current turn and returns its CPU time. If it exceeded a limit, its call fails and the process starts
     /// draining.
     pub(crate) fn end_turn(&mut self) -> Duration {
-        let began = std::mem::replace(&mut self.turn_began, read(ClockId::ThreadCPUTime));
+        let began = std::mem::replace(&mut self.turn_began, read_clock(ClockId::ThreadCPUTime));
         self.current.cpu.update(|cpu| cpu + (self.turn_began - began));
         self.follows_error = false;
 
@@ -182,7 +186,7 @@ impl Calls {
 
     /// Returns whether the current turn has exceeded a limit. If so, the exception is only a symptom, and just its
     /// stack is kept.
-    fn blame_limit(&mut self, exception: &Exception) -> bool {
+    fn attribute_to_exceeded_limit(&mut self, exception: &Exception) -> bool {
         let Some(known) = self.exceeded_limit() else { return false };
         if known.stack.is_empty() {
             known.stack.clone_from(&exception.thrown.stack);
@@ -193,12 +197,12 @@ impl Calls {
     pub(crate) fn respond(&mut self, number: u64, status: u16, content: Content<'_>) {
         let Some(call) = self.open.remove(&number) else { return };
         if status == 500 {
-            self.note_shared_error(number);
+            self.report_if_caused_by_other_call(number);
             let logged = call.logged.take().unwrap_or_default();
             if let Some(status) = logged.excused_status {
                 return self.output.send(&ToNode::Refused { call: number, status });
             }
-            if !self.blame_limit(&logged) {
+            if !self.attribute_to_exceeded_limit(&logged) {
                 self.output.send(&ToNode::Failed { call: number, cause: Cause::Status500, thrown: logged.thrown });
             }
         }
@@ -206,11 +210,13 @@ impl Calls {
     }
 
     pub(crate) fn fail(&mut self, call: u64, exception: Exception) {
-        if (call == self.current.number && self.blame_limit(&exception)) || self.open.remove(&call).is_none() {
+        if (call == self.current.number && self.attribute_to_exceeded_limit(&exception))
+            || self.open.remove(&call).is_none()
+        {
             return;
         }
 
-        self.note_shared_error(call);
+        self.report_if_caused_by_other_call(call);
         self.output.send(&match exception.excused_status {
             Some(status) => ToNode::Refused { call, status },
             None => ToNode::Failed { call, cause: Cause::Threw, thrown: exception.thrown },
@@ -219,15 +225,15 @@ impl Calls {
 
     /// Informs the node if `call` fails during a turn that delivers a transient error to another call. The two calls
     /// probably await the same promise.
-    fn note_shared_error(&mut self, call: u64) {
+    fn report_if_caused_by_other_call(&mut self, call: u64) {
         if self.follows_error && call != self.current.number {
             self.output.send(&ToNode::SharesError { call, of: self.current.number });
         }
     }
 
-    pub(crate) fn note_unhandled(&mut self, exception: Exception) {
-        if !self.blame_limit(&exception) && exception.excused_status.is_none() {
-            self.send_limited(&ToNode::Failed {
+    pub(crate) fn report_unhandled(&mut self, exception: Exception) {
+        if !self.attribute_to_exceeded_limit(&exception) && exception.excused_status.is_none() {
+            self.send_within_log_limit(&ToNode::Failed {
                 call: self.current.number,
                 cause: Cause::Unhandled,
                 thrown: exception.thrown,
@@ -235,21 +241,21 @@ impl Calls {
         }
     }
 
-    pub(crate) fn note_logged(&self, exception: Exception) {
+    pub(crate) fn record_logged_error(&self, exception: Exception) {
         self.current.logged.replace(Some(exception));
     }
 
     pub(crate) fn log(&mut self, level: &str, parts: &[String]) {
         let mut room = TEXT_BYTES_MAX;
         let fitting = parts.iter().map_while(|part| {
-            let kept = wire::cut(part, room.checked_sub(1)?);
+            let kept = wire::truncate(part, room.checked_sub(1)?);
             room -= kept.len() + 1;
             Some(kept)
         });
-        self.send_limited(&ToNode::Log { level, parts: fitting.collect() });
+        self.send_within_log_limit(&ToNode::Log { level, parts: fitting.collect() });
     }
 
-    fn send_limited(&mut self, message: &ToNode<'_>) {
+    fn send_within_log_limit(&mut self, message: &ToNode<'_>) {
         self.current.log_messages.update(|log_messages| log_messages.saturating_add(1));
         match self.current.log_messages.get() {
             ..LOG_MESSAGES_MAX => self.output.send(message),
@@ -262,7 +268,7 @@ impl Calls {
 
     /// Sends a nested request. Returns false if the call has already ended, because the request would then escape its
     /// device's limits.
-    pub(crate) fn request(
+    pub(crate) fn send_request(
         &mut self,
         request: u64,
         number: u64,
@@ -271,7 +277,7 @@ impl Calls {
     ) -> bool {
         let Some(call) = self.open.get(&number) else { return false };
         self.requests
-            .insert(request, Request { call: Rc::clone(call), sent: now(), is_internal: path.starts_with('/') });
+            .insert(request, PendingRequest { call: Rc::clone(call), sent: now(), is_internal: path.starts_with('/') });
         self.output.send(&ToNode::Request { request, call: number, method, path, content });
         true
     }
@@ -291,7 +297,7 @@ impl Calls {
     }
 
     /// Records a stall if a turn was queued too long behind other devices' calls.
-    pub(crate) fn note_wait(&mut self, waited: Duration) {
+    pub(crate) fn record_stall_if_long(&mut self, waited: Duration) {
         if waited >= STALL_THRESHOLD {
             self.last_stall = Some(now());
         }
@@ -300,8 +306,8 @@ impl Calls {
     /// Removes a nested request whose reply has arrived, and returns its call. A slow, 503 or 504 reply counts as a
     /// stall.
     pub(crate) fn take_request(&mut self, request: u64, status: u16) -> Option<Rc<Call>> {
-        let Request { call, sent, .. } = self.requests.remove(&request)?;
-        let now = read(ClockId::Monotonic);
+        let PendingRequest { call, sent, .. } = self.requests.remove(&request)?;
+        let now = read_clock(ClockId::Monotonic);
         self.follows_error = matches!(status, 429 | 503 | 504 | 507);
         if matches!(status, 503 | 504) || now - sent >= STALL_THRESHOLD {
             self.last_stall = Some(now);
@@ -312,7 +318,7 @@ impl Calls {
     /// Schedules a timer and returns its id. Returns `None` if the delay reaches a call's timeout; such a timer never
     /// fires.
     pub(crate) fn set_timer(&mut self, after: Duration) -> Option<u64> {
-        let now = read(ClockId::Monotonic);
+        let now = read_clock(ClockId::Monotonic);
         if after >= self.time_limit() {
             return None;
         }
@@ -333,7 +339,7 @@ impl Calls {
 
     /// Fails the calls that have timed out, and returns the timers that are due.
     pub(crate) fn take_due(&mut self, is_waiting: impl Fn(Option<u64>) -> bool) -> Vec<(u64, Rc<Call>)> {
-        let now = read(ClockId::Monotonic);
+        let now = read_clock(ClockId::Monotonic);
         for (call, late) in self.open.extract_if(.., |_, call| call.deadline <= now) {
             let is_excused = now - late.deadline >= STALL_THRESHOLD
                 || is_waiting(late.sender)
@@ -342,7 +348,7 @@ impl Calls {
             self.is_draining |= !is_excused;
             self.output.send(&match is_excused {
                 true => ToNode::Refused { call, status: 504 },
-                false => ToNode::Failed { call, cause: Cause::OutOfTime, thrown: Thrown::default() },
+                false => ToNode::Failed { call, cause: Cause::OutOfTime, thrown: ThrownError::default() },
             });
         }
 
@@ -355,6 +361,6 @@ impl Calls {
     pub(crate) fn next_due_in(&self) -> Option<Duration> {
         let timer = self.timers.keys().next().map(|id| Duration::from_micros(*id));
         let deadline = self.open.values().map(|call| call.deadline).min();
-        timer.into_iter().chain(deadline).min().map(|due| due.saturating_sub(read(ClockId::Monotonic)))
+        timer.into_iter().chain(deadline).min().map(|due| due.saturating_sub(read_clock(ClockId::Monotonic)))
     }
 }

@@ -10,7 +10,7 @@ use rquickjs::{Context, Ctx, Function, IntoJs, Module, Object, Result, Runtime, 
 
 use crate::backlog::{Backlog, Origin};
 use crate::calls::{Call, Calls, now};
-use crate::heap::{Collector, Heap};
+use crate::heap::{GcTrigger, Heap};
 use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
@@ -72,7 +72,7 @@ struct EventLoop<'js> {
 pub(crate) fn run() -> io::Result<()> {
     let failed = |error: rquickjs::Error| io::Error::other(error.to_string());
     let calls = Rc::new(RefCell::new(Calls::default()));
-    let collector = Collector::default();
+    let collector = GcTrigger::default();
     let heap = Heap::new(Rc::clone(&calls.borrow().overflowed), collector.clone());
     let runtime = Runtime::new_with_alloc(heap).map_err(failed)?;
 
@@ -90,9 +90,9 @@ pub(crate) fn run() -> io::Result<()> {
     let served = context.with(|ctx| match EventLoop::new(ctx.clone(), Rc::clone(&calls)) {
         Ok(event_loop) => event_loop.serve(),
         Err(error) => {
-            let thrown = natives::exception_of(&ctx, error).thrown;
+            let thrown = natives::exception_from_error(&ctx, error).thrown;
             let output = &mut calls.borrow_mut().output;
-            output.send(&wire::ToNode::Failed { call: wire::LOAD, cause: wire::Cause::Threw, thrown });
+            output.send(&wire::ToNode::Failed { call: wire::LOAD_CALL_NUMBER, cause: wire::Cause::Threw, thrown });
             output.flush()
         }
     });
@@ -104,7 +104,7 @@ pub(crate) fn run() -> io::Result<()> {
 
 impl<'js> EventLoop<'js> {
     fn new(ctx: Ctx<'js>, calls: Rc<RefCell<Calls>>) -> Result<Self> {
-        ctx.globals().set("__ringfortNative", natives::all(&ctx, &calls)?)?;
+        ctx.globals().set("__ringfortNative", natives::create_bindings(&ctx, &calls)?)?;
         let mut host = ctx.globals();
         for (name, code) in PRELUDE {
             let (module, evaluated) = Module::declare(ctx.clone(), format!("ringfort/{name}"), code)?.eval()?;
@@ -128,7 +128,7 @@ impl<'js> EventLoop<'js> {
 
             let mut rest = input.as_slice();
             while let Some(message) = wire::read(&mut rest, usize::MAX)? {
-                if !self.defer(self.origin_of(&message), || frame_of(&message)) {
+                if !self.defer(self.origin_of(&message), || to_deferred_turn(&message)) {
                     self.handle(message);
                 }
             }
@@ -137,7 +137,7 @@ impl<'js> EventLoop<'js> {
             let due = self.calls.borrow_mut().take_due(|sender| self.backlog.borrow().has_turns_of(sender));
             for (timer, call) in due {
                 if !self.defer(origin_of(&call), || DeferredTurn::Timer(timer, Rc::clone(&call))) {
-                    self.fire(timer, call);
+                    self.fire_timer(timer, call);
                 }
             }
             self.run_backlog(is_idle)?;
@@ -175,7 +175,7 @@ impl<'js> EventLoop<'js> {
     fn run_backlog(&self, is_idle: bool) -> io::Result<()> {
         let began = now();
         if is_idle {
-            self.backlog.borrow_mut().end_first_pause();
+            self.backlog.borrow_mut().end_earliest_pause();
         }
 
         loop {
@@ -183,10 +183,10 @@ impl<'js> EventLoop<'js> {
                 return Ok(());
             };
             let waited = now() - since;
-            self.calls.borrow_mut().note_wait(waited);
+            self.calls.borrow_mut().record_stall_if_long(waited);
 
             match turn {
-                DeferredTurn::Timer(timer, call) => self.fire(timer, call),
+                DeferredTurn::Timer(timer, call) => self.fire_timer(timer, call),
                 DeferredTurn::Frame(frame) => match wire::read(&mut &*frame, usize::MAX)? {
                     Some(ToEngine::Fetch { call, .. } | ToEngine::Invoke { call, .. })
                         if waited >= wire::CALL_TIMEOUT =>
@@ -199,75 +199,83 @@ impl<'js> EventLoop<'js> {
         }
     }
 
-    fn fire(&self, timer: u64, call: Rc<Call>) {
+    fn fire_timer(&self, timer: u64, call: Rc<Call>) {
         if !call.is_stopped() {
-            self.turn(call, || self.export("fire")?.call((timer,)));
+            self.run_turn(call, || self.host_function("fire")?.call((timer,)));
         }
     }
 
     fn handle(&self, message: ToEngine<'_>) {
         match message {
             ToEngine::Invoke { call, sender, input } => {
-                self.first_turn(call, sender, || self.export("invoke")?.call((call, input)))
+                self.start_call(call, sender, || self.host_function("invoke")?.call((call, input)))
             }
             ToEngine::Cancel { call } => self.calls.borrow_mut().cancel(call),
             ToEngine::Ping => self.calls.borrow_mut().output.send(&wire::ToNode::Pong),
-            ToEngine::MoveClock { by_ms } => self.turn(Rc::default(), || self.export("moveClock")?.call((by_ms,))),
-            ToEngine::Load { runs_jobs, code, about } => self.first_turn(wire::LOAD, None, || {
+            ToEngine::MoveClock { by_ms } => {
+                self.run_turn(Rc::default(), || self.host_function("moveClock")?.call((by_ms,)))
+            }
+            ToEngine::Load { runs_jobs, code, about } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
                 if let Err(error) = self.load(code, about) {
-                    let exception = natives::exception_of(&self.ctx, error);
-                    self.calls.borrow_mut().fail(wire::LOAD, exception);
+                    let exception = natives::exception_from_error(&self.ctx, error);
+                    self.calls.borrow_mut().fail(wire::LOAD_CALL_NUMBER, exception);
                 }
                 Ok(())
             }),
-            ToEngine::Fetch { call, sender, method, url, device, content } => self.first_turn(call, sender, || {
+            ToEngine::Fetch { call, sender, method, url, device, content } => self.start_call(call, sender, || {
                 let (fleet, id) = device.unzip();
-                self.fetch.call((call, method, url, content.headers, self.body(content.body)?, fleet, id))
+                self.fetch.call((call, method, url, content.headers, self.body_to_js(content.body)?, fleet, id))
             }),
             ToEngine::Reply { request, status, content } => {
                 let Some(call) = self.calls.borrow_mut().take_request(request, status) else { return };
                 let status = (!call.is_stopped()).then_some(status);
-                self.turn(call, || {
-                    self.export("reply")?.call((request, status, content.headers, self.body(content.body)?))
+                self.run_turn(call, || {
+                    self.host_function("reply")?.call((
+                        request,
+                        status,
+                        content.headers,
+                        self.body_to_js(content.body)?,
+                    ))
                 });
             }
         }
     }
 
     fn load(&self, code: &str, about: &str) -> Result<()> {
-        let (module, evaluated) = Module::declare(self.ctx.clone(), wire::MODULE, code)?.eval()?;
-        self.export("start")?.call((wire::LOAD, evaluated, module.namespace()?, about))
+        let (module, evaluated) = Module::declare(self.ctx.clone(), wire::APP_MODULE_NAME, code)?.eval()?;
+        self.host_function("start")?.call((wire::LOAD_CALL_NUMBER, evaluated, module.namespace()?, about))
     }
 
-    fn export(&self, name: &str) -> Result<Function<'js>> {
+    fn host_function(&self, name: &str) -> Result<Function<'js>> {
         self.host.get(name)
     }
 
     /// Passes a body to JavaScript as a string if it is valid UTF-8. Most bodies are text, so this saves a second
     /// conversion.
-    fn body(&self, bytes: &[u8]) -> Result<Value<'js>> {
+    fn body_to_js(&self, bytes: &[u8]) -> Result<Value<'js>> {
         match std::str::from_utf8(bytes) {
             Ok(text) => text.into_js(&self.ctx),
             Err(_binary) => Ok(TypedArray::<u8>::new_copy(self.ctx.clone(), bytes)?.into_value()),
         }
     }
 
-    fn first_turn(&self, number: u64, sender: Option<u64>, begin: impl FnOnce() -> Result<()>) {
+    fn start_call(&self, number: u64, sender: Option<u64>, begin: impl FnOnce() -> Result<()>) {
         let Some(call) = self.calls.borrow_mut().open(number, sender) else { return };
-        self.turn(call, begin);
+        self.run_turn(call, begin);
     }
 
     /// Runs one turn of `call`: `begin`, and then all pending promise jobs.
-    fn turn(&self, call: Rc<Call>, begin: impl FnOnce() -> Result<()>) {
+    fn run_turn(&self, call: Rc<Call>, begin: impl FnOnce() -> Result<()>) {
         self.calls.borrow_mut().begin_turn(Rc::clone(&call));
         if let Err(error) = begin() {
-            let exception = natives::exception_of(&self.ctx, error);
-            self.calls.borrow_mut().note_unhandled(exception);
+            let exception = natives::exception_from_error(&self.ctx, error);
+            self.calls.borrow_mut().report_unhandled(exception);
         }
         while let Err(error) = self.ctx.drain_jobs() {
-            let exception = error.into_value(&self.ctx).map(|value| natives::describe(&value)).unwrap_or_default();
-            self.calls.borrow_mut().note_unhandled(exception);
+            let exception =
+                error.into_value(&self.ctx).map(|value| natives::exception_from_value(&value)).unwrap_or_default();
+            self.calls.borrow_mut().report_unhandled(exception);
         }
 
         let cpu = self.calls.borrow_mut().end_turn();
@@ -275,7 +283,7 @@ impl<'js> EventLoop<'js> {
         if let Some(sender) = call.sender
             && !call.is_stopped()
         {
-            self.backlog.borrow_mut().note_turn(sender, cpu, now);
+            self.backlog.borrow_mut().record_turn(sender, cpu, now);
         }
     }
 }
@@ -284,7 +292,7 @@ fn origin_of(call: &Call) -> Option<Origin> {
     Some(Origin { sender: call.sender?, call: call.number })
 }
 
-fn frame_of(message: &ToEngine<'_>) -> DeferredTurn {
+fn to_deferred_turn(message: &ToEngine<'_>) -> DeferredTurn {
     let mut frame = Vec::new();
     wire::write(&mut frame, message);
     DeferredTurn::Frame(frame)

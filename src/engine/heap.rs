@@ -9,10 +9,10 @@ use std::rc::Rc;
 use rquickjs::allocator::{Allocator, RustAllocator};
 use rquickjs::{Ctx, Object, TypedArray, qjs};
 
-use crate::wire::HEAP_BYTES;
+use crate::wire::HEAP_BYTES_MAX;
 
 /// Headroom above the limit, so that the interrupt can arrive and the other calls can finish.
-const SPARE_BYTES: usize = 32 << 20;
+const HEADROOM_BYTES: usize = 32 << 20;
 /// Near the limit, the heap grows by at least this much between two collections.
 const COLLECTION_STEP_BYTES: usize = 2 << 20;
 
@@ -20,7 +20,7 @@ pub(crate) struct Heap {
     bytes: usize,
     /// The smallest heap size since the last request for a garbage collection.
     floor_bytes: usize,
-    collector: Collector,
+    collector: GcTrigger,
     /// Set when an allocation crosses the limit or is refused.
     overflowed: Rc<Cell<bool>>,
 }
@@ -28,9 +28,9 @@ pub(crate) struct Heap {
 /// Lets the allocator trigger a garbage collection. By itself QuickJS waits for 1.5 times the live size, which may
 /// exceed the limit.
 #[derive(Clone, Default)]
-pub(crate) struct Collector(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
+pub(crate) struct GcTrigger(Rc<Cell<Option<NonNull<qjs::JSRuntime>>>>);
 
-impl Collector {
+impl GcTrigger {
     /// `ctx` must belong to the runtime that allocates from this collector's heap.
     pub(crate) fn attach(&self, ctx: &Ctx<'_>) {
         // SAFETY: the context is alive.
@@ -47,7 +47,7 @@ impl Collector {
 }
 
 impl Heap {
-    pub(crate) fn new(overflowed: Rc<Cell<bool>>, collector: Collector) -> Self {
+    pub(crate) fn new(overflowed: Rc<Cell<bool>>, collector: GcTrigger) -> Self {
         Self { bytes: 0, floor_bytes: 0, collector, overflowed }
     }
 
@@ -56,13 +56,13 @@ impl Heap {
     fn resize(&mut self, old: usize, new: usize, allocate: impl FnOnce() -> *mut u8) -> *mut u8 {
         let wanted = (self.bytes - old).saturating_add(new);
         self.floor_bytes = self.floor_bytes.min(self.bytes);
-        if wanted > self.floor_bytes.midpoint(HEAP_BYTES).max(self.floor_bytes + COLLECTION_STEP_BYTES) {
+        if wanted > self.floor_bytes.midpoint(HEAP_BYTES_MAX).max(self.floor_bytes + COLLECTION_STEP_BYTES) {
             self.floor_bytes = wanted;
             self.collector.request();
         }
 
-        let is_refused = wanted > HEAP_BYTES + SPARE_BYTES;
-        if is_refused || (self.bytes..wanted).contains(&HEAP_BYTES) {
+        let is_refused = wanted > HEAP_BYTES_MAX + HEADROOM_BYTES;
+        if is_refused || (self.bytes..wanted).contains(&HEAP_BYTES_MAX) {
             self.overflowed.set(true);
         }
 
@@ -105,7 +105,7 @@ unsafe impl Allocator for Heap {
 }
 
 /// Copies an array's bytes. A detached array yields no bytes.
-pub(crate) fn copy_of(array: &TypedArray<'_, u8>) -> Vec<u8> {
+pub(crate) fn copy_bytes(array: &TypedArray<'_, u8>) -> Vec<u8> {
     // SAFETY: no JavaScript runs while the slice exists.
     unsafe { array.as_bytes() }.unwrap_or_default().to_vec()
 }

@@ -9,7 +9,7 @@ use rustix::io::retry_on_intr;
 
 use crate::wire::{self, ToNode};
 
-const READ_BYTES: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Buffers outgoing messages, so that the responses to one batch of calls go out in one write.
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub(crate) struct Output(Vec<u8>);
 impl Output {
     pub(crate) fn send(&mut self, message: &ToNode<'_>) {
         wire::write(&mut self.0, message);
-        if self.0.len() >= READ_BYTES {
+        if self.0.len() >= BUFFER_BYTES {
             let _next_read_fails_too = self.flush();
         }
     }
@@ -42,6 +42,6 @@ pub(crate) fn receive(input: &mut Vec<u8>, timeout: Option<Duration>) -> io::Res
         return Ok(true);
     }
 
-    input.reserve(READ_BYTES);
+    input.reserve(BUFFER_BYTES);
     Ok(retry_on_intr(|| rustix::io::read(&socket, spare_capacity(input)))? > 0)
 }

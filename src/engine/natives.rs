@@ -10,7 +10,9 @@ use rquickjs::{Coerced, Ctx, Error, FromJs, Object, Result, TypedArray, Value};
 
 use crate::calls::{Calls, Exception};
 use crate::heap;
-use crate::wire::{self, BODY_BYTES_MAX, Content, HEAD_BYTES_MAX, REQUESTS_MAX, TEXT_BYTES_MAX, Thrown, ToNode};
+use crate::wire::{
+    self, BODY_BYTES_MAX, Content, HEAD_BYTES_MAX, NESTED_REQUESTS_MAX, TEXT_BYTES_MAX, ThrownError, ToNode,
+};
 
 mod crypto;
 mod intl;
@@ -42,7 +44,7 @@ impl<'js> FromJs<'js> for Bytes {
         if value.is_string() {
             return Ok(Self(Text::from_js(ctx, value)?.0.into_bytes()));
         }
-        Ok(Self(heap::copy_of(&TypedArray::from_js(ctx, value)?)))
+        Ok(Self(heap::copy_bytes(&TypedArray::from_js(ctx, value)?)))
     }
 }
 
@@ -55,30 +57,30 @@ impl<'js> rquickjs::IntoJs<'js> for Bytes {
 
 impl<'js> FromJs<'js> for Exception {
     fn from_js(_: &Ctx<'js>, value: Value<'js>) -> Result<Self> {
-        Ok(describe(&value))
+        Ok(exception_from_value(&value))
     }
 }
 
-pub(crate) fn exception_of(ctx: &Ctx<'_>, error: Error) -> Exception {
+pub(crate) fn exception_from_error(ctx: &Ctx<'_>, error: Error) -> Exception {
     if error.is_exception() {
-        return describe(&ctx.catch());
+        return exception_from_value(&ctx.catch());
     }
-    Exception { thrown: Thrown { message: error.to_string(), ..Thrown::default() }, excused_status: None }
+    Exception { thrown: ThrownError { message: error.to_string(), ..ThrownError::default() }, excused_status: None }
 }
 
 /// Extracts the class, message and stack of a thrown value. An app can throw any value, and its getters can throw
 /// again.
-pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
+pub(crate) fn exception_from_value<'js>(value: &Value<'js>) -> Exception {
     let ctx = value.ctx();
     let member =
         |name: &str| value.as_object()?.get::<_, Option<Value<'js>>>(name).inspect_err(|_| drop(ctx.catch())).ok()?;
     let text = |value: Option<Value<'js>>| {
         let text = value.and_then(|value| Text::from_js(ctx, value).inspect_err(|_| drop(ctx.catch())).ok());
-        text.map(|text| wire::cut(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
+        text.map(|text| wire::truncate(&text.0, TEXT_BYTES_MAX).to_owned()).unwrap_or_default()
     };
 
     let message = text(member("message").or_else(|| Some(value.clone())));
-    let thrown = Thrown { class: text(member("name")), message, stack: text(member("stack")), export: None };
+    let thrown = ThrownError { class: text(member("name")), message, stack: text(member("stack")), export: None };
 
     let status = (thrown.class == "RingfortError").then(|| member("status")?.as_int()?.try_into().ok()).flatten();
     // `method_failed` is not blamed on this call either, because the method's own process has already reported that
@@ -89,44 +91,44 @@ pub(crate) fn describe<'js>(value: &Value<'js>) -> Exception {
 
 /// Combines headers and body, or throws a `RangeError` if they are too large. `line_bytes` is the length of a request's
 /// method and path.
-fn content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
+fn checked_content<'c>(ctx: &Ctx<'_>, line_bytes: usize, headers: &'c Text, body: &'c Bytes) -> Result<Content<'c>> {
     if line_bytes + headers.0.len() > HEAD_BYTES_MAX || body.0.len() > BODY_BYTES_MAX {
-        return Err(rquickjs::Exception::throw_range(ctx, wire::TOO_LARGE));
+        return Err(rquickjs::Exception::throw_range(ctx, wire::TOO_LARGE_MESSAGE));
     }
     Ok(Content { headers: &headers.0, body: &body.0 })
 }
 
 /// Creates the JavaScript object that holds all native functions.
-pub(crate) fn all<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
-    let native = web::all(ctx)?;
+pub(crate) fn create_bindings<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) -> Result<Object<'js>> {
+    let native = web::create_bindings(ctx)?;
     crypto::add_to(&native)?;
     intl::add_to(&native)?;
     native.set("makeUndetectable", Func::from(heap::make_undetectable))?;
 
-    native.set("requestsMax", REQUESTS_MAX.to_vec())?;
+    native.set("requestsMax", NESTED_REQUESTS_MAX.to_vec())?;
     let calls = Rc::clone(shared);
     native.set("senderOf", Func::from(move |call: u64| calls.borrow().sender_of(call)))?;
 
     let calls = Rc::clone(shared);
     let respond = move |ctx: Ctx<'js>, call: u64, status: u16, headers: Text, body: Bytes| {
-        content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))
+        checked_content(&ctx, 0, &headers, &body).map(|content| calls.borrow_mut().respond(call, status, content))
     };
     native.set("respond", Func::from(respond))?;
 
     let calls = Rc::clone(shared);
     let request =
         move |ctx: Ctx<'js>, request: u64, call: u64, method: Text, path: Text, headers: Text, body: Bytes| {
-            let content = content(&ctx, method.0.len() + path.0.len(), &headers, &body);
-            content.map(|content| calls.borrow_mut().request(request, call, (&method.0, &path.0), content))
+            let content = checked_content(&ctx, method.0.len() + path.0.len(), &headers, &body);
+            content.map(|content| calls.borrow_mut().send_request(request, call, (&method.0, &path.0), content))
         };
     native.set("request", Func::from(request))?;
 
     let calls = Rc::clone(shared);
     native.set("fail", Func::from(move |call: u64, error: Exception| calls.borrow_mut().fail(call, error)))?;
     let calls = Rc::clone(shared);
-    native.set("noteUnhandled", Func::from(move |error: Exception| calls.borrow_mut().note_unhandled(error)))?;
+    native.set("noteUnhandled", Func::from(move |error: Exception| calls.borrow_mut().report_unhandled(error)))?;
     let calls = Rc::clone(shared);
-    native.set("noteLogged", Func::from(move |error: Exception| calls.borrow().note_logged(error)))?;
+    native.set("noteLogged", Func::from(move |error: Exception| calls.borrow().record_logged_error(error)))?;
 
     let calls = Rc::clone(shared);
     let log = move |level: Text, parts: Vec<Text>| {

@@ -37,7 +37,7 @@ const ALLOWED_SYSCALLS: &[libc::c_long] = &[
 ];
 
 /// The number of the call whose JavaScript is running, for the `SIGPROF` handler.
-pub(crate) static RUNNING: AtomicU64 = AtomicU64::new(0);
+pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
 
 /// Installs the seccomp filter, and verifies that opening files and sockets then fails.
 pub(crate) fn enter() -> io::Result<()> {
@@ -96,7 +96,7 @@ fn filter() -> Result<BpfProgram, BackendError> {
 }
 
 extern "C" fn report_stuck_call_and_exit(_signal: i32) {
-    let frame = wire::stuck_frame(RUNNING.load(Ordering::Relaxed));
+    let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
     // SAFETY: both calls are async-signal-safe, and the kernel only reads the frame.
     unsafe {
         libc::write(libc::STDIN_FILENO, frame.as_ptr().cast(), frame.len());
@@ -106,7 +106,7 @@ extern "C" fn report_stuck_call_and_exit(_signal: i32) {
 
 /// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again resets the
 /// watchdog. Nothing else stops a built-in function that ignores the interrupt.
-pub(crate) fn die_after_cpu(time: Duration) {
+pub(crate) fn arm_cpu_watchdog(time: Duration) {
     let timer = libc::itimerval {
         it_interval: libc::timeval { tv_sec: 0, tv_usec: 0 },
         it_value: libc::timeval { tv_sec: time.as_secs().cast_signed(), tv_usec: time.subsec_micros().into() },

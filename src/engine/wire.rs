@@ -11,29 +11,29 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The CPU time limit of one call. A limit this low on wall time would blame the app for a busy machine.
-pub const CALL_CPU: Duration = Duration::from_secs(1);
+pub const CALL_CPU_MAX: Duration = Duration::from_secs(1);
 /// The wall time limit of one call, including its waits.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The CPU time limit of a job between two awaits. The node enforces the job's overall timeout.
-pub const JOB_CPU: Duration = Duration::from_secs(30);
-pub const HEAP_BYTES: usize = 128 << 20;
+pub const JOB_CPU_MAX: Duration = Duration::from_secs(30);
+pub const HEAP_BYTES_MAX: usize = 128 << 20;
 /// The body size limit of the app's responses, and of nested requests (those that the app makes) and their replies. The
 /// largest stored value fits, even in base64.
 pub const BODY_BYTES_MAX: usize = 2 << 20;
 /// The size limit of a message's path and headers.
 pub const HEAD_BYTES_MAX: usize = 32 << 10;
-pub const TOO_LARGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
+pub const TOO_LARGE_MESSAGE: &str = "a body may have 2 MiB, and the path and headers 32 KiB";
 pub const FRAME_TO_NODE_BYTES_MAX: usize = BODY_BYTES_MAX + 2 * HEAD_BYTES_MAX;
 /// The most nested requests in flight to the store, to stored objects and to each external server, in that order.
 /// Further requests wait in the app's heap. The limits are separate, so that a slow server cannot block access to the
 /// store.
-pub const REQUESTS_MAX: [usize; 3] = [64, 512, 16];
+pub const NESTED_REQUESTS_MAX: [usize; 3] = [64, 512, 16];
 /// The size limit of an error message, a stack trace or a log line.
 pub const TEXT_BYTES_MAX: usize = 2048;
 /// The module name of the app's code in stack traces.
-pub const MODULE: &str = "app.js";
+pub const APP_MODULE_NAME: &str = "app.js";
 /// The call number that is reserved for loading the code.
-pub const LOAD: u64 = 0;
+pub const LOAD_CALL_NUMBER: u64 = 0;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Content<'m> {
@@ -103,7 +103,7 @@ pub enum ToNode<'m> {
     Failed {
         call: u64,
         cause: Cause,
-        thrown: Thrown,
+        thrown: ThrownError,
     },
     /// The call ended through no fault of the app, typically because it did not catch a transient error of the store.
     Refused {
@@ -155,7 +155,7 @@ pub enum Cause {
 
 /// A JavaScript exception. Any of its texts may contain device data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Thrown {
+pub struct ThrownError {
     pub class: String,
     pub message: String,
     pub stack: String,
@@ -195,7 +195,7 @@ pub fn read<'m, M: Deserialize<'m>>(from: &mut &'m [u8], bytes_max: usize) -> io
 
 /// The longest prefix of `text` that has at most `bytes_max` bytes and ends at a character boundary.
 #[must_use]
-pub fn cut(text: &str, bytes_max: usize) -> &str {
+pub fn truncate(text: &str, bytes_max: usize) -> &str {
     text.split_at(text.floor_char_boundary(bytes_max)).0
 }
 

@@ -50,7 +50,7 @@ pub struct Cache {
 }
 
 /// A request for a result and its sources, all of which the caller may access.
-pub struct Question {
+pub struct CacheQuery {
     bucket: String,
     id: Key,
     key: IndexKey,
@@ -59,9 +59,9 @@ pub struct Question {
     may_compute: bool,
 }
 
-impl Question {
+impl CacheQuery {
     /// The id of the computation of this result from `basis`.
-    fn job(&self, basis: Basis) -> Job {
+    fn job(&self, basis: ComputationBasis) -> Job {
         basis.state.job(&self.key, basis.last_drop.unwrap_or_default())
     }
 }
@@ -69,12 +69,12 @@ impl Question {
 /// The state of the sources and the result's latest drop (explicit invalidation) when a computation began. The result
 /// is stored only if the sources are unchanged and it was not dropped again.
 #[derive(Clone, Copy)]
-pub struct Basis {
+pub struct ComputationBasis {
     state: State,
     last_drop: Option<LastDrop>,
 }
 
-pub struct Found {
+pub struct CachedResult {
     pub content_type: String,
     pub coding: String,
     pub body: Blob,
@@ -82,7 +82,7 @@ pub struct Found {
 
 pub enum Lookup {
     /// The cached result and its ETag.
-    Hit(Found, String),
+    Hit(CachedResult, String),
     /// No valid result is stored. Holds a ticket if the caller may write.
     Miss(Option<String>),
     /// Another caller has the ticket.
@@ -110,12 +110,12 @@ impl Cache {
 
     /// Validates a request for a result. Fails if the caller may not read a source, there are too many sources, the
     /// bucket is missing or unsuitable, or a cluster update is unfinished.
-    pub async fn question(
+    pub async fn prepare_query(
         &self,
         caller: &Caller,
         (bucket, id): (String, Key),
         mut sources: Vec<(String, Vec<u8>)>,
-    ) -> Result<Question, NodeError> {
+    ) -> Result<CacheQuery, NodeError> {
         sources.sort();
         sources.dedup();
         if sources.len() > SOURCES_MAX {
@@ -127,7 +127,7 @@ impl Cache {
         if !sources.iter().all(|(bucket, key)| caller.reaches(Need::ReadValues, bucket, Target::Key(key))) {
             return Err(caller.out_of_reach("a source of this result is outside"));
         }
-        let kind = self.control.view_with(&bucket).await?.named(&bucket)?.definition.kind;
+        let kind = self.control.view_with_bucket(&bucket).await?.named(&bucket)?.definition.kind;
         if matches!(kind, Kind::Map | Kind::Register | Kind::Queue) {
             let why = format!("bucket `{bucket}` is a {}, which cannot keep results; use one of kind lww", kind.name());
             return Err(NodeError::Unsuitable(why));
@@ -138,23 +138,23 @@ impl Cache {
         if may_compute {
             Box::pin(self.start_drops(caller)).await;
         }
-        Ok(Question { may_compute, bucket, id, key: index_key, sources })
+        Ok(CacheQuery { may_compute, bucket, id, key: index_key, sources })
     }
 
-    /// Decodes a ticket into its request and the basis on which it was issued. Fails like [`Self::question`], or if the
+    /// Decodes a ticket into its request and the basis on which it was issued. Fails like [`Self::prepare_query`], or if the
     /// ticket was not issued for this result.
-    pub async fn redeem(
+    pub async fn redeem_ticket(
         &self,
         caller: &Caller,
         (bucket, id): (String, Key),
         ticket: &str,
-    ) -> Result<(Question, Basis), NodeError> {
+    ) -> Result<(CacheQuery, ComputationBasis), NodeError> {
         let key = self.index_key(&bucket, &id).await?;
         let Some(Ticket { sources, state, last_drop }) = Ticket::decode(ticket, self.secret()?.reveal(), &key) else {
             let reason = "invalid ticket for this key; GET the key for a new one".to_owned();
             return Err(NodeError::OutOfRange { field: "Ringfort-Ticket", reason });
         };
-        Ok((self.question(caller, (bucket, id), sources).await?, Basis { state, last_drop }))
+        Ok((self.prepare_query(caller, (bucket, id), sources).await?, ComputationBasis { state, last_drop }))
     }
 
     fn secret(&self) -> Result<Redacted<HmacKey>, NodeError> {
@@ -162,11 +162,11 @@ impl Cache {
     }
 
     async fn index_key(&self, bucket: &str, key: &Key) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(self.control.view_with(bucket).await?.named(bucket)?.id, key))
+        Ok(IndexKey::new(self.control.view_with_bucket(bucket).await?.named(bucket)?.id, key))
     }
 
     /// Reads all sources, and returns a digest of their versions.
-    async fn state(&self, question: &Question) -> Result<State, NodeError> {
+    async fn source_state(&self, question: &CacheQuery) -> Result<State, NodeError> {
         let reads = question.sources.iter().map(|(bucket, key)| async move {
             let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
             let object = self.keys.read_key(&index_key, None).await?;
@@ -185,13 +185,14 @@ impl Cache {
     }
 
     /// The hit, or else the basis for a computation.
-    async fn read(&self, question: &Question) -> Result<ControlFlow<Lookup, Basis>, NodeError> {
-        let (state, stored) = Box::pin(try_join(self.state(question), self.keys.read_key(&question.key, None))).await?;
+    async fn read(&self, question: &CacheQuery) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
+        let (state, stored) =
+            Box::pin(try_join(self.source_state(question), self.keys.read_key(&question.key, None))).await?;
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
             let (marked, body) = sibling.live(now_ms)?;
-            let found = Found {
+            let found = CachedResult {
                 content_type: state.unmark(marked)?.to_owned(),
                 coding: sibling.coding().to_owned(),
                 body: body.clone(),
@@ -201,13 +202,15 @@ impl Cache {
         self.hits.fetch_add(hit.is_some().into(), Ordering::Relaxed);
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
-            None => ControlFlow::Continue(Basis { state, last_drop: Box::pin(self.last_drop(question)).await? }),
+            None => {
+                ControlFlow::Continue(ComputationBasis { state, last_drop: Box::pin(self.last_drop(question)).await? })
+            }
         })
     }
 
     /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller holds it. Never waits
     /// for a computation.
-    pub async fn look_up(&self, question: &Question) -> Result<Lookup, NodeError> {
+    pub async fn look_up(&self, question: &CacheQuery) -> Result<Lookup, NodeError> {
         let job = match self.read(question).await? {
             ControlFlow::Break(hit) => return Ok(hit),
             ControlFlow::Continue(basis) => question.job(basis),
@@ -241,14 +244,14 @@ impl Cache {
     /// Stores the result of a ticket. Returns `None` if its sources have changed or it was dropped.
     pub async fn store(
         &self,
-        (question, basis): (Question, Basis),
-        found: Found,
+        (question, basis): (CacheQuery, ComputationBasis),
+        found: CachedResult,
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
         let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
             .map_err(|bad| NodeError::OutOfRange { field: "Content-Encoding", reason: bad.to_string() })?;
         let store = async {
-            if self.state(&question).await? != basis.state || self.was_dropped(&question, basis).await? {
+            if self.source_state(&question).await? != basis.state || self.was_dropped(&question, basis).await? {
                 return Ok(None);
             }
             let action = Action::Put { content_type, body: found.body, ttl_ms: None };
@@ -263,7 +266,7 @@ impl Cache {
     }
 
     /// Releases a ticket without storing a result, so that the next caller can compute it.
-    pub async fn give_back(&self, (question, basis): (Question, Basis)) {
+    pub async fn release_ticket(&self, (question, basis): (CacheQuery, ComputationBasis)) {
         self.release(&question, question.job(basis)).await;
     }
 }

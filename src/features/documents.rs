@@ -176,9 +176,9 @@ impl DocumentService {
     /// Waits until a version other than `seen` is in force (`None`: any), the time is up, the caller loses access or
     /// the node redirects devices.
     pub async fn changed(&self, caller: &Caller, name: &str, seen: Option<u64>, within: Duration) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let change = async {
-            while self.control.recheck(caller).is_ok() && !self.cluster.sends_away() {
+            while self.control.recheck_access(caller).is_ok() && !self.cluster.sends_away() {
                 let documents = self.all();
                 let now_ms = self.settled_now_ms(&documents).await;
                 let document = documents.all.get(name);
@@ -222,13 +222,13 @@ impl DocumentService {
         caller.check(need_to_change(name))?;
         if self.control.state().recoveries() > 0 {
             // Only at this level do version numbers skip those lost in a recovery.
-            self.control.try_level(caller, Level::TWO).await;
+            self.control.try_raise_level(caller, Level::TWO).await;
         }
         let Terms { from_ms, based_on } = terms;
         let draft =
             Draft { content, from_ms, based_on, author: caller.name.to_string(), at_ms: self.order_time_ms().await };
         let command = DocumentCommand::Put { name: name.to_owned(), draft: Box::new(draft.clone()) };
-        if let Applied::VersionAdded(number) = self.control.order(caller, Command::Document(command)).await? {
+        if let Applied::VersionAdded(number) = self.control.submit(caller, Command::Document(command)).await? {
             return Ok((number, true));
         }
         let documents = self.all();
@@ -240,13 +240,13 @@ impl DocumentService {
     pub async fn cancel(&self, caller: &Caller, name: &str, number: u64) -> Result<(), NodeError> {
         caller.check(need_to_change(name))?;
         let command = DocumentCommand::Cancel { name: name.to_owned(), number, at_ms: self.order_time_ms().await };
-        self.control.order(caller, Command::Document(command)).await.map(drop)
+        self.control.submit(caller, Command::Document(command)).await.map(drop)
     }
 
     /// Takes the seal back to the present, after wrong clocks have sealed the future.
     pub async fn reset_seal(&self, caller: &Caller) -> Result<(), NodeError> {
         let command = DocumentCommand::ResetSeal { at_ms: self.order_time_ms().await };
-        self.control.order(caller, Command::Document(command)).await.map(drop)
+        self.control.submit(caller, Command::Document(command)).await.map(drop)
     }
 
     /// A command seals the past up to its time, so that time must not come from one wrong clock.

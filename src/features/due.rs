@@ -75,7 +75,7 @@ impl DueRows {
     }
 
     #[must_use]
-    pub fn of(&self, bucket: BucketId) -> Finder {
+    pub fn finder_for(&self, bucket: BucketId) -> Finder {
         Finder {
             rows: self.clone(),
             bucket,
@@ -86,7 +86,7 @@ impl DueRows {
     }
 
     /// Builds an index search for rows whose `field` lies within `times`, in the partitions that this node owns.
-    pub(crate) fn search_for(&self, bucket: BucketId, field: &str, times: &RangeInclusive<u64>) -> Option<Search> {
+    pub(crate) fn build_search(&self, bucket: BucketId, field: &str, times: &RangeInclusive<u64>) -> Option<Search> {
         let view = self.control.view();
         let numbers = view.bucket(bucket)?.numbers;
         let me = self.cluster.who.node;
@@ -94,7 +94,7 @@ impl DueRows {
 
         let [from, before] = [*times.start(), times.end() + 1].map(|ms| Type::Number.value(&ms.to_string()));
         let span = Selection { from, before, ..Selection::default() }.span(Way::Forward);
-        let index = Index::new(bucket, &due::index_of(field));
+        let index = Index::new(bucket, &due::time_index(field));
         let partitions = self.store.fields().built(&index).common(partitions);
         Some(Search { index, partitions, prefix: Blob::default(), span, limit: PAGE_ROWS })
     }
@@ -112,7 +112,7 @@ impl DueRows {
     }
 
     /// Reads one page of rows with their due times, and returns the search for the next page. Blocks the thread.
-    fn page(&self, mut search: Search) -> Result<Page, NodeError> {
+    fn read_page(&self, mut search: Search) -> Result<Page, NodeError> {
         let found = self.candidates(&mut search).ok_or(NodeError::Busy)?;
 
         // The index follows the rows with a delay, so each row is read again.
@@ -167,19 +167,20 @@ impl Finder {
         handle: &(impl Fn(&IndexKey) -> F + Sync),
     ) -> Option<()> {
         let times = cursor.advance(self.rows.cluster.time_ms());
-        let mut next = self.rows.search_for(self.bucket, due::FIELD, &times);
+        let mut next = self.rows.build_search(self.bucket, due::FIELD, &times);
         while let Some(search) = next {
             let rows = self.rows.clone();
-            let page = worker::block("finding due rows", move || rows.page(search));
+            let page = worker::block("finding due rows", move || rows.read_page(search));
             let Page { mut rows, rest } =
                 page.await.inspect_err(|error| tracing::debug!(%error, "due rows cannot be read now")).ok()?;
             rows.retain(|(_, due_ms)| due_ms <= times.end());
             *self.oldest_ms.lock() = rows.first().map(|(_, due_ms)| *due_ms);
 
             for (key, due_ms) in rows {
-                cursor.hold(due_ms);
+                cursor.rewind_to(due_ms);
                 let is_first_owner = self.rows.keys.strong().first_owner(&key).is_none();
-                if due::takes(due_ms, *times.end(), is_first_owner) && self.in_flight.lock().insert(key.clone()) {
+                if due::should_handle(due_ms, *times.end(), is_first_owner) && self.in_flight.lock().insert(key.clone())
+                {
                     let work = handle(&key);
                     let in_flight = InFlightGuard(Arc::clone(&self.in_flight), key);
                     let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;

@@ -122,7 +122,7 @@ impl FileRef {
 }
 
 /// Decodes a file's row from its stored value. A missing value gives an empty row.
-pub fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
+pub fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value.and_then(|value| value.live(0)).map_or_else(|| Ok(Row::default()), |(_, body)| decode(body))
 }
 
@@ -131,7 +131,7 @@ fn decode(body: &Blob) -> Result<Row, NodeError> {
 }
 
 #[must_use]
-pub fn refused(refusal: Refusal) -> NodeError {
+pub fn refusal_to_error(refusal: Refusal) -> NodeError {
     match refusal {
         Refusal::ConditionFailed => apply::Refusal::ConditionFailed.into(),
         Refusal::TooManyUploads => Reason::Full.because(refusal.to_string()).into(),
@@ -163,7 +163,7 @@ impl Default for Retries {
 
 impl Retries {
     /// Sleeps until the next attempt. Returns the error instead if it is permanent or the deadline has passed.
-    pub async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
+    pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !is_transient(&error) || time::mono() >= self.deadline {
             return Err(error);
         }
@@ -193,7 +193,7 @@ impl Files {
 
     /// Resolves the bucket name in a client's request. Fails unless it is a file bucket.
     pub async fn bucket(&self, name: &str) -> Result<Arc<FileBucket>, NodeError> {
-        let view = self.control.view_with(name).await?;
+        let view = self.control.view_with_bucket(name).await?;
         let bucket = view.of_any_kind(name)?;
         self.bucket_by_id(name, bucket.id).ok_or_else(|| {
             let kind = bucket.definition.kind.name();
@@ -207,11 +207,11 @@ impl Files {
         Some(Arc::new(FileBucket { name: name.to_owned(), rows: id, chunks }))
     }
 
-    pub async fn current(&self, file: &FileRef) -> Result<Option<Version>, NodeError> {
-        Ok(self.row(file).await?.current)
+    pub async fn current_version(&self, file: &FileRef) -> Result<Option<Version>, NodeError> {
+        Ok(self.read_row(file).await?.current)
     }
 
-    /// Like [`Self::current`], and keeps that version readable for an hour.
+    /// Like [`Self::current_version`], and keeps that version readable for an hour.
     pub async fn pin(self: &Arc<Self>, file: &FileRef) -> Result<Option<Version>, NodeError> {
         Ok(self.edit(file, &Edit::Pin).await?.current)
     }
@@ -240,7 +240,7 @@ impl Files {
     ) -> Result<FilePage, NodeError> {
         let mut rows = Vec::new();
         let collect = |key: &[u8], object: &Object| {
-            rows.push((key.to_vec(), row_of(object.live(0).next())));
+            rows.push((key.to_vec(), decode_stored_row(object.live(0).next())));
             rows.len() < limit
         };
         self.keys.visit_objects_at(Some(snapshot), bucket.rows, range, limit, collect).await?;
@@ -254,8 +254,8 @@ impl Files {
         Ok(FilePage { files, next })
     }
 
-    async fn row(&self, file: &FileRef) -> Result<Row, NodeError> {
-        row_of(
+    async fn read_row(&self, file: &FileRef) -> Result<Row, NodeError> {
+        decode_stored_row(
             Box::pin(self.keys.strong().read(&file.row_key()))
                 .await
                 .map_err(|error| file.with_bucket_name(error))?
@@ -266,7 +266,7 @@ impl Files {
     /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
         let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.with_bucket_name(error))?;
-        self.delete_later(file, old.dropped_in(&new));
+        self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
     }
 
@@ -277,8 +277,8 @@ impl Files {
         let mut retries = Retries::default();
         loop {
             let value = Box::pin(self.keys.strong().read(&key)).await?;
-            let old = row_of(value.as_ref())?;
-            let new = old.edited(edit, self.cluster.time_ms()).map_err(refused)?;
+            let old = decode_stored_row(value.as_ref())?;
+            let new = old.with_edit(edit, self.cluster.time_ms()).map_err(refusal_to_error)?;
             if new == old {
                 return Ok((old, new));
             }
@@ -286,7 +286,9 @@ impl Files {
             let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));
             let action = new.encode().map_or(Action::Delete, |bytes| put_action(bytes.into()));
             match Box::pin(self.keys.strong().write(&key, Operation::Write { action, condition, name: None })).await {
-                Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => retries.after(NodeError::Busy).await?,
+                Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => {
+                    retries.wait_or_give_up(NodeError::Busy).await?
+                }
                 written => return written.map(|_| (old, new)),
             }
         }
@@ -315,7 +317,7 @@ impl Files {
                 Err(NodeError::Unknown) => NodeError::Stopping,
                 Err(error) => file.with_bucket_name(error),
             };
-            retries.after(error).await?;
+            retries.wait_or_give_up(error).await?;
         }
     }
 }

@@ -102,7 +102,7 @@ impl Indexes {
 
     /// Keeps the store's list of indexes up to date.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut told = None;
         loop {
             moved.mark_unchanged();
@@ -123,13 +123,13 @@ impl Indexes {
         name: &str,
         index: Definition,
     ) -> Result<Defined, NodeError> {
-        self.control.view_with(bucket).await?;
+        self.control.view_with_bucket(bucket).await?;
         let values = self.first_values(bucket).await;
         let index = trial::follow_dots(index, values.as_deref().unwrap_or_default());
         let mut warnings = trial::warnings(&index, values.as_deref().unwrap_or_default());
         warnings.extend(values.err().map(|error| format!("the index was not tried on the bucket's values: {error}")));
         let command = SchemaCommand::PutIndex { bucket: bucket.to_owned(), name: name.to_owned(), index };
-        let is_new = self.control.order(caller, Command::Schema(command)).await? == Applied::Made;
+        let is_new = self.control.submit(caller, Command::Schema(command)).await? == Applied::Made;
         Ok(Defined { is_new, warnings })
     }
 
@@ -143,12 +143,12 @@ impl Indexes {
     pub async fn remove(&self, caller: &Caller, bucket: &str, name: &str) -> Result<(), NodeError> {
         self.find(bucket, name).await?;
         let command = SchemaCommand::RemoveIndex { bucket: bucket.to_owned(), name: name.to_owned() };
-        self.control.order(caller, Command::Schema(command)).await.map(drop)
+        self.control.submit(caller, Command::Schema(command)).await.map(drop)
     }
 
     /// Catches up if the index is missing, because another machine may have just created it.
     async fn find(&self, bucket: &str, name: &str) -> Result<(Bucket, Definition), NodeError> {
-        let bucket = self.control.view_with(bucket).await?.named(bucket)?.clone();
+        let bucket = self.control.view_with_bucket(bucket).await?.named(bucket)?.clone();
         let known = || self.control.state().schema(bucket.id).indexes.get(name).cloned();
         if known().is_none() {
             self.control.catch_up_if_possible().await;
@@ -166,7 +166,7 @@ impl Indexes {
 
     /// The indexes of a bucket, with the progress of each machine.
     pub async fn views(&self, bucket: &str) -> Result<Vec<IndexView>, NodeError> {
-        let id = self.control.bucket_view(bucket).await?.id;
+        let id = self.control.find_bucket(bucket).await?.id;
         let state = self.control.state();
         let definitions = &state.schema(id).indexes;
         let all: Vec<Index> = definitions.values().map(|definition| Index::new(id, definition)).collect();
@@ -236,7 +236,7 @@ impl Indexes {
                 let _turn = turn;
                 keys.wait_for_whole_index().map(|()| store.search(&search))
             });
-            found.await.map_err(|error| PeerError::from(error).refusal(&self.control.view()))?
+            found.await.map_err(|error| PeerError::from(error).into_refusal(&self.control.view()))?
         } else {
             IndexResponse::Without(foreign)
         };

@@ -105,7 +105,7 @@ impl Presence {
 
     /// Starts a sweeper for each bucket with presence, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
             for bucket in self.control.view().state.buckets_with_presence() {
                 self.tracked(bucket);
@@ -144,7 +144,7 @@ impl Presence {
 
     /// Like `tracked`, by name. The first arrival may have just happened at another node.
     async fn find(self: &Arc<Self>, bucket: &str) -> Result<Option<Arc<Tracked>>, NodeError> {
-        let id = self.control.view_with(bucket).await?.named(bucket)?.id;
+        let id = self.control.view_with_bucket(bucket).await?.named(bucket)?.id;
         if self.tracked(id).is_none() {
             self.control.catch_up_if_possible().await;
         }
@@ -156,7 +156,7 @@ impl Presence {
         let find = || Ok::<_, NodeError>(self.tracked(self.control.view().named(bucket)?.id));
         if find()?.is_none() {
             self.make_room(caller).await?;
-            self.control.order(caller, Command::StartPresence { bucket: bucket.to_owned() }).await?;
+            self.control.submit(caller, Command::StartPresence { bucket: bucket.to_owned() }).await?;
             self.control.group.catch_up().await?;
         }
         find()?.ok_or(NodeError::Busy)

@@ -1,4 +1,4 @@
-//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
+//! Job queues. [`ringfort_proto::get_or_init_queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
 //! row is the stored value with all jobs of one group, a step is one atomic change of a row, and a take is a worker's
 //! request to lease jobs. `take` finds jobs among the `offers` of the owners (the nodes that replicate a row), `counts`
 //! feeds the console and the alarms, and `orders` has the operators' commands.
@@ -42,7 +42,7 @@ use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
-use ringfort_proto::queue::{ERROR_BYTES_MAX, NO_GROUP};
+use ringfort_proto::queue::{ERROR_BYTES_MAX, UNGROUPED_PREFIX};
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::clock::WallClock;
@@ -56,10 +56,10 @@ use ringfort_runtime::outcomes::Outcomes;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
-use view::JobPut;
+use view::PutJobResponse;
 
 /// When a device's request rewrites a row, this many bytes do not count against its write quota.
-pub const FREE_BYTES: usize = 16 << 10;
+pub const UNCHARGED_ROW_BYTES: usize = 16 << 10;
 
 pub struct Queues {
     control: Arc<Control>,
@@ -100,7 +100,7 @@ pub struct Queue {
     next_owner: AtomicU64,
     /// When a worker last polled this node for a job, in cluster time.
     asked_ms: AtomicU64,
-    scan: Arc<tokio::sync::Mutex<Option<counts::Scan>>>,
+    scan: Arc<tokio::sync::Mutex<Option<counts::CachedScan>>>,
 }
 
 impl Queue {
@@ -160,8 +160,8 @@ impl Queues {
     }
 
     /// Returns the queue with this name. Fails if the bucket is missing or of another kind.
-    pub async fn named(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
-        let view = self.control.view_with(name).await.map_err(|error| as_queue_error(name, error))?;
+    pub async fn by_name(&self, name: &str) -> Result<Arc<Queue>, NodeError> {
+        let view = self.control.view_with_bucket(name).await.map_err(|error| as_queue_error(name, error))?;
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
@@ -170,10 +170,10 @@ impl Queues {
             );
             return Err(Reason::Conflict.because(why).into());
         }
-        Ok(self.queue(name, bucket.id))
+        Ok(self.get_or_init_queue(name, bucket.id))
     }
 
-    fn queue(&self, name: &str, id: BucketId) -> Arc<Queue> {
+    fn get_or_init_queue(&self, name: &str, id: BucketId) -> Arc<Queue> {
         let new = || Queue {
             name: name.to_owned(),
             id,
@@ -192,11 +192,14 @@ impl Queues {
     fn open_queues(&self) -> Vec<Arc<Queue>> {
         let view = self.control.view();
         let queues = view.state.visible_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Queue);
-        queues.filter(|(name, _)| view.check_open(name).is_ok()).map(|(name, it)| self.queue(name, it.id)).collect()
+        queues
+            .filter(|(name, _)| view.check_open(name).is_ok())
+            .map(|(name, it)| self.get_or_init_queue(name, it.id))
+            .collect()
     }
 
     /// Applies a step to a row through consensus, and turns rejections into errors.
-    async fn step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
+    async fn apply_step(&self, key: &IndexKey, step: Step) -> Result<Reply, NodeError> {
         self.cluster.wait_for_time().await?;
         match self.keys.strong().step(key, step).await? {
             Reply::Full => Err(NodeError::GroupFull),
@@ -215,7 +218,13 @@ impl Queues {
 
     /// Charges a large row to the calling device's write quota, because each step rewrites the whole row. `done`
     /// identifies the lease of a job that the request reports as done; completing a job is always free.
-    pub async fn charge(&self, caller: &Caller, queue: &str, key: &str, done: Option<Tag>) -> Result<(), NodeError> {
+    pub async fn charge_row_rewrite(
+        &self,
+        caller: &Caller,
+        queue: &str,
+        key: &str,
+        done: Option<Tag>,
+    ) -> Result<(), NodeError> {
         let Some(share) = caller.share.as_ref().filter(|share| share.is_of_device()) else { return Ok(()) };
         if caller.is_app() && done.is_none() {
             return match Box::pin(self.excess_bytes(queue, key)).await? {
@@ -224,21 +233,21 @@ impl Queues {
             };
         }
 
-        let value = Box::pin(self.keys.strong().read(&self.named(queue).await?.key(key)?)).await?;
+        let value = Box::pin(self.keys.strong().read(&self.by_name(queue).await?.key(key)?)).await?;
         let row = value.as_ref().and_then(|it| it.live(0)).map_or(&[][..], |(_, body)| &body.0);
         let ends_a_job = |row: Row| row.jobs.iter().any(|job| done.is_some() && job.take == done && !job.failed);
-        if row.len() <= FREE_BYTES || Row::decode(row).is_some_and(ends_a_job) {
+        if row.len() <= UNCHARGED_ROW_BYTES || Row::decode(row).is_some_and(ends_a_job) {
             return Ok(());
         }
-        share.admit_write(row.len() - FREE_BYTES)
+        share.admit_write(row.len() - UNCHARGED_ROW_BYTES)
     }
 
-    /// The bytes beyond [`FREE_BYTES`] that a put into this group rewrites. Prefers the local replica, which is
+    /// The bytes beyond [`UNCHARGED_ROW_BYTES`] that a put into this group rewrites. Prefers the local replica, which is
     /// accurate enough and saves a quorum read.
     pub async fn excess_bytes(&self, queue: &str, group: &str) -> Result<usize, NodeError> {
-        let key = self.named(queue).await?.key(group)?;
+        let key = self.by_name(queue).await?.key(group)?;
         let excess = |value: Option<&Sibling>| {
-            value.and_then(|it| it.live(0)).map_or(0, |(_, row)| row.0.len().saturating_sub(FREE_BYTES))
+            value.and_then(|it| it.live(0)).map_or(0, |(_, row)| row.0.len().saturating_sub(UNCHARGED_ROW_BYTES))
         };
 
         if self.keys.owns(&key)
@@ -263,10 +272,10 @@ impl Queues {
         (content_type, body): (String, &[u8]),
         once: Option<&[u8]>,
         parent_run: Option<&JobRun>,
-    ) -> Result<JobPut, NodeError> {
-        let queue = self.named(queue).await?;
+    ) -> Result<PutJobResponse, NodeError> {
+        let queue = self.by_name(queue).await?;
         let name = once.map(|once| OpId(u128::from_le_bytes(checksum::sha256_16(&[once]))));
-        let job = NewJob { name, ..options.job(content_type, body)? };
+        let job = NewJob { name, ..options.build_job(content_type, body)? };
 
         self.disk.check_space()?;
         if let Some(ttl_ms) = job.ttl_ms
@@ -279,18 +288,18 @@ impl Queues {
         let random = || rng::u128().map_err(|source| NodeError::Io { doing: "naming a job", source });
         let key = match &options.group {
             Some(group) => group.clone(),
-            None => format!("{NO_GROUP}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
+            None => format!("{UNGROUPED_PREFIX}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
         let reply = match (parent_run, options.device) {
             (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
-            (None, Some(device)) => self.step(&queue.key(&key)?, Step::PutByDevice(job, device)).await?,
-            (None, None) => self.step(&queue.key(&key)?, Step::Put(job)).await?,
+            (None, Some(device)) => self.apply_step(&queue.key(&key)?, Step::PutByDevice(job, device)).await?,
+            (None, None) => self.apply_step(&queue.key(&key)?, Step::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
         self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
         self.record_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
-        Ok(JobPut { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
+        Ok(PutJobResponse { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
     }
 
     /// Applies a worker's report, such as done, failed or a lease extension, to the job that the receipt names.
@@ -302,7 +311,7 @@ impl Queues {
     ) -> Result<(), NodeError> {
         match &mut report {
             Report::Fail { error, delay_ms, .. } => {
-                options::check_time("delay", *delay_ms)?;
+                options::check_duration("delay", *delay_ms)?;
                 error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
             }
             Report::Charge { error } | Report::Defer { reason: error, .. } => {
@@ -315,7 +324,7 @@ impl Queues {
         let is_failure = matches!(report, Report::Fail { .. } | Report::Charge { .. });
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
         let ends_try = is_failure || matches!(report, Report::Done);
-        let reply = self.step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
+        let reply = self.apply_step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
 
         self.releases.fetch_add((is_release && reply.is_a_change()).into(), Ordering::Relaxed);
         self.failures.fetch_add((is_failure && reply.is_a_change()).into(), Ordering::Relaxed);
@@ -329,7 +338,7 @@ impl Queues {
     }
 
     /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job alarm.
-    pub fn set_dead_are_handled(&self, name: &str, are_handled: bool) {
+    pub fn set_app_handles_dead_jobs(&self, name: &str, are_handled: bool) {
         let mut dead_handled_by_app = self.dead_handled_by_app.lock();
         if are_handled {
             dead_handled_by_app.insert(name.to_owned());
@@ -343,22 +352,22 @@ impl Queues {
     }
 
     /// Advances a row to the current time, then archives or purges its dead jobs.
-    async fn advance(self: Arc<Self>, key: IndexKey) {
-        if self.step(&key, Step::Advance).await.is_ok() {
+    async fn advance_row(self: Arc<Self>, key: IndexKey) {
+        if self.apply_step(&key, Step::Advance).await.is_ok() {
             let _retried_by_next_search = Box::pin(self.archive_or_purge(&key)).await;
         }
     }
 
     /// Handles due rows and counts jobs until the node stops. It is idle while no queue exists.
     pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.moved();
+        let mut control_changes = self.control.watch_index();
         loop {
             let open = self.open_queues();
             self.by_id.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
             self.latest_counts.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
 
-            let finders: Vec<_> = open.iter().map(|queue| self.due.of(queue.id)).collect();
-            let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance(key.clone())));
+            let finders: Vec<_> = open.iter().map(|queue| self.due.finder_for(queue.id)).collect();
+            let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance_row(key.clone())));
             let queues_unchanged = || self.open_queues().iter().map(|it| it.id).eq(open.iter().map(|it| it.id));
             tokio::select! {
                 () = self.stopping.begun() => return,
@@ -377,7 +386,7 @@ impl Queues {
         timeout: Duration,
     ) -> QueueResponse {
         if node == self.cluster.who.node {
-            return self.answer(queue, request).await;
+            return self.handle_request(queue, request).await;
         }
         match self.cluster.request(node, Request::Queue(queue, request), timeout).await {
             Some(Response::Queue(response)) => *response,
@@ -386,7 +395,7 @@ impl Queues {
     }
 
     /// Handles a request from another node or this one.
-    pub async fn answer(self: &Arc<Self>, id: BucketId, request: QueueRequest) -> QueueResponse {
+    pub async fn handle_request(self: &Arc<Self>, id: BucketId, request: QueueRequest) -> QueueResponse {
         let known = self.by_id.lock().get(&id).cloned();
         let queue = known.or_else(|| self.open_queues().into_iter().find(|queue| queue.id == id));
         let Some(queue) = queue else { return QueueResponse::NotNow };

@@ -152,7 +152,7 @@ impl Registers {
     }
 
     async fn index_key(&self, name: &str, id: &Key) -> Result<IndexKey, NodeError> {
-        Ok(IndexKey::new(register(&*self.control.view_with(name).await?, name)?.id, id))
+        Ok(IndexKey::new(register(&*self.control.view_with_bucket(name).await?, name)?.id, id))
     }
 
     async fn find(&self, name: &str, id: &Key) -> Result<Found, NodeError> {
@@ -291,6 +291,6 @@ impl Registers {
     async fn audit(&self, caller: &Caller, does: &str, name: &str, id: &Key) -> Result<(), NodeError> {
         let hash = ring::hash_of(self.index_key(name, id).await?.bucket(), id.as_bytes());
         let words = format!("{does} in register `{name}` (id {hash:016x})");
-        self.control.note(caller, AuditAction::WriteData.on(ResourceKind::Bucket, name), words).await
+        self.control.record_audit(caller, AuditAction::WriteData.on(ResourceKind::Bucket, name), words).await
     }
 }

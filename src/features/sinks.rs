@@ -193,7 +193,7 @@ impl SinkService {
             Some(_) => SinkCommand::PutAuthorized { name, buckets, definition, secret, authorization },
             None => SinkCommand::Put { name, buckets, definition, secret, paused: false },
         };
-        let is_new = self.control.order(caller, Command::Sink(command)).await? == Applied::Made;
+        let is_new = self.control.submit(caller, Command::Sink(command)).await? == Applied::Made;
         Ok(Defined { is_new, secret: made })
     }
 
@@ -211,7 +211,7 @@ impl SinkService {
             SinkAction::Copy => SinkCommand::Copy { name },
             SinkAction::Remove { .. } => SinkCommand::Remove { name },
         };
-        self.control.order(caller, Command::Sink(command)).await.map(drop)
+        self.control.submit(caller, Command::Sink(command)).await.map(drop)
     }
 
     async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {

@@ -67,12 +67,12 @@ impl Sources {
         self.check(name, &definition)?;
         let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
         let command = SourceCommand::Put { name: name.to_owned(), put: Box::new(put) };
-        Ok(self.control.order(caller, Command::Source(command)).await? == Applied::Made)
+        Ok(self.control.submit(caller, Command::Source(command)).await? == Applied::Made)
     }
 
     /// Whether this machine can run the source.
     pub fn check(&self, name: &str, definition: &Definition) -> Result<(), NodeError> {
-        if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::named(name).is_none()) {
+        if let Some(unknown) = definition.encoding.as_ref().filter(|name| Encoding::from_name(name).is_none()) {
             return Err(invalid("encoding", format!("`{unknown}` is no encoding such as utf-8 or windows-1252")).into());
         }
         // Only some machines may reach the file, and the other fields can be changed on any.
@@ -93,7 +93,7 @@ impl Sources {
             TaskAction::Resume => ("resumes", Command::Task(Change::Resume { at_ms }.of(name))),
             TaskAction::Remove => ("removes", Command::Source(SourceCommand::Remove { name: owned })),
         };
-        self.control.order_with_text(caller, format!("{verb} source `{name}`"), command).await.map(drop)
+        self.control.submit_with_text(caller, format!("{verb} source `{name}`"), command).await.map(drop)
     }
 
     /// Lets a mirror apply the file with this SHA-256, and starts a run. Fails with 409 unless the mirror is holding
@@ -103,6 +103,6 @@ impl Sources {
         self.state_with(name).await?;
         let hash = codec::from_hex(sha256).ok_or_else(|| invalid("sha256", "must have 64 hexadecimal digits"))?;
         let command = SourceCommand::Approve { name: name.to_owned(), hash, at_ms: self.cluster.time_ms() };
-        self.control.order(caller, Command::Source(command)).await.map(drop)
+        self.control.submit(caller, Command::Source(command)).await.map(drop)
     }
 }

@@ -161,7 +161,7 @@ impl TaskService {
     }
 
     async fn order(&self, caller: &Caller, command: TaskCommand) -> Result<Applied, NodeError> {
-        let applied = self.control.order(caller, Command::Task(command)).await?;
+        let applied = self.control.submit(caller, Command::Task(command)).await?;
         self.follow_definitions().await;
         Ok(applied)
     }

@@ -82,7 +82,7 @@ impl Watches {
 
     /// The number of a bucket that may be watched.
     async fn resolve(&self, caller: &Caller, bucket: &str) -> Result<BucketId, NodeError> {
-        let id = self.control.view_with(bucket).await?.of_any_kind(bucket)?.id;
+        let id = self.control.view_with_bucket(bucket).await?.of_any_kind(bucket)?.id;
         Box::pin(self.control.require_level(caller, Level::ONE)).await?;
         Ok(id)
     }
@@ -133,9 +133,9 @@ impl Watches {
     /// Waits until this node stops serving a waiting caller. Returns `Ok` if the caller should go to another node, and
     /// `Forbidden` or `NotAMember` if it has lost access.
     pub async fn dismissed(&self, caller: &Caller) -> Result<(), NodeError> {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
-            self.control.recheck(caller)?;
+            self.control.recheck_access(caller)?;
             if self.cluster.sends_away() {
                 return Ok(());
             }

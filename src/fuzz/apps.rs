@@ -9,7 +9,7 @@ use flate2::read::GzEncoder;
 use ringfort_admin::access::session::sign_on::Flow;
 use ringfort_admin::access::session::sign_on::tokens::IdToken;
 use ringfort_apps::manifest::{self, Manifest};
-use ringfort_apps::package::{self, Entries, Package, Trust};
+use ringfort_apps::package::{self, Entries, Package, TrustPolicy};
 use ringfort_backup::file_buckets::FileHead;
 use ringfort_base::proxy::Proxy;
 use ringfort_engine::wire::{self, ToNode};
@@ -31,7 +31,7 @@ use ringfort_proto::{app, files, legacy, queue};
 /// The bytes as a manifest, as a package, as the source map in a package, and as messages of the engine.
 pub fn apps(bytes: &[u8]) {
     let _any = Manifest::parse(bytes);
-    let trust = Trust { keys: vec![[9; 32]], allows_unsigned: true };
+    let trust = TrustPolicy { keys: vec![[9; 32]], allows_unsigned: true };
     let _any = Package::open(bytes.to_vec().into(), &trust);
     // Few mutations of a package pass the checksum of gzip.
     let mut packed = Vec::new();
@@ -39,8 +39,11 @@ pub fn apps(bytes: &[u8]) {
     let _any = Package::open(packed.into(), &trust);
     ringfort_apps::fuzz_engine_output(&String::from_utf8_lossy(bytes));
     if bytes.starts_with(b"{") {
-        let files =
-            [(manifest::FILE, &b"name = 'a'\nversion = '1'"[..]), (package::CODE, b"1"), (package::SOURCE_MAP, bytes)];
+        let files = [
+            (manifest::FILE_NAME, &b"name = 'a'\nversion = '1'"[..]),
+            (package::CODE_FILE, b"1"),
+            (package::SOURCE_MAP_FILE, bytes),
+        ];
         let entries: Entries = files.map(|(name, bytes)| (name.to_owned(), bytes.to_vec())).into();
         let _any = package::pack(&entries, None).map(|packed| Package::open(packed.into(), &trust));
     }
@@ -83,8 +86,8 @@ pub fn answers(bytes: &[u8]) {
     if let Ok(value) = HeaderValue::from_bytes(bytes) {
         let names = ["authorization", "proxy-status", "digest"].map(HeaderName::from_static);
         let headers = HeaderMap::from_iter(names.map(|name| (name, value.clone())));
-        let _any = (ringfort_http::peer::token(&headers), call::proxy_error::of(503, &headers));
-        ringfort_api::fuzz::read_request(&Uri::default(), &headers);
+        let _any = (ringfort_http::peer::token(&headers), call::proxy_error::from_headers(503, &headers));
+        ringfort_api::fuzz::parse_query_and_headers(&Uri::default(), &headers);
     }
 
     let values = text.lines().filter_map(|line| line.parse().ok());

@@ -4,10 +4,10 @@ use ringfort_observe::outcomes::{APP_CALLS, DELETES, OTHER_REQUESTS, SIGN_OFFS};
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
-pub(super) const ROUTED: &str = "routed requests";
+pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const TASK_POLLS: &str = "requests for a run";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
-pub(super) const FETCHES: &str = "fetches";
+pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 
@@ -39,9 +39,9 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/register/", "saves", "register"),
     ("DELETE", "/v1/register/", "releases of ids", "register"),
     ("", "/v1/register/", "lookups", "register"),
-    ("GET", "/v1/documents/{name}", FETCHES, "document"),
+    ("GET", "/v1/documents/{name}", DOCUMENT_FETCHES, "document"),
     ("", "/v1/documents/{name}", "changes", "document"),
-    ("", "/d/", ROUTED, "document"),
+    ("", "/d/", ROUTED_REQUESTS, "document"),
     ("", "/v1/sinks/{name}/next", "pulls", "sink"),
     ("", "/v1/sinks/{name}/done", "confirmations", "sink"),
     ("", "/v1/tasks/{name}/take", TASK_POLLS, "task"),
@@ -68,17 +68,17 @@ pub struct Activity {
 
 impl Activity {
     /// The activity of a route. `None` for the console, and for requests that manage the cluster.
-    pub(super) fn of(method: &str, path: &str, need: Need) -> Option<Self> {
+    pub(super) fn for_route(method: &str, path: &str, need: Need) -> Option<Self> {
         let is_for_data =
             matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData);
-        let path = if path == "/app" { crate::path::APP } else { path };
+        let path = if path == "/app" { crate::path::APP_PREFIX } else { path };
         let is_match = |row_method: &str, prefix: &str| {
             (row_method.is_empty() || row_method == method) && path.starts_with(prefix)
         };
         let (.., name, kind) =
             *ACTIVITIES.iter().find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
 
-        let object_offset = if kind.is_empty() || name == ROUTED { None } else { path.find('{') };
+        let object_offset = if kind.is_empty() || name == ROUTED_REQUESTS { None } else { path.find('{') };
         Some(Self { name, kind, object_offset, has_key: path.ends_with("key}") || path.ends_with("id}") })
     }
 }

@@ -86,7 +86,7 @@ impl<S: Source> Stream<S> {
             piece = source.next() => Some(piece),
         };
         // Check again, because a token can also expire.
-        let end = match (node.control.recheck(caller), piece) {
+        let end = match (node.control.recheck_access(caller), piece) {
             (Ok(()), Some(piece)) => return (piece, true),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
             (Ok(()) | Err(_), _) => {

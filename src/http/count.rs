@@ -1,5 +1,5 @@
 //! Counts each request once, when the gate (the middleware in front of every handler) has its response.
-//! [`RequestCount::finish`] feeds every view of that count: the latency histogram, the outcome series, the table of
+//! [`RequestTracker::finish`] feeds every view of that count: the latency histogram, the outcome series, the table of
 //! refusals and the busiest clients.
 //!
 //! A bucket or other name from a request becomes the label of a series only if the cluster has an object of that name.
@@ -15,13 +15,13 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::Response;
 
-use crate::activity::{Activity, CACHE_LOOKUPS, DOWNLOADS, FETCHES, READS, ROUTED, TASK_POLLS};
-use crate::count::download::Download;
+use crate::activity::{Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, READS, ROUTED_REQUESTS, TASK_POLLS};
+use crate::count::download::DownloadTracker;
 use crate::path;
 use crate::peer::{self, Peer};
 use crate::problem::{Problem, ProblemNote};
-use crate::route::{Route, Row, is_for_devices};
-use ringfort_admin::access::refusals::table::Shown;
+use crate::route::{Route, RouteEntry, is_for_devices};
+use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
@@ -34,7 +34,7 @@ use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
 
 /// What a handler knows about its response beyond the status. It is an extension of the response.
 #[derive(Debug, Clone, Default)]
-pub struct Remark {
+pub struct OutcomeOverride {
     /// Overrides the activity of the route.
     pub activity: Option<&'static str>,
     /// Overrides the result that the status implies.
@@ -45,9 +45,9 @@ pub struct Remark {
 
 /// Tracks one request. If it is dropped before [`Self::finish`], the client has disconnected or the handler has
 /// panicked.
-pub(super) struct RequestCount<'r> {
+pub(super) struct RequestTracker<'r> {
     node: &'r Node,
-    row: &'r Row,
+    row: &'r RouteEntry,
     started: Instant,
     /// `None` for console users. Their refusals need no counting, because they see the error page.
     summary: Option<RequestSummary>,
@@ -67,7 +67,7 @@ struct RequestSummary {
     route: &'static Route,
     uri: Uri,
     is_head: bool,
-    credential: Shown,
+    credential: PresentedCredential,
     from: Option<IpAddr>,
 }
 
@@ -75,15 +75,15 @@ impl Activity {
     fn outcome<'r>(&self, summary: &'r RequestSummary, result: &'static str) -> Outcome<'r> {
         let object = match self.object_offset.and_then(|at| summary.uri.path().get(at..)) {
             Some(rest) => rest.bytes().position(|byte| byte == b'/').and_then(|end| rest.get(..end)).unwrap_or(rest),
-            None if self.name == ROUTED => routes::NAME,
+            None if self.name == ROUTED_REQUESTS => routes::NAME,
             None => "",
         };
-        let token = if let Shown::Token(name) = &summary.credential { name } else { "" };
+        let token = if let PresentedCredential::Token(name) = &summary.credential { name } else { "" };
         Outcome { activity: self.name, kind: self.kind, object, token, result, detail: "", took: Duration::ZERO }
     }
 }
 
-impl Remark {
+impl OutcomeOverride {
     /// Marks a list response that has no items.
     #[must_use]
     pub fn empty_if(is_empty: bool) -> Option<Extension<Self>> {
@@ -98,15 +98,15 @@ impl Remark {
 }
 
 /// Counts one operation of a batch, which can fail although its request succeeds.
-pub fn operation(node: &Node, caller: &Caller, outcome: &Outcome<'_>, problem: Option<&Problem>) {
-    add(node, outcome);
+pub fn record_batch_operation(node: &Node, caller: &Caller, outcome: &Outcome<'_>, problem: Option<&Problem>) {
+    record_outcome(node, outcome);
     if let Some(problem) = problem {
-        refusals::count_operation(node, caller, outcome.object, problem);
+        refusals::count_refused_operation(node, caller, outcome.object, problem);
     }
 }
 
 /// Counts an outcome whose object name comes from a request. The name is validated before it starts a new series.
-fn add(node: &Node, outcome: &Outcome<'_>) {
+fn record_outcome(node: &Node, outcome: &Outcome<'_>) {
     if !node.outcomes.add_to_known(outcome) {
         node.outcomes.add(&without_unknown_object(node, outcome), 1);
     }
@@ -114,7 +114,7 @@ fn add(node: &Node, outcome: &Outcome<'_>) {
 
 /// Counts a request that matches no route, but only if it has a valid token. Browsers and scanners request unknown
 /// paths all day.
-pub(super) fn unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
+pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str, detail: &str) {
     let Some(bearer) = &peer::token(request.headers()) else { return };
     let caller = match fleets::is_device_token(bearer) {
         true => node.fleets.admit(bearer, None).ok(),
@@ -138,8 +138,8 @@ fn without_unknown_object<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'t>
     Outcome { object: if exists { name } else { "" }, ..*outcome }
 }
 
-impl<'r> RequestCount<'r> {
-    pub(super) fn new(node: &'r Node, row: &'r Row, started: Instant) -> Self {
+impl<'r> RequestTracker<'r> {
+    pub(super) fn new(node: &'r Node, row: &'r RouteEntry, started: Instant) -> Self {
         Self {
             node,
             row,
@@ -159,24 +159,28 @@ impl<'r> RequestCount<'r> {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let is_for_devices = is_for_devices(self.row.route.need);
         if is_for_devices && let Some(caller) = caller {
-            self.node.clients.note_caller(caller);
+            self.node.clients.record_request(caller);
         }
 
         let is_program = is_for_devices
             || request.headers().contains_key(header::AUTHORIZATION)
             || (self.row.activity.is_some() && from.is_none());
         if is_program {
-            self.summarize(request, Shown::of(caller, || peer::token(request.headers()).map(String::from)), from);
+            self.summarize(
+                request,
+                PresentedCredential::from_request(caller, || peer::token(request.headers()).map(String::from)),
+                from,
+            );
         }
     }
 
-    /// Like [`Self::identify`], for a request of the app.
+    /// Like [`Self::identify_token`], for a request of the app.
     pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
         self.is_nested = true;
-        self.summarize(request, Shown::Token(app.name.clone()), None);
+        self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
     }
 
-    fn summarize(&mut self, request: &Request, credential: Shown, from: Option<IpAddr>) {
+    fn summarize(&mut self, request: &Request, credential: PresentedCredential, from: Option<IpAddr>) {
         let is_head = request.method() == Method::HEAD;
         self.summary =
             Some(RequestSummary { route: self.row.route, uri: request.uri().clone(), is_head, credential, from });
@@ -199,7 +203,7 @@ impl<'r> RequestCount<'r> {
 
     fn count_latency(&self, status: StatusCode, took: Duration) {
         if !self.is_nested {
-            self.node.telemetry.answered(self.row.route.operation, status.as_u16(), took);
+            self.node.telemetry.record_response(self.row.route.operation, status.as_u16(), took);
         }
     }
 
@@ -208,14 +212,14 @@ impl<'r> RequestCount<'r> {
         let status = response.status();
         let mut outcome = activity.outcome(summary, OK);
         if activity.has_key && extremes::is_sampled(took.subsec_nanos().into()) && status.as_u16() != 401 {
-            note_key(node, summary, &outcome);
+            sample_key(node, summary, &outcome);
         }
 
         let refused_token;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.classify(&mut outcome, response, &status);
             let state;
-            (state, refused_token) = node.refusals.identify(&summary.credential);
+            (state, refused_token) = node.refusals.identify_token(&summary.credential);
             // All unauthenticated callers share one series, or they could fill the table. The table of refusals has the
             // details.
             if status == StatusCode::UNAUTHORIZED && matches!(state, TokenState::None | TokenState::Unknown) {
@@ -228,17 +232,17 @@ impl<'r> RequestCount<'r> {
         let took = if self.is_long_poll && activity.name == APP_CALLS { self.started.elapsed() } else { took };
         // A poll for a task run waits inside its handler on purpose, so it is never reported as slow.
         if node.outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
-            self.note_slow(&without_unknown_object(node, &outcome), took);
+            self.record_slow_request(&without_unknown_object(node, &outcome), took);
         }
 
         if activity.name == DOWNLOADS && status.is_success() && !summary.is_head {
             let series = outcome.series();
-            return Download::track(node, series, response);
+            return DownloadTracker::track(node, series, response);
         }
-        add(node, &Outcome { took, ..outcome });
+        record_outcome(node, &Outcome { took, ..outcome });
     }
 
-    /// Derives the outcome's result from the response, and applies the handler's [`Remark`].
+    /// Derives the outcome's result from the response, and applies the handler's [`OutcomeOverride`].
     fn classify<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
         outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
             (_, 304 | 404)
@@ -258,7 +262,7 @@ impl<'r> RequestCount<'r> {
             (None, _) => OK,
         };
         self.label_long_poll(outcome);
-        if let Some(Remark { activity, result, detail }) = response.extensions().get() {
+        if let Some(OutcomeOverride { activity, result, detail }) = response.extensions().get() {
             outcome.activity = activity.unwrap_or(outcome.activity);
             outcome.result = result.unwrap_or(outcome.result);
             outcome.detail = detail;
@@ -267,12 +271,12 @@ impl<'r> RequestCount<'r> {
 
     /// Gives long polls their own activity, because their outcomes would be lost among those of plain reads.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
-        if self.is_long_poll && [READS, DOWNLOADS, FETCHES].contains(&outcome.activity) {
+        if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
             outcome.activity = if outcome.kind == "document" { "waits for a version" } else { "waits for a change" };
         }
     }
 
-    fn note_slow(&self, outcome: &Outcome<'_>, took: Duration) {
+    fn record_slow_request(&self, outcome: &Outcome<'_>, took: Duration) {
         let us = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let is_same_series = |it: &Series| {
             [&it.activity, &it.object, &it.token, &it.result]
@@ -292,7 +296,7 @@ impl<'r> RequestCount<'r> {
     }
 }
 
-impl Drop for RequestCount<'_> {
+impl Drop for RequestTracker<'_> {
     fn drop(&mut self) {
         if self.is_finished {
             return;
@@ -304,7 +308,7 @@ impl Drop for RequestCount<'_> {
 
         let (Some(activity), Some(summary)) = (&self.row.activity, &self.summary) else { return };
         if std::thread::panicking() {
-            return add(self.node, &activity.outcome(summary, "internal"));
+            return record_outcome(self.node, &activity.outcome(summary, "internal"));
         }
 
         // The client has disconnected. Each range ends just after a common client timeout.
@@ -317,12 +321,12 @@ impl Drop for RequestCount<'_> {
         };
         let mut outcome = Outcome { detail, ..activity.outcome(summary, BROKE_OFF) };
         self.label_long_poll(&mut outcome);
-        add(self.node, &outcome);
+        record_outcome(self.node, &outcome);
     }
 }
 
 /// Adds the request's key to the sample from which hot keys are found.
-fn note_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
+fn sample_key(node: &Node, summary: &RequestSummary, outcome: &Outcome<'_>) {
     if !without_unknown_object(node, outcome).object.is_empty()
         && let Ok((bucket, key)) = path::bucket_and_id(summary.uri.path())
     {

@@ -11,16 +11,16 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
-use ringfort_apps::host::Nested;
+use ringfort_apps::host::NestedCaller;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
 
 use crate::admission::Held;
-use crate::count::{self, RequestCount};
+use crate::count::{self, RequestTracker};
 use crate::peer::{self, Peer, bearer};
 use crate::problem::Problem;
 
-use crate::route::{Direct, RefusedRequest, Route, Row, Table, is_for_devices};
+use crate::route::{DirectHandler, RefusedRequest, Route, RouteEntry, Table, is_for_devices};
 use crate::{admission, cookie, cors, host, long_poll, origin, path, reach};
 use ringfort_admin::access::BadToken;
 use ringfort_base::{flight, time};
@@ -37,14 +37,14 @@ const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
 /// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this long for the
 /// device's rate limit to admit it.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The most nodes listed in [`NODES`]: enough that one of them is up, and few enough for any client's header limit.
+/// The most nodes listed in [`NODES_HEADER`]: enough that one of them is up, and few enough for any client's header limit.
 const NODES_LISTED_MAX: usize = 4;
 
 /// Milliseconds since the node's last contact with the control group. Sent only if that is too long ago.
-const CONTROL_AGE: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
+const CONTROL_AGE_HEADER: HeaderName = HeaderName::from_static("ringfort-control-age-ms");
 
 /// Where a device should go instead: URLs of nodes that serve, separated by commas, the best first.
-const NODES: HeaderName = HeaderName::from_static("ringfort-nodes");
+const NODES_HEADER: HeaderName = HeaderName::from_static("ringfort-nodes");
 
 #[derive(Clone)]
 pub struct Gate {
@@ -60,7 +60,7 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     }
     let started = time::mono();
     if let Err(problem) = host::check(&gate.node, &request) {
-        return misdirected(problem);
+        return wrong_host_response(problem);
     }
 
     let Some(matched) = request.extensions().get::<MatchedPath>().cloned() else {
@@ -69,38 +69,40 @@ pub async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -
     let Some(row) = gate.table.find(request.method(), matched.as_str()) else {
         return method_not_allowed(&gate, matched.as_str(), &request);
     };
-    gate.pass(row, started, request, |request| next.run(request)).await
+    gate.admit_and_run(row, started, request, |request| next.run(request)).await
 }
 
 impl Gate {
     /// Like [`enter`], for a request that bypasses the router.
-    pub(super) fn pass_directly<'g>(
+    pub(super) fn enter_directly<'g>(
         &'g self,
-        row: &'g Row,
+        row: &'g RouteEntry,
         request: Request,
-        handler: Direct,
+        handler: DirectHandler,
     ) -> BoxFuture<'g, Response> {
         let started = time::mono();
         match host::check(&self.node, &request) {
-            Ok(()) => Box::pin(self.pass(row, started, request, move |request| handler(self.node.clone(), request))),
-            Err(problem) => Box::pin(std::future::ready(misdirected(problem))),
+            Ok(()) => {
+                Box::pin(self.admit_and_run(row, started, request, move |request| handler(self.node.clone(), request)))
+            }
+            Err(problem) => Box::pin(std::future::ready(wrong_host_response(problem))),
         }
     }
 
     /// Admits the caller, runs the handler and counts the response.
-    async fn pass<F: Future<Output = Response>>(
+    async fn admit_and_run<F: Future<Output = Response>>(
         &self,
-        row: &Row,
+        row: &RouteEntry,
         started: Instant,
         mut request: Request,
         run: impl FnOnce(Request) -> F,
     ) -> Response {
         let gate = self;
         let route = row.route;
-        let mut count = RequestCount::new(&gate.node, row, started);
-        if let Some(Nested(caller)) = request.extensions().get() {
+        let mut count = RequestTracker::new(&gate.node, row, started);
+        if let Some(NestedCaller(caller)) = request.extensions().get() {
             count.identify_app(&request, caller);
-            let mut response = match admit_nested(&mut request, route) {
+            let mut response = match admit_app_request(&mut request, route) {
                 Ok(()) => run(request).await,
                 Err(problem) => problem.into_response(),
             };
@@ -153,7 +155,7 @@ impl Gate {
 }
 
 fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bool), response: &mut Response) {
-    harden(response, cache_control(route));
+    add_security_headers(response, cache_control(route));
     if node.cluster.sends_away() {
         steer_to_other_nodes(node, from, admitted && is_for_devices(route.need), response);
     }
@@ -163,7 +165,7 @@ fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bo
 }
 
 /// Renders `problem` in the route's error format, and discards the request body.
-fn refuse(node: &Node, row: &Row, problem: Problem, request: Request) -> Response {
+fn refuse(node: &Node, row: &RouteEntry, problem: Problem, request: Request) -> Response {
     let response = (row.refuse)(node, problem, &RefusedRequest::of(&request));
     crate::body::discard(request.version(), request.into_body());
     response
@@ -232,8 +234,8 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
 
 /// Authorizes a request that the app sends to its own node. It takes no request slot, because the app engine has its
 /// own limit. Its writes are charged to the device that called the app.
-fn admit_nested(request: &mut Request, route: &Route) -> Result<(), Problem> {
-    let Nested(caller) = request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
+fn admit_app_request(request: &mut Request, route: &Route) -> Result<(), Problem> {
+    let NestedCaller(caller) = request.extensions_mut().remove().ok_or_else(|| unauthorized("this needs a token"))?;
     caller.check(route.need)?;
     reach::check(&caller, route.need, route.touches, request.uri())?;
 
@@ -257,7 +259,7 @@ fn add_control_age(node: &Node, response: &mut Response) {
     if let Some(age) = node.control.age() {
         // Rounded up, so that the header never understates the age.
         let age_ms = u64::try_from(age.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
-        response.headers_mut().insert(CONTROL_AGE, HeaderValue::from(age_ms));
+        response.headers_mut().insert(CONTROL_AGE_HEADER, HeaderValue::from(age_ms));
     }
 }
 
@@ -274,7 +276,7 @@ fn steer_to_other_nodes(node: &Node, from: Option<IpAddr>, lists_nodes: bool, re
     if !urls.is_empty()
         && let Ok(value) = HeaderValue::try_from(urls.join(", "))
     {
-        response.headers_mut().insert(NODES, value);
+        response.headers_mut().insert(NODES_HEADER, value);
     }
 }
 
@@ -375,7 +377,7 @@ pub(super) fn check_origin(request: &Request, secure: bool) -> Result<(), Proble
 
 /// Adds the default security headers, unless the handler has set them: no type sniffing, no referrer for other sites,
 /// and no caching of private responses.
-pub(super) fn harden(response: &mut Response, cache: Option<HeaderValue>) {
+pub(super) fn add_security_headers(response: &mut Response, cache: Option<HeaderValue>) {
     // A 304 stands for the client's cached 200, and a different `Cache-Control` would replace the cached one.
     let is_cacheable = response.status().is_success() || response.status() == StatusCode::NOT_MODIFIED;
     let cache = if is_cacheable { cache } else { Some(const { HeaderValue::from_static("no-store") }) };
@@ -407,31 +409,31 @@ fn cache_control(route: &Route) -> Option<HeaderValue> {
 pub async fn unknown_path_fallback(State(gate): State<Gate>, request: Request) -> Response {
     let response = match host::check(&gate.node, &request) {
         Ok(()) => no_such_path(&gate, &request),
-        Err(problem) => misdirected(problem),
+        Err(problem) => wrong_host_response(problem),
     };
     std::future::ready(response).await
 }
 
 fn no_such_path(gate: &Gate, request: &Request) -> Response {
-    let detail = if request.uri().path().starts_with(path::REGISTER) {
+    let detail = if request.uri().path().starts_with(path::REGISTER_PREFIX) {
         "nothing is served under this path; the id of a register is one path segment, so write a slash in it as %2F"
     } else {
         "nothing is served under this path; see /v1/openapi.json"
     };
     let problem = Problem::new(StatusCode::NOT_FOUND, "no_such_path", detail);
-    count::unrouted(&gate.node, request, problem.code, "");
+    count::record_unrouted(&gate.node, request, problem.code, "");
 
     let refuse = gate.table.refusal_for_unknown_path(request.uri().path());
     let mut response = refuse(&gate.node, problem, &RefusedRequest::of(request));
-    harden(&mut response, None);
+    add_security_headers(&mut response, None);
     response
 }
 
 /// The refusal for a wrong host. It is always the problem document, because an HTML page would run in that host's
 /// origin.
-pub(super) fn misdirected(problem: Problem) -> Response {
+pub(super) fn wrong_host_response(problem: Problem) -> Response {
     let mut response = problem.into_response();
-    harden(&mut response, None);
+    add_security_headers(&mut response, None);
     response
 }
 
@@ -444,11 +446,11 @@ fn method_not_allowed(gate: &Gate, path: &str, request: &Request) -> Response {
 
     let detail = format!("this path takes {methods}; nothing was changed; see /v1/openapi.json");
     let problem = Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail);
-    count::unrouted(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
+    count::record_unrouted(&gate.node, request, problem.code, &format!("(`{path}` takes {methods})"));
     let mut response = gate.table.refusal_for_route(path)(&gate.node, problem, &RefusedRequest::of(request));
     if let Ok(methods) = HeaderValue::from_str(&methods) {
         response.headers_mut().insert(header::ALLOW, methods);
     }
-    harden(&mut response, None);
+    add_security_headers(&mut response, None);
     response
 }

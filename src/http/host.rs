@@ -50,7 +50,7 @@ pub(super) fn check(node: &Node, request: &Request) -> Result<(), Problem> {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         let code = problem.code;
         let text = "it names another host than this node";
-        node.refusals.note_rejection(Rejection {
+        node.refusals.record_rejection(Rejection {
             code,
             fault: Fault::Theirs,
             text,

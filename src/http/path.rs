@@ -7,13 +7,13 @@ use percent_encoding::percent_decode_str;
 use crate::problem::Problem;
 use ringfort_proto::kv::key::Key;
 
-const KV: &str = "/v1/kv/";
-pub const REGISTER: &str = "/v1/register/";
+const KV_PREFIX: &str = "/v1/kv/";
+pub const REGISTER_PREFIX: &str = "/v1/register/";
 /// Every path below this belongs to the app.
-pub const APP: &str = "/app/";
+pub const APP_PREFIX: &str = "/app/";
 /// The name of the bucket, document or sink in the path of a data route.
-pub const RESOURCE: Param = Param::at("/v1/{kind}/{name}");
-const WHERE: &str = "/v1/where/";
+pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
+const WHERE_PREFIX: &str = "/v1/where/";
 
 /// A named segment of a route's path. Unlike axum's extractor it refuses a malformed escape, and works without the
 /// router.
@@ -29,7 +29,7 @@ impl Param {
     /// # Panics
     /// If the pattern does not end with a parameter. For a constant, that fails the build.
     #[must_use]
-    pub const fn at(pattern: &str) -> Self {
+    pub const fn from_pattern(pattern: &str) -> Self {
         let mut rest = pattern.as_bytes();
         assert!(matches!(rest, [b'/', .., b'}']), "the pattern must end with its parameter");
 
@@ -44,34 +44,34 @@ impl Param {
     }
 
     /// The decoded value in a request's path.
-    pub fn of(self, uri: &Uri) -> Result<String, Problem> {
+    pub fn extract(self, uri: &Uri) -> Result<String, Problem> {
         segment(uri.path(), self.index)
     }
 }
 
 /// Bucket and key of `/v1/kv/{bucket}/{key}`.
 pub fn bucket_and_key(path: &str) -> Result<(String, Key), Problem> {
-    split(path.strip_prefix(KV).unwrap_or_default())
+    split_bucket_and_key(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
 /// Bucket and key of `/v1/where/{bucket}/{key}`.
-pub fn bucket_and_key_of_where(path: &str) -> Result<(String, Key), Problem> {
-    split(path.strip_prefix(WHERE).unwrap_or_default())
+pub fn parse_where_path(path: &str) -> Result<(String, Key), Problem> {
+    split_bucket_and_key(path.strip_prefix(WHERE_PREFIX).unwrap_or_default())
 }
 
 /// Bucket and key of any `/v1/…/{bucket}/{key}`.
 pub fn bucket_and_id(path: &str) -> Result<(String, Key), Problem> {
-    split(path.splitn(4, '/').nth(3).unwrap_or_default())
+    split_bucket_and_key(path.splitn(4, '/').nth(3).unwrap_or_default())
 }
 
 /// Bucket and id of `/v1/register/{bucket}/{id}` and the paths below it. The id is one segment.
 pub fn register_and_id(path: &str) -> Result<(String, Key), Problem> {
-    let rest = path.strip_prefix(REGISTER).unwrap_or_default();
+    let rest = path.strip_prefix(REGISTER_PREFIX).unwrap_or_default();
     let end = rest.match_indices('/').nth(1).map_or(rest.len(), |(at, _)| at);
-    split(rest.get(..end).unwrap_or_default())
+    split_bucket_and_key(rest.get(..end).unwrap_or_default())
 }
 
-fn split(rest: &str) -> Result<(String, Key), Problem> {
+fn split_bucket_and_key(rest: &str) -> Result<(String, Key), Problem> {
     let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
     let key = Key::new(decode(key)?).map_err(ringfort_runtime::error::NodeError::from)?;
     Ok((decode_text(bucket)?, key))
@@ -79,7 +79,7 @@ fn split(rest: &str) -> Result<(String, Key), Problem> {
 
 /// The bucket of `/v1/kv/{bucket}`.
 pub fn bucket(path: &str) -> Result<String, Problem> {
-    decode_text(path.strip_prefix(KV).unwrap_or_default())
+    decode_text(path.strip_prefix(KV_PREFIX).unwrap_or_default())
 }
 
 /// The `index`-th segment of a path, from 0: `buckets` is segment 1 of `/v1/buckets/a`.
@@ -114,7 +114,7 @@ fn decode_text(text: &str) -> Result<String, Problem> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Param, bucket_and_key, bucket_and_key_of_where};
+    use super::{Param, bucket_and_key, parse_where_path};
 
     #[test]
     fn a_key_is_everything_behind_the_bucket_decoded_once() {
@@ -129,10 +129,10 @@ mod tests {
         assert_eq!(key("/v1/kv/b/%2").unwrap_err().code, "bad_escape");
         assert_eq!(key(&format!("/v1/kv/b/{}", "k".repeat(1025))).unwrap_err().status.as_u16(), 414);
         assert_eq!(bucket_and_key("/v1/kv/b%C3%A4/k").unwrap().0, "bä");
-        let (bucket, key) = bucket_and_key_of_where("/v1/where/b/a%2Fb/c").unwrap();
+        let (bucket, key) = parse_where_path("/v1/where/b/a%2Fb/c").unwrap();
         assert_eq!((bucket.as_str(), key.as_bytes()), ("b", &b"a/b/c"[..]));
         assert_eq!(
-            Param::at("/v1/buckets/{name}").of(&"/v1/buckets/air%20ports/export".parse().unwrap()),
+            Param::from_pattern("/v1/buckets/{name}").extract(&"/v1/buckets/air%20ports/export".parse().unwrap()),
             Ok("air ports".to_owned())
         );
     }

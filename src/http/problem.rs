@@ -191,7 +191,7 @@ fn of_object(error: &ObjectError, detail: String) -> Problem {
         ObjectError::Refused(Undelivered(_)) | ObjectError::NotRunning | ObjectError::Unavailable(_) => {
             new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)
         }
-        ObjectError::Barred => used_up("share_used_up", detail, ringfort_apps::call::BARRED_TIME.as_secs()),
+        ObjectError::Barred => used_up("share_used_up", detail, ringfort_apps::call::DEVICE_BAN_DURATION.as_secs()),
         ObjectError::LogFull => new(StatusCode::INSUFFICIENT_STORAGE, "log_full").retry_after(10),
         ObjectError::DiskFull => new(StatusCode::INSUFFICIENT_STORAGE, "disk_full").retry_after(10),
         ObjectError::Unknown => new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown").outcome("unknown"),

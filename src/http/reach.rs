@@ -45,7 +45,7 @@ pub fn check(caller: &Caller, need: Need, touches: Touches, uri: &Uri) -> Result
     if !caller.is_limited() {
         return Ok(());
     }
-    let bucket = || path::RESOURCE.of(uri);
+    let bucket = || path::RESOURCE.extract(uri);
     let reaches_whole =
         |kind: &str| bucket().map(|name| caller.reaches(need, &format!("{kind}{name}"), Target::Prefix(b"")));
     let (reaches, why) = match touches {
@@ -94,7 +94,7 @@ pub(super) fn check_rows_in_path(
     if !names_values || caller.may(Need::Data) {
         return Ok(());
     }
-    check_rows(node, caller, need, &path::RESOURCE.of(uri)?)
+    check_rows(node, caller, need, &path::RESOURCE.extract(uri)?)
 }
 
 /// Objects and jobs are stored as values. That must not let a device pass the app's handler, or read delayed jobs.

@@ -59,7 +59,7 @@ pub fn as_document(_rescue: &Rescue, problem: Problem, _request: &RefusedRequest
 
 async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Response {
     if let Err(problem) = host::check_by(&request, |name| gate.rescue.is_called(name)) {
-        return gate::misdirected(problem);
+        return gate::wrong_host_response(problem);
     }
     let matched = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
     let method = if request.method() == "HEAD" { "GET" } else { request.method().as_str() };
@@ -71,7 +71,7 @@ async fn enter(State(gate): State<Gate>, mut request: Request, next: Next) -> Re
         Ok(()) => next.run(request).await,
         Err(problem) => refuse(&gate.rescue, problem, &RefusedRequest::of(&request)),
     };
-    gate::harden(
+    gate::add_security_headers(
         &mut response,
         (route.need != Need::Nothing).then_some(axum::http::HeaderValue::from_static("no-store")),
     );
@@ -113,7 +113,7 @@ fn identify(rescue: &Rescue, request: &Request, need: Need) -> Result<Caller, Pr
 async fn not_served(State(gate): State<Gate>, request: Request) -> Response {
     let response = match host::check_by(&request, |name| gate.rescue.is_called(name)) {
         Ok(()) => elsewhere(&gate, &request),
-        Err(problem) => gate::misdirected(problem),
+        Err(problem) => gate::wrong_host_response(problem),
     };
     std::future::ready(response).await
 }
@@ -124,7 +124,7 @@ fn elsewhere(gate: &Gate, request: &Request) -> Response {
     let is_for_programs = ["/v1/", "/d/", "/metrics"].iter().any(|path| asked.path_and_query.starts_with(path));
     let refuse = if is_for_programs || !asked.accepts_html { as_document } else { gate.elsewhere };
     let mut response = refuse(&gate.rescue, in_rescue(), &asked);
-    gate::harden(&mut response, None);
+    gate::add_security_headers(&mut response, None);
     response
 }
 

@@ -41,14 +41,14 @@ pub struct Route<S: 'static = Node> {
     pub summary: &'static str,
     handler: MethodRouter<S>,
     /// The same handler without the router, for the most frequent device requests.
-    pub direct: Option<Direct>,
+    pub direct: Option<DirectHandler>,
 }
 
 /// A handler that is called without the router, after the gate has admitted the request.
-pub type Direct = fn(Node, Request) -> BoxFuture<'static, Response>;
+pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
-const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER, false)];
+/// The path prefixes of the rows that have [`Route::find_direct`], each with whether its key may span several segments.
+const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {
     pub fn get<T>(path: &'static str, need: Need, summary: &'static str, handler: impl Handler<T, S>) -> Self {
@@ -87,13 +87,13 @@ impl<S: Clone + Send + Sync> Route<S> {
 
     /// Exempts the route from the device's write quota, because it leaves nothing on disk for long.
     #[must_use]
-    pub fn storing_nothing(self) -> Self {
+    pub fn without_write_quota(self) -> Self {
         Self { stores: false, ..self }
     }
 
     /// Marks the route as a file upload; see [`Self::takes_file`].
     #[must_use]
-    pub fn taking_a_file(self) -> Self {
+    pub fn with_file_body(self) -> Self {
         Self { takes_file: true, ..self }
     }
 
@@ -105,7 +105,7 @@ impl<S: Clone + Send + Sync> Route<S> {
 
     /// Adds a handler that bypasses the router.
     #[must_use]
-    pub fn answered_by(self, direct: Direct) -> Self {
+    pub fn with_direct_handler(self, direct: DirectHandler) -> Self {
         Self { direct: Some(direct), ..self }
     }
 
@@ -150,10 +150,10 @@ impl RefusedRequest {
 }
 
 /// Renders an error from the middleware in the format of one [`RouteSet`], such as JSON or an HTML page.
-pub type Refuse = fn(&Node, Problem, &RefusedRequest) -> Response;
+pub type RefusalRenderer = fn(&Node, Problem, &RefusedRequest) -> Response;
 
 /// Renders every refusal as an RFC 9457 problem document, which is what devices and programs expect.
-pub fn refuse_as_document(_node: &Node, problem: Problem, _request: &RefusedRequest) -> Response {
+pub fn refuse_as_json(_node: &Node, problem: Problem, _request: &RefusedRequest) -> Response {
     problem.into_response()
 }
 
@@ -162,53 +162,53 @@ pub struct RouteSet {
     pub rows: &'static [Route],
     /// Adds the middleware that all its handlers share.
     pub layers: fn(&Node, Router<Node>) -> Router<Node>,
-    pub refuse: Refuse,
+    pub refuse: RefusalRenderer,
     /// This set renders the 404 for unknown paths below this prefix. The set with the longest matching prefix wins.
     pub under: &'static str,
 }
 
 /// A route, with the error format of its set and the activity under which its requests are counted.
 #[derive(Clone, Copy)]
-pub struct Row {
+pub struct RouteEntry {
     pub route: &'static Route,
-    pub refuse: Refuse,
+    pub refuse: RefusalRenderer,
     pub activity: Option<Activity>,
 }
 
 /// The rows of all route sets.
 #[derive(Clone)]
 pub struct Table {
-    rows: Arc<[Row]>,
-    direct: Arc<[(Row, Direct)]>,
-    under: Arc<[(&'static str, Refuse)]>,
+    rows: Arc<[RouteEntry]>,
+    direct: Arc<[(RouteEntry, DirectHandler)]>,
+    under: Arc<[(&'static str, RefusalRenderer)]>,
 }
 
 impl Table {
     pub(crate) fn of(sets: &[RouteSet]) -> Self {
         let rows = |set: &RouteSet| {
             let refuse = set.refuse;
-            set.rows.iter().map(move |route| Row {
+            set.rows.iter().map(move |route| RouteEntry {
                 route,
                 refuse,
-                activity: Activity::of(route.method, route.path, route.need),
+                activity: Activity::for_route(route.method, route.path, route.need),
             })
         };
 
         let under = sets.iter().map(|set| (set.under, set.refuse));
-        let rows: Arc<[Row]> = sets.iter().flat_map(rows).collect();
+        let rows: Arc<[RouteEntry]> = sets.iter().flat_map(rows).collect();
         let direct = rows.iter().filter_map(|row| Some((*row, row.route.direct?))).collect();
         Self { rows, direct, under: under.collect() }
     }
 
     /// The row for a request whose path matched.
     #[must_use]
-    pub fn find(&self, method: &Method, path: &str) -> Option<&Row> {
+    pub fn find(&self, method: &Method, path: &str) -> Option<&RouteEntry> {
         let method = if method == Method::HEAD { "GET" } else { method.as_str() };
         self.rows.iter().find(|row| row.route.method == method && row.route.path == path)
     }
 
     /// The row and handler of a request that can bypass the router.
-    pub(crate) fn direct(&self, request: &Request) -> Option<&(Row, Direct)> {
+    pub(crate) fn find_direct(&self, request: &Request) -> Option<&(RouteEntry, DirectHandler)> {
         let path = request.uri().path();
         let method = request.method().as_str();
         if let Some(verb) = queue_verb(path) {
@@ -218,7 +218,7 @@ impl Table {
                 .find(|(row, _)| row.route.method == method && queue_verb(row.route.path) == Some(verb));
         }
 
-        let prefix = if path.starts_with(path::APP) { path::APP } else { direct_prefix(path)? };
+        let prefix = if path.starts_with(path::APP_PREFIX) { path::APP_PREFIX } else { direct_prefix(path)? };
         self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
     }
 
@@ -231,15 +231,15 @@ impl Table {
 
     /// The refusal format of the route set that has this path.
     #[must_use]
-    pub fn refusal_for_route(&self, path: &str) -> Refuse {
-        self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_document, |row| row.refuse)
+    pub fn refusal_for_route(&self, path: &str) -> RefusalRenderer {
+        self.rows.iter().find(|row| row.route.path == path).map_or(refuse_as_json, |row| row.refuse)
     }
 
     /// The refusal format for an unknown path.
     #[must_use]
-    pub fn refusal_for_unknown_path(&self, path: &str) -> Refuse {
+    pub fn refusal_for_unknown_path(&self, path: &str) -> RefusalRenderer {
         let matching = self.under.iter().filter(|(under, _)| path.starts_with(under));
-        matching.max_by_key(|(under, _)| under.len()).map_or(refuse_as_document, |(_, refuse)| *refuse)
+        matching.max_by_key(|(under, _)| under.len()).map_or(refuse_as_json, |(_, refuse)| *refuse)
     }
 }
 

@@ -31,9 +31,9 @@ impl Served {
 
     /// Not an `async fn`, because each of those keeps its own copy of the request.
     pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
-        let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.direct(&request)?)));
+        let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
         match direct {
-            Some((gate, (row, answer))) => gate.pass_directly(row, request, *answer),
+            Some((gate, (row, answer))) => gate.enter_directly(row, request, *answer),
             None => Box::pin(self.router.clone().call(request).map(|Ok(response)| response)),
         }
     }

@@ -286,7 +286,7 @@ impl Server {
 
     fn note_rejection(&self, code: &'static str, text: &str, from: IpAddr) {
         if let Some(node) = &self.node {
-            node.refusals.note_rejection(Rejection {
+            node.refusals.record_rejection(Rejection {
                 bucket: None,
                 code,
                 fault: Fault::Theirs,

@@ -16,7 +16,7 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// The sink named by this parameter. Fails if it is not a valid name for a user's sink.
 pub fn name(uri: &Uri, param: path::Param) -> Result<String, Problem> {
-    let name = param.of(uri)?;
+    let name = param.extract(uri)?;
     sinks::check_name(&name)?;
     Ok(name)
 }

@@ -119,7 +119,7 @@ enum Taken {
 
 impl Keys {
     pub async fn list(&self, bucket: &str, range: Range, limit: usize) -> Result<Page, NodeError> {
-        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
         self.list_bucket(bucket, range, limit, Depth::Brief).await.map(|(page, _)| page)
     }
 
@@ -192,7 +192,7 @@ impl Keys {
         limit: usize,
         with_values: bool,
     ) -> Result<Found, NodeError> {
-        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
         range.narrow_prefix(&bounds);
 
         let Bounds { from, before } = bounds;
@@ -222,7 +222,7 @@ impl Keys {
         limit: usize,
         test: impl Fn(&[u8], &Object) -> bool,
     ) -> Result<(Found, u64), NodeError> {
-        let bucket = self.0.control.view_with(bucket).await?.named(bucket)?.id;
+        let bucket = self.0.control.view_with_bucket(bucket).await?.named(bucket)?.id;
         let mut found = Found::new(limit, true);
         let mut read = 0;
         let take = |entry: Entry, listed| {

@@ -10,9 +10,9 @@ use ringfort_runtime::error::NodeError;
 impl Keys {
     /// Removes a bucket and all its data, and cancels an unfinished restore of it.
     pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        match self.0.control.bucket_view(name).await {
+        match self.0.control.find_bucket(name).await {
             Ok(_) => {
-                self.0.control.order(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
+                self.0.control.submit(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
             }
             // The restore has not created it yet.
             Err(NodeError::Restoring { .. }) => {}
@@ -23,7 +23,7 @@ impl Keys {
             let give_up = restore.retaining(|closed| closed != name, self.0.control.state().level());
             self.0
                 .control
-                .order_as(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)
+                .submit_with_record(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)
                 .await?;
         }
         tracing::info!(bucket = name, at = WallTime::now().rfc3339(), "bucket removed");

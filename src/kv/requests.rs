@@ -141,7 +141,7 @@ impl Keys {
         action: Action,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let view = self.0.control.view_with(bucket).await?;
+        let view = self.0.control.view_with_bucket(bucket).await?;
         view.check_writable(bucket)?;
         let bucket = view.named(bucket)?;
         if bucket.definition.kind == Kind::Map || matches!(action, Action::Patch(_)) {
@@ -367,7 +367,7 @@ impl Keys {
         state: String,
         options: WriteOptions,
     ) -> Result<Receipt, NodeError> {
-        let options = match self.0.control.view_with(bucket).await?.named(bucket)?.definition.kind {
+        let options = match self.0.control.view_with_bucket(bucket).await?.named(bucket)?.definition.kind {
             Kind::Lww | Kind::Map => {
                 if Self::state_of(self.get(bucket, &key, ReadOptions::default()).await?.as_ref()) != state {
                     return Err(Refusal::ConditionFailed.into());
@@ -413,7 +413,7 @@ impl Keys {
     /// Reads the durable object of a key from enough owners. `None` if they hold none. The object may have no live
     /// value.
     pub async fn get(&self, bucket: &str, key: &Key, options: ReadOptions) -> Result<Option<Value>, NodeError> {
-        let view = self.0.control.view_with(bucket).await?;
+        let view = self.0.control.view_with_bucket(bucket).await?;
         let bucket = view.named(bucket)?;
         if bucket.definition.kind == Kind::Map {
             return Box::pin(self.get_record(&view, bucket, key, options)).await;
@@ -423,7 +423,7 @@ impl Keys {
 
     /// [`Self::get`] without the strong fields of a record, which a watch does not see. Of a file it reads the row.
     pub async fn get_watched(&self, bucket: &str, key: &Key) -> Result<Option<Value>, NodeError> {
-        let view = self.0.control.view_with(bucket).await?;
+        let view = self.0.control.view_with_bucket(bucket).await?;
         self.get_from(&view, view.of_any_kind(bucket)?, key, ReadOptions::default()).await
     }
 

@@ -89,7 +89,7 @@ impl Keys {
 
         // Another node may already have acted on a change that this one has not seen.
         let newest = frozen.iter().map(|(_, view)| *view).max().unwrap_or(0);
-        let has_caught_up = self.0.control.reach(newest, SteadyTime::now() + ANSWER_BUDGET).await;
+        let has_caught_up = self.0.control.wait_for_index(newest, SteadyTime::now() + ANSWER_BUDGET).await;
         let view = self.view();
         if !has_caught_up || !is_same_setup(&before.state, &view.state) {
             return Err(NodeError::Busy);

@@ -161,7 +161,7 @@ impl Endpoint {
     }
 
     /// The target of a redirect from this server. The error message quotes only the host and port of `url`.
-    pub fn redirected(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
+    pub fn redirect_target(&self, url: &str, may_call: &[String]) -> Result<Self, String> {
         let next = Self::new(url, may_call).map_err(|why| format!("its new address is refused: {why}"))?;
         if self.is_tls && !next.is_tls {
             return Err("its new address has no HTTPS".to_owned());
@@ -185,20 +185,20 @@ impl Endpoint {
 
     /// Connects, and verifies HTTPS against `authorities`. After an error the server has received no request.
     pub async fn connect(&self, authorities: Arc<RootCertStore>) -> Result<Box<dyn Stream>, ConnectError> {
-        self.connect_to(&self.host, authorities).await
+        self.connect_with_tls_name(&self.host, authorities).await
     }
 
     /// Like [`Self::connect`], but the server's certificate must be valid for `name`.
-    pub async fn connect_to(
+    pub async fn connect_with_tls_name(
         &self,
         name: &str,
         authorities: Arc<RootCertStore>,
     ) -> Result<Box<dyn Stream>, ConnectError> {
-        self.wrap_in_tls(self.reach().await?, name, authorities).await
+        self.wrap_in_tls(self.connect_tcp().await?, name, authorities).await
     }
 
     /// Like [`Self::connect`], through a tunnel on `stream`, which is connected to `proxy`. It tunnels plain HTTP too.
-    pub async fn connect_through(
+    pub async fn connect_via_proxy(
         &self,
         mut stream: Box<dyn Stream>,
         proxy: &Proxy,
@@ -227,12 +227,12 @@ impl Endpoint {
         let config = Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth());
 
         let name = ServerName::try_from(name.to_owned()).map_err(|error| self.io_error(io::Error::other(error)))?;
-        client::secure(stream, config, name).await.map_err(|error| self.io_error(error))
+        client::tls_handshake(stream, config, name).await.map_err(|error| self.io_error(error))
     }
 
     /// Opens the TCP connection. With a proxy, HTTPS gets a tunnel to the server, and plain HTTP gets a connection to
     /// the proxy itself.
-    pub async fn reach(&self) -> Result<TcpStream, ConnectError> {
+    pub async fn connect_tcp(&self) -> Result<TcpStream, ConnectError> {
         if let Some(proxy) = &self.proxy {
             let unreachable = |why: String| self.proxy_error(format!("the proxy {proxy} is not reached: {why}"));
             let addresses = resolve::resolve(proxy.host.trim_matches(['[', ']']), proxy.port).await;
@@ -315,7 +315,8 @@ impl Endpoint {
 
         let failed = |text| RequestError { text, may_have_arrived: true };
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, value));
-        let request = request.method(method).body(client::full(body)).map_err(|error| failed(error.to_string()))?;
+        let request =
+            request.method(method).body(client::full_body(body)).map_err(|error| failed(error.to_string()))?;
         let sent = async { Connection::open(stream).await?.send(request).await };
         let response = sent.await.map_err(|error| failed(error.to_string()))?;
 
@@ -326,7 +327,7 @@ impl Endpoint {
                 Err(RequestError { text: tunnel::auth_required_message(proxy), may_have_arrived: false })
             }
             _ if proxy.is_some() || head.headers.contains_key("x-squid-error") => {
-                proxy_error::of(head.status.as_u16(), &head.headers).map_or(Ok(response), Err)
+                proxy_error::from_headers(head.status.as_u16(), &head.headers).map_or(Ok(response), Err)
             }
             _ => Ok(response),
         }
@@ -349,7 +350,7 @@ impl Endpoint {
 
         let mut text = Vec::new();
         // Read to the end even when `text` is full, because a program may stream its progress until it has finished.
-        while let Some(chunk) = response.piece().await.map_err(incomplete)? {
+        while let Some(chunk) = response.next_chunk().await.map_err(incomplete)? {
             text.extend(chunk.iter().take(TASK_TEXT_BYTES_MAX - text.len()));
         }
         Ok((

@@ -32,7 +32,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 pub type RequestBody = BoxBody<Bytes, io::Error>;
 
 /// A request body that is completely in memory.
-pub fn full(bytes: impl Into<Bytes>) -> RequestBody {
+pub fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed()
 }
 
@@ -51,7 +51,7 @@ pub async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
 }
 
 /// Performs the TLS handshake on `stream`.
-pub async fn secure(
+pub async fn tls_handshake(
     stream: impl Stream + 'static,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -114,14 +114,14 @@ impl Response {
     }
 
     /// The next chunk of the body, or `None` at its end. A broken connection is always an error.
-    pub async fn strict_chunk(&mut self) -> Result<Option<Bytes>, String> {
+    pub async fn next_chunk_strict(&mut self) -> Result<Option<Bytes>, String> {
         let frame = self.body.frame().await.transpose().map_err(|error| error.to_string())?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// Like [`Self::strict_chunk`], but a broken connection just ends an undelimited body, because many servers close
+    /// Like [`Self::next_chunk_strict`], but a broken connection just ends an undelimited body, because many servers close
     /// without a TLS `close_notify`.
-    pub async fn piece(&mut self) -> Result<Option<Bytes>, String> {
-        self.strict_chunk().await.or_else(|error| if self.is_delimited() { Err(error) } else { Ok(None) })
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
+        self.next_chunk_strict().await.or_else(|error| if self.is_delimited() { Err(error) } else { Ok(None) })
     }
 }

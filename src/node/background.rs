@@ -66,7 +66,7 @@ pub fn keep_all(node: &Node) {
     kept("tasks", &node.tasks, TaskService::run);
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);
-    kept("files", &node.files, Files::run);
+    kept("files", &node.files, Files::run_sweeper);
     kept("chunks", &node.files, Files::run_collector);
     kept("app", &node.app, Host::run);
     kept("timers", &node.objects, Objects::run);

@@ -111,7 +111,7 @@ impl Node {
         let may_answer = self.cluster.is_serving()
             || (is_for_handoff(&question.request) && question.view <= self.control.view().index);
         // A request from a newer view waits until this node has that view.
-        if !may_answer || !self.control.reach(question.view, until).await {
+        if !may_answer || !self.control.wait_for_index(question.view, until).await {
             if let Request::Merges(merges) = question.request {
                 return Response::Merged(vec![Merged::Refused; merges.len()]);
             }
@@ -138,12 +138,14 @@ impl Node {
             Request::Object { key } => self.replica.object(&key).map_or_else(Response::Refused, Response::Object),
             Request::Forward(forwarded) => self.replica.take_forward(from, &view, *forwarded, until),
             Request::PageOfObjects { partition, after } => {
-                Box::pin(self.handoff.page(&view, from, partition, after, true)).await
+                Box::pin(self.handoff.handle_page(&view, from, partition, after, true)).await
             }
             Request::PageOfDigests { partition, after } => {
-                Box::pin(self.handoff.page(&view, from, partition, after, false)).await
+                Box::pin(self.handoff.handle_page(&view, from, partition, after, false)).await
             }
-            Request::These { partition, keys } => Box::pin(self.handoff.these(&view, partition, keys)).await,
+            Request::These { partition, keys } => {
+                Box::pin(self.handoff.handle_objects_by_key(&view, partition, keys)).await
+            }
             Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
             Request::Roots { partitions } => Box::pin(self.repair.handle_roots(&view, from, &partitions)).await,
@@ -156,11 +158,13 @@ impl Node {
                 Box::pin(self.repair.handle_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, keys } => {
-                Box::pin(self.repair.handle_digests_of(&view, partition, keys)).await
+                Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await
             }
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
-            Request::Call(revision, call) => Box::pin(self.objects.answer(revision, *call)).await,
-            Request::Queue(id, asked) => Response::Queue(Box::new(Box::pin(self.queues.answer(id, asked)).await)),
+            Request::Call(revision, call) => Box::pin(self.objects.handle_forwarded_call(revision, *call)).await,
+            Request::Queue(id, asked) => {
+                Response::Queue(Box::new(Box::pin(self.queues.handle_request(id, asked)).await))
+            }
             Request::Snapshot(id, request) => Box::pin(self.keys.handle_snapshot_request(id, request)).await,
             Request::Votes(asked) => Box::pin(self.keys.strong().answer(asked, question.steady_ms)).await,
             Request::HandOver { key, request } => Box::pin(self.keys.strong().take_over(&key, *request)).await,
@@ -227,7 +231,7 @@ impl Node {
         match question {
             Question::Refusals => answer(&self.refusals.local_refusal_rows()),
             Question::Availability => answer(&self.availability.record()),
-            Question::Backups => answer(&self.backups.of_this_machine().await),
+            Question::Backups => answer(&self.backups.local_status().await),
             Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
             Question::S3Upload => answer(&self.s3_backups.announcement()),
             Question::Locks => answer(&self.configuration.locks()),
@@ -237,9 +241,11 @@ impl Node {
             Question::Load => answer(&self.trends.own_load()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
-            Question::App(question) => self.app.answer(question).await,
+            Question::App(question) => self.app.handle_peer_request(question).await,
             Question::Test(group) => answer(&self.trials.here(&group).await),
-            Question::Restart => self.restarts.here().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&())),
+            Question::Restart => {
+                self.restarts.restart_on_request().await.map_or_else(DiagnosisResponse::Refused, |()| answer(&()))
+            }
         }
     }
 }

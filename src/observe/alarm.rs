@@ -81,7 +81,7 @@ impl Finding {
         let app = matches!(code, Code::AppFailing | Code::AppBehind).then_some(Resource::APP);
         Self {
             key: Key { code, subject },
-            facts: AlarmFacts::of_cause(&cause),
+            facts: AlarmFacts::from_cause(&cause),
             cause,
             to_do: to_do.into(),
             doubt_ms: 0,
@@ -147,7 +147,7 @@ pub struct AlarmDocument {
     #[serde(default)]
     pub also_on: Vec<NodeId>,
     /// Null if the alarm comes from an older release.
-    #[serde(default, deserialize_with = "facts::if_known")]
+    #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<AlarmFacts>,
 }
 
@@ -333,7 +333,7 @@ pub fn is_same_cause(code: Code, one: &AlarmFacts, other: &AlarmFacts) -> bool {
     ) {
         return one.digest == other.digest;
     }
-    resource::covers(&one.resources, &other.resources) || resource::covers(&other.resources, &one.resources)
+    resource::contains_all(&one.resources, &other.resources) || resource::contains_all(&other.resources, &one.resources)
 }
 
 /// Merges the alarms that several nodes raise for one cause, and keeps the most detailed text.
@@ -346,7 +346,7 @@ pub fn merge_shared(folded: Vec<Alarm>) -> Vec<Alarm> {
             continue;
         };
 
-        if known.lacks_details() || !resource::covers(&known.facts.resources, &alarm.facts.resources) {
+        if known.lacks_details() || !resource::contains_all(&known.facts.resources, &alarm.facts.resources) {
             std::mem::swap(known, &mut alarm);
         }
         known.since_ms = known.since_ms.min(alarm.since_ms);

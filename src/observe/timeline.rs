@@ -146,7 +146,7 @@ impl Entry {
     fn is_same_change(&self, other: &Self) -> bool {
         (&self.kind, self.merge_node(), &self.code, self.epoch)
             == (&other.kind, other.merge_node(), &other.code, other.epoch)
-            && (self.node == other.node || resource::covers(&self.facts.resources, &other.facts.resources))
+            && (self.node == other.node || resource::contains_all(&self.facts.resources, &other.facts.resources))
     }
 
     /// The node by which reports are matched. `None` for a shared alarm, which many nodes raise for one cause.

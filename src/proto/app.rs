@@ -21,8 +21,8 @@ pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
 pub const SERVERS_MAX: usize = 16;
-/// The prefix that marks a sink's name in [`Deployed::jobs`].
-pub const CONSUMER: &str = "sink:";
+/// The prefix that marks a sink's name in [`DeployedVersion::jobs`].
+pub const SINK_JOB_PREFIX: &str = "sink:";
 /// How long after its deployment a failing version is rolled back automatically.
 pub const TRIAL_MS: u64 = 10 * 60_000;
 /// An alarm timestamp that is further in the future than this came from a wrong clock.
@@ -38,14 +38,14 @@ pub struct App {
     /// concurrent changes are detected.
     pub revision: u64,
     /// The kept versions, oldest first. The last one is active.
-    pub versions: Vec<Deployed>,
+    pub versions: Vec<DeployedVersion>,
     /// Whether the active version may be rolled back automatically during its first [`TRIAL_MS`].
     pub is_on_trial: bool,
     /// The last rollback since the last deployment.
     pub rolled_back: Option<Rollback>,
     /// The tasks, sources and sink consumers that are paused because the active version does not declare them.
     pub paused: BTreeSet<String>,
-    pub alarms: BTreeMap<String, Switch>,
+    pub alarms: BTreeMap<String, AppAlarmState>,
     /// The fleet keys that an app manifest has installed, as opposed to those that an admin has added. A rollback
     /// changes neither the fleets' keys nor this record.
     pub fleet_keys: FleetKeys,
@@ -54,7 +54,7 @@ pub struct App {
 
 /// The app state that format level 3 adds. It is separate because the stored encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppSite {
+pub struct AppStateV3 {
     /// Whether a restore has put the app on hold. None of its code runs until an admin starts it.
     pub is_held: bool,
     /// Buckets that some version could write through `me.put` or `me.enqueue`. Stored objects may still hold
@@ -83,11 +83,11 @@ impl Server {
 /// other targets, such as URLs.
 #[must_use]
 pub fn export_of(target: &str) -> Option<&str> {
-    target.strip_prefix("app:").filter(|name| is_export(name))
+    target.strip_prefix("app:").filter(|name| is_export_name(name))
 }
 
 #[must_use]
-pub fn is_export(name: &str) -> bool {
+pub fn is_export_name(name: &str) -> bool {
     (1..=64).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
@@ -100,7 +100,7 @@ pub struct Rollback {
 
 /// A deployed version of the app.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Deployed {
+pub struct DeployedVersion {
     pub name: String,
     pub version: String,
     pub package: PackageId,
@@ -112,7 +112,7 @@ pub struct Deployed {
 
 /// The state to which the app last set one of its alarms. The latest update wins, whichever node it came from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Switch {
+pub struct AppAlarmState {
     pub is_on: bool,
     pub at_ms: u64,
 }
@@ -124,7 +124,7 @@ pub enum AppCommand {
     Prepare,
     Activate {
         revision: u64,
-        version: Box<Deployed>,
+        version: Box<DeployedVersion>,
         is_on_trial: bool,
         fleet_keys: FleetKeys,
         /// The paused jobs, if the app is restored from a backup; see [`App::paused`].
@@ -138,16 +138,16 @@ pub enum AppCommand {
     Remove {
         revision: u64,
     },
-    SetAlarms(BTreeMap<String, Switch>),
+    SetAlarms(BTreeMap<String, AppAlarmState>),
     /// Sets or removes a server's address. If no secret is given and the URL is unchanged, the stored secret is kept.
     /// An empty secret removes it.
     SetServer {
         name: String,
         server: Option<Server>,
     },
-    /// Sets [`AppSite::is_held`].
+    /// Sets [`AppStateV3::is_held`].
     Hold(bool),
-    /// Adds to [`AppSite::outputs`].
+    /// Adds to [`AppStateV3::outputs`].
     AddOutputs(BTreeSet<String>),
 }
 
@@ -168,12 +168,12 @@ pub enum AppRequest {
 
 impl App {
     #[must_use]
-    pub fn current(&self) -> Option<&Deployed> {
+    pub fn current(&self) -> Option<&DeployedVersion> {
         self.versions.last()
     }
 
     #[must_use]
-    pub fn previous(&self) -> Option<&Deployed> {
+    pub fn previous(&self) -> Option<&DeployedVersion> {
         self.versions.iter().nth_back(1)
     }
 
@@ -184,9 +184,9 @@ impl App {
 
     /// Whether a node's local state of an alarm is newer than the cluster's and differs from it, so must replace it.
     #[must_use]
-    pub fn is_overruled(&self, alarm: &str, own: Switch, now_ms: u64) -> bool {
+    pub fn should_publish_alarm(&self, alarm: &str, own: AppAlarmState, now_ms: u64) -> bool {
         let known = self.alarms.get(alarm).copied().unwrap_or_default();
-        let time = |switch: Switch| Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS);
+        let time = |switch: AppAlarmState| Some(switch.at_ms).filter(|at_ms| *at_ms <= now_ms + CLOCK_SKEW_MS);
         own.is_on != known.is_on && (time(own), own.is_on) > (time(known), known.is_on)
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::AuditRecord;
-use crate::access::audit::{By, Chain, Log, Outcome, Via};
+use crate::access::audit::{Attribution, Chain, Log, Outcome, Via};
 use crate::access::rights::Rights;
 use crate::access::scope::Scope;
 use crate::app::AppCommand;
@@ -128,7 +128,7 @@ pub type SessionKey = [u8; 32];
 #[serde(remote = "Self")]
 pub struct State {
     /// The cluster's identity, which the first command sets and no command changes.
-    pub birth: Option<Birth>,
+    pub birth: Option<ClusterIdentity>,
     pub buckets: Shared<BTreeMap<String, Bucket>>,
     /// The next bucket id. Ids are never reused, so old data cannot appear in a new bucket.
     pub next_bucket: u32,
@@ -172,7 +172,7 @@ pub struct State {
 
 /// The identity that a cluster gets at bootstrap.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Birth {
+pub struct ClusterIdentity {
     pub cluster: ClusterId,
     /// The cluster's first node.
     pub node: NodeId,
@@ -182,13 +182,13 @@ pub struct Birth {
     pub context_secret: [u8; 32],
 }
 
-impl std::fmt::Debug for Birth {
+impl std::fmt::Debug for ClusterIdentity {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Birth {{ cluster: {}, node: {}, at_ms: {} }}", self.cluster, self.node, self.at_ms)
     }
 }
 
-impl Birth {
+impl ClusterIdentity {
     /// The HMAC key that authenticates the `Ringfort-Context` header.
     #[must_use]
     pub fn context_secret(&self) -> Redacted<HmacKey> {
@@ -200,7 +200,7 @@ impl Birth {
 /// reordered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    Begin(Birth),
+    Begin(ClusterIdentity),
     /// Creates or changes a bucket. The same definition again changes nothing.
     PutBucket {
         name: String,
@@ -251,7 +251,7 @@ pub enum Command {
     /// A command with its author. A change leaves an audit entry. Unless it comes through the control socket, it may
     /// not remove the last admin.
     Ordered {
-        by: By,
+        by: Attribution,
         /// The audit text. It is part of the command, so that every release computes the same hash chain.
         what: String,
         command: Box<Self>,
@@ -335,7 +335,7 @@ pub enum Command {
     },
     /// [`Command::Ordered`] with a record for its audit entry. [`Command::audited`] chooses between the two.
     Audited {
-        by: By,
+        by: Attribution,
         what: String,
         record: Box<AuditRecord>,
         command: Box<Self>,
@@ -466,7 +466,7 @@ impl State {
     pub fn apply(&mut self, command: Command) -> Result<Applied, Refused> {
         self.check_level(command.level())?;
         match command {
-            Command::Begin(birth) => self.begin(birth),
+            Command::Begin(birth) => self.bootstrap(birth),
             Command::PutBucket { name, definition } => self.put_bucket(name, definition),
             Command::RemoveBucket { name } => self.remove_bucket(name),
             Command::SetColumns { bucket, columns } => self.set_columns(bucket, columns),
@@ -531,7 +531,7 @@ impl State {
     /// Applies a command on behalf of `by`, and adds an audit entry if it had an effect.
     fn apply_audited(
         &mut self,
-        by: By,
+        by: Attribution,
         what: String,
         record: Option<AuditRecord>,
         command: Command,
@@ -555,7 +555,7 @@ impl State {
         Ok(applied)
     }
 
-    fn begin(&mut self, birth: Birth) -> Result<Applied, Refused> {
+    fn bootstrap(&mut self, birth: ClusterIdentity) -> Result<Applied, Refused> {
         if self.birth.is_some() {
             return Err(Refused::Begun);
         }

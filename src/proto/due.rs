@@ -18,18 +18,18 @@ const SWEEP_EVERY_MS: u64 = 60_000;
 
 #[must_use]
 pub fn index() -> Definition {
-    index_of(FIELD)
+    time_index(FIELD)
 }
 
 /// The index of any field that holds a time.
 #[must_use]
-pub fn index_of(field: &str) -> Definition {
+pub fn time_index(field: &str) -> Definition {
     Definition { field: format!("/{field}"), of_type: Type::Number }
 }
 
 /// Whether this node should handle a row now: the first owner does as soon as it is due, other owners after a delay.
 #[must_use]
-pub fn takes(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
+pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
     now_ms.checked_sub(due_ms).is_some_and(|late_ms| is_first_owner || late_ms >= TAKE_OVER_AFTER_MS)
 }
 
@@ -52,7 +52,7 @@ impl Cursor {
     }
 
     /// Holds the cursor back, so that the next search covers `due_ms` again.
-    pub fn hold(&mut self, due_ms: u64) {
+    pub fn rewind_to(&mut self, due_ms: u64) {
         self.from_ms = self.from_ms.min(due_ms);
     }
 }
@@ -64,7 +64,7 @@ mod tests {
         let mut cursor = super::Cursor::default();
         let starts = [100, 101, 130, 110, 160, 9_000, 161, 162].map(|now| cursor.advance(now * 1000).start() / 1000);
         assert_eq!(starts, [0, 95, 96, 105, 0, 0, 0, 156]);
-        cursor.hold(7);
+        cursor.rewind_to(7);
         assert_eq!(cursor.advance(163_000), 7..=163_000);
     }
 }

@@ -30,11 +30,11 @@ pub const KEY_BYTES_MAX: usize = 1000;
 /// The most unfinished uploads of one key. The limit keeps the row small.
 pub const UPLOADS_MAX: usize = 32;
 /// The most replaced versions that one key retains. This bounds the space used by a client that uploads in a loop.
-pub const REPLACED_MAX: usize = 4;
+pub const REPLACED_VERSIONS_MAX: usize = 4;
 /// How long a download or a backup can go on reading a replaced version.
-pub const KEPT_MS: u64 = 60 * 60_000;
+pub const VERSION_RETENTION_MS: u64 = 60 * 60_000;
 /// An upload that was not renewed for this long is dropped, because its node has presumably failed.
-pub const STALLED_MS: u64 = 15 * 60_000;
+pub const UPLOAD_STALL_TIMEOUT_MS: u64 = 15 * 60_000;
 
 const ROW_VERSION: u8 = 1;
 const ROW_CONTEXT: &[u8] = b"file";
@@ -105,7 +105,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    pub fn all(self) -> impl Iterator<Item = Chunk> {
+    pub fn iter_chunks(self) -> impl Iterator<Item = Chunk> {
         (0..self.chunks).map(move |number| Chunk { upload: self.upload, number })
     }
 }
@@ -115,19 +115,19 @@ impl Extent {
 pub struct Row {
     pub current: Option<Version>,
     /// Unfinished, replaced and pinned uploads whose chunks must be retained, oldest first.
-    kept: Vec<Kept>,
+    kept: Vec<RetainedUpload>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct RetainedUpload {
     extent: Extent,
-    reason: Reason,
+    reason: RetentionReason,
     since_ms: u64,
 }
 
 /// Why an upload is retained. This is stored on disk, so variants are appended, never reordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-enum Reason {
+enum RetentionReason {
     Uploading,
     Replaced,
     Pinned,
@@ -160,7 +160,7 @@ pub enum Edit {
     Abort(UploadId),
     /// Drops the current version and the replaced ones.
     Delete(Precondition),
-    /// Keeps the current version for [`KEPT_MS`], however often the file changes.
+    /// Keeps the current version for [`VERSION_RETENTION_MS`], however often the file changes.
     Pin,
     Expire,
 }
@@ -188,7 +188,7 @@ impl Row {
 
     /// Whether the row refers to this upload, which protects its chunks from deletion.
     #[must_use]
-    pub fn names(&self, upload: UploadId) -> bool {
+    pub fn refers_to(&self, upload: UploadId) -> bool {
         self.extents().any(|extent| extent.upload == upload)
     }
 
@@ -198,8 +198,8 @@ impl Row {
 
     /// The uploads whose chunks may be deleted once `next` has replaced this row.
     #[must_use]
-    pub fn dropped_in(&self, next: &Self) -> Vec<Extent> {
-        self.extents().filter(|extent| !next.names(extent.upload)).collect()
+    pub fn uploads_dropped_by(&self, next: &Self) -> Vec<Extent> {
+        self.extents().filter(|extent| !next.refers_to(extent.upload)).collect()
     }
 
     /// Whether [`Edit::Expire`] would change the row.
@@ -214,22 +214,22 @@ impl Row {
     }
 
     /// Returns a copy of the row with `edit` applied.
-    pub fn edited(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
+    pub fn with_edit(&self, edit: &Edit, now_ms: u64) -> Result<Self, Refusal> {
         let mut row = self.clone();
-        let kept = |extent, reason| Kept { extent, reason, since_ms: now_ms };
+        let kept = |extent, reason| RetainedUpload { extent, reason, since_ms: now_ms };
         let current = self.current.as_ref();
 
         match edit {
             Edit::Begin(extent, precondition) => {
                 precondition.check(current)?;
-                if self.count(Reason::Uploading) >= UPLOADS_MAX {
+                if self.count(RetentionReason::Uploading) >= UPLOADS_MAX {
                     return Err(Refusal::TooManyUploads);
                 }
-                row.kept.push(kept(*extent, Reason::Uploading));
+                row.kept.push(kept(*extent, RetentionReason::Uploading));
             }
             Edit::Renew(upload) => {
                 let extent = row.take_unfinished(*upload).ok_or(Refusal::Dropped)?;
-                row.kept.push(kept(extent, Reason::Uploading));
+                row.kept.push(kept(extent, RetentionReason::Uploading));
             }
             Edit::Commit(version, precondition) => {
                 if row.take_unfinished(version.upload).is_none() && !Mutant::CommitADroppedUpload.is_on() {
@@ -237,37 +237,39 @@ impl Row {
                 }
                 precondition.check(current)?;
                 row.current = Some(version.clone());
-                row.kept.extend(current.map(|old| kept(old.extent(), Reason::Replaced)));
-                row.drop_excess(Reason::Replaced);
+                row.kept.extend(current.map(|old| kept(old.extent(), RetentionReason::Replaced)));
+                row.drop_excess(RetentionReason::Replaced);
             }
             Edit::Abort(upload) => _ = row.take_unfinished(*upload),
             Edit::Delete(precondition) => {
                 precondition.check(current)?;
                 row.current = None;
-                row.kept.retain(|kept| kept.reason != Reason::Replaced);
+                row.kept.retain(|kept| kept.reason != RetentionReason::Replaced);
             }
             Edit::Pin => {
-                row.kept.extend(current.map(|version| kept(version.extent(), Reason::Pinned)));
-                row.drop_excess(Reason::Pinned);
+                row.kept.extend(current.map(|version| kept(version.extent(), RetentionReason::Pinned)));
+                row.drop_excess(RetentionReason::Pinned);
             }
             Edit::Expire => row.kept.retain(|kept| !kept.has_expired(now_ms)),
         }
         Ok(row)
     }
 
-    fn count(&self, reason: Reason) -> usize {
+    fn count(&self, reason: RetentionReason) -> usize {
         self.kept.iter().filter(|kept| kept.reason == reason).count()
     }
 
     fn take_unfinished(&mut self, upload: UploadId) -> Option<Extent> {
-        let index =
-            self.kept.iter().position(|kept| kept.reason == Reason::Uploading && kept.extent.upload == upload)?;
+        let index = self
+            .kept
+            .iter()
+            .position(|kept| kept.reason == RetentionReason::Uploading && kept.extent.upload == upload)?;
         Some(self.kept.remove(index).extent)
     }
 
-    /// Drops the oldest upload that is retained for `reason`, if there are more than [`REPLACED_MAX`] of them.
-    fn drop_excess(&mut self, reason: Reason) {
-        if self.count(reason) > REPLACED_MAX
+    /// Drops the oldest upload that is retained for `reason`, if there are more than [`REPLACED_VERSIONS_MAX`] of them.
+    fn drop_excess(&mut self, reason: RetentionReason) {
+        if self.count(reason) > REPLACED_VERSIONS_MAX
             && let Some(oldest) = self.kept.iter().position(|kept| kept.reason == reason)
         {
             self.kept.remove(oldest);
@@ -275,11 +277,12 @@ impl Row {
     }
 }
 
-impl Kept {
+impl RetainedUpload {
     /// A timestamp far in the future also counts as expired. Otherwise an entry written by a wrong clock would hold its
     /// space until that time.
     fn has_expired(&self, now_ms: u64) -> bool {
-        let limit_ms = if self.reason == Reason::Uploading { STALLED_MS } else { KEPT_MS };
+        let limit_ms =
+            if self.reason == RetentionReason::Uploading { UPLOAD_STALL_TIMEOUT_MS } else { VERSION_RETENTION_MS };
         now_ms.abs_diff(self.since_ms) >= limit_ms
     }
 }

@@ -45,11 +45,11 @@ pub fn alarm_facts(code: &str, cause: &str) -> AlarmFacts {
         resources: resources(cause),
         onsets_ms: cause.split("since ").filter_map(|rest| time::parse_rfc3339(rest.get(..24)?)).collect(),
         machine: own.map(|(name, _)| name.to_owned()),
-        ..AlarmFacts::of_cause(own.map_or(cause, |(_, rest)| rest))
+        ..AlarmFacts::from_cause(own.map_or(cause, |(_, rest)| rest))
     };
 
     if (code == "access_refused" || cause.contains("its fleet"))
-        && let Some(fleet) = facts.first_of(ResourceKind::Fleet)
+        && let Some(fleet) = facts.first_resource_name(ResourceKind::Fleet)
     {
         let name = if cause.contains("does not have") { "" } else { fleet };
         facts.limiting_fleet = Some(ResourceKind::Fleet.named(name));

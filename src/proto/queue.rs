@@ -30,17 +30,17 @@ pub const GROUP_JOBS_MAX: usize = 256;
 pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// The most dead jobs that stay in the row of their group, where they have a separate budget of [`GROUP_BYTES_MAX`].
 /// Older dead jobs move to the [`archive`].
-pub const DEAD_MAX: usize = 32;
+pub const GROUP_DEAD_JOBS_MAX: usize = 32;
 pub const ERROR_BYTES_MAX: usize = 1024;
 /// The first character of the key of a job that has no group.
-pub const NO_GROUP: char = '~';
+pub const UNGROUPED_PREFIX: char = '~';
 
 /// Names of indexed row fields. Each index has the name of its field.
-pub const READY: &str = "ready";
-pub const DIED: &str = "died";
+pub const READY_FIELD: &str = "ready";
+pub const DIED_FIELD: &str = "died";
 
 /// The fixed set of indexes that every queue has.
 #[must_use]
 pub fn indexes() -> BTreeMap<String, Definition> {
-    [READY, due::FIELD, DIED].map(|field| (field.to_owned(), due::index_of(field))).into()
+    [READY_FIELD, due::FIELD, DIED_FIELD].map(|field| (field.to_owned(), due::time_index(field))).into()
 }

@@ -117,6 +117,6 @@ impl fmt::Display for CallerName<'_> {
 
 /// Whether `all` has every resource of `some`.
 #[must_use]
-pub fn covers(all: &[Resource], some: &[Resource]) -> bool {
+pub fn contains_all(all: &[Resource], some: &[Resource]) -> bool {
     some.iter().all(|resource| all.contains(resource))
 }

@@ -4,14 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::admission::share::Share;
-use crate::control::revoked;
+use crate::control::access_revoked_error;
 use crate::error::NodeError;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::credential::Credential;
 use ringfort_proto::access::fleet::{Device, Target};
-use ringfort_proto::access::maker::Maker;
+use ringfort_proto::access::maker::IssuingAdmin;
 use ringfort_proto::access::rights::{Area, Subject};
 use ringfort_proto::access::scope::{Need, Scope};
 use ringfort_proto::access::{rights, scope};
@@ -72,10 +72,10 @@ impl Caller {
     }
 
     /// This caller as the maker of an invite or a link. Fails if it is no longer an admin in `state`.
-    pub fn as_maker(&self, state: &State) -> Result<Maker, NodeError> {
+    pub fn as_maker(&self, state: &State) -> Result<IssuingAdmin, NodeError> {
         let now_ms = WallTime::now().as_millis();
         let valid = self.credential().is_none_or(|credential| credential.is_valid(state, now_ms));
-        Maker::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(revoked)
+        IssuingAdmin::current(state, self.via, &self.name, now_ms).filter(|_| valid).ok_or_else(access_revoked_error)
     }
 
     #[must_use]
@@ -165,8 +165,8 @@ impl Caller {
     }
 
     /// This caller as recorded in the audit, with the current time.
-    pub fn by(&self) -> By {
-        By { name: self.name.to_string(), via: self.via, from: self.from, at_ms: WallTime::now().as_millis() }
+    pub fn by(&self) -> Attribution {
+        Attribution { name: self.name.to_string(), via: self.via, from: self.from, at_ms: WallTime::now().as_millis() }
     }
 }
 

@@ -39,7 +39,7 @@ impl WallClock {
     /// Loads the saved state from `dir`. Without one, it judges the clock by the node's last start, which is `None` at
     /// the first start.
     pub fn open(dir: &Path, last_start_ms: Option<u64>) -> io::Result<Self> {
-        let name = procfs::boot();
+        let name = procfs::boot_id();
         let boot = if name.is_empty() { 0 } else { checksum::sha256_u64(&[name.as_bytes()]) };
         let now = read(boot);
         let known = match (store::clock::read(dir)?, last_start_ms) {

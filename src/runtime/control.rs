@@ -91,7 +91,7 @@ impl Control {
 
     /// A view that contains this bucket. An unknown bucket may just have been created on another node, so this node
     /// tries to catch up with the leader before it reports the bucket as missing.
-    pub async fn view_with(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
+    pub async fn view_with_bucket(&self, bucket: &str) -> Result<Arc<View>, NodeError> {
         let view = self.view();
         if view.of_any_kind(bucket).is_ok() {
             return Ok(view);
@@ -123,16 +123,16 @@ impl Control {
     }
 
     /// Subscribes to the log index of this node's view.
-    pub fn moved(&self) -> watch::Receiver<u64> {
+    pub fn watch_index(&self) -> watch::Receiver<u64> {
         self.moved.subscribe()
     }
 
     /// Waits until this node's view reaches `index`. Returns false at the deadline.
-    pub async fn reach(&self, index: u64, until: SteadyTime) -> bool {
+    pub async fn wait_for_index(&self, index: u64, until: SteadyTime) -> bool {
         if self.view().index >= index {
             return true;
         }
-        let mut moved = self.moved();
+        let mut moved = self.watch_index();
         let left = until.remaining();
         tokio::time::timeout(left, moved.wait_for(|moved| *moved >= index)).await.is_ok_and(|moved| moved.is_ok())
     }
@@ -143,32 +143,32 @@ impl Control {
     }
 
     /// Like [`Self::local_bucket`], but catches up with the leader if the bucket is unknown.
-    pub async fn bucket_view(&self, name: &str) -> Result<Bucket, NodeError> {
-        match self.view_with(name).await {
+    pub async fn find_bucket(&self, name: &str) -> Result<Bucket, NodeError> {
+        match self.view_with_bucket(name).await {
             Ok(view) => view.defined(name).cloned(),
             Err(error) => self.local_bucket(name).or(Err(error)),
         }
     }
 
     /// Commits a command on behalf of a caller, with an audit entry if it changes something.
-    pub async fn order(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
+    pub async fn submit(&self, caller: &Caller, command: Command) -> Result<Applied, NodeError> {
         let audit_text = command.in_words_at(&self.state());
-        self.order_with_text(caller, audit_text, command).await
+        self.submit_with_text(caller, audit_text, command).await
     }
 
-    /// [`Self::order`] with `audit_text` as the text of the audit entry.
-    pub async fn order_with_text(
+    /// [`Self::submit`] with `audit_text` as the text of the audit entry.
+    pub async fn submit_with_text(
         &self,
         caller: &Caller,
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let record = command.record(&self.state());
-        self.order_as(caller, record, audit_text, command).await
+        let record = command.audit_record(&self.state());
+        self.submit_with_record(caller, record, audit_text, command).await
     }
 
-    /// [`Self::order`] with a custom audit record and text, for a command that is only a step of what the caller does.
-    pub async fn order_as(
+    /// [`Self::submit`] with a custom audit record and text, for a command that is only a step of what the caller does.
+    pub async fn submit_with_record(
         &self,
         caller: &Caller,
         record: impl Into<AuditRecord>,
@@ -180,7 +180,7 @@ impl Control {
     }
 
     /// Adds an audit entry for an action that changes no control state.
-    pub async fn note(
+    pub async fn record_audit(
         &self,
         caller: &Caller,
         record: impl Into<AuditRecord>,
@@ -190,7 +190,7 @@ impl Control {
     }
 
     /// The gate for new formats: raises the cluster's format level to `level` if it is lower. Call it before a feature
-    /// stores or sends anything that the previous release cannot read. [`Self::order`] does so for commands. Fails with
+    /// stores or sends anything that the previous release cannot read. [`Self::submit`] does so for commands. Fails with
     /// a 409 while a machine is down or runs an older release, or a rollback to one is still possible.
     pub async fn require_level(&self, caller: &Caller, level: Level) -> Result<(), NodeError> {
         let Some(format) = level.format() else { return Ok(()) };
@@ -204,12 +204,12 @@ impl Control {
         self.check_all_are_up()?;
 
         let command = Command::RaiseLevel(format);
-        self.commit(caller, command.record(&self.state()), command.in_words(), command).await.map(drop)
+        self.commit(caller, command.audit_record(&self.state()), command.in_words(), command).await.map(drop)
     }
 
     /// Raises the level if possible, for a feature that also works without it. Returns whether the cluster has the
     /// level.
-    pub async fn try_level(&self, caller: &Caller, level: Level) -> bool {
+    pub async fn try_raise_level(&self, caller: &Caller, level: Level) -> bool {
         let state = self.state();
         let may_raise = || level.format().is_some_and(|format| state.check_raise(&format).is_ok());
         state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
@@ -235,19 +235,23 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let order = command.audited(caller.by(), audit_text, record, self.state().level());
+        let order = command.with_audit(caller.by(), audit_text, record, self.state().level());
         Ok(self.group.propose(order).await?)
     }
 
     /// Checks that the caller of an open request has not lost access since the request began.
-    pub fn recheck(&self, caller: &Caller) -> Result<(), NodeError> {
+    pub fn recheck_access(&self, caller: &Caller) -> Result<(), NodeError> {
         caller.credential().map_or(Ok(()), |credential| self.check_credential(&credential))
     }
 
-    /// [`Self::recheck`] for a credential alone.
+    /// [`Self::recheck_access`] for a credential alone.
     pub fn check_credential(&self, credential: &Credential) -> Result<(), NodeError> {
         self.check_membership()?;
-        if credential.is_valid(&self.state(), WallTime::now().as_millis()) { Ok(()) } else { Err(revoked()) }
+        if credential.is_valid(&self.state(), WallTime::now().as_millis()) {
+            Ok(())
+        } else {
+            Err(access_revoked_error())
+        }
     }
 
     /// Fails if this node is no longer a member. It would never learn that a token or user was removed, so it must
@@ -257,10 +261,10 @@ impl Control {
     }
 
     /// Returns when a change of the control state leaves the caller without access.
-    pub async fn access_lost(&self, caller: &Caller) -> NodeError {
-        let mut moved = self.moved();
+    pub async fn wait_for_access_loss(&self, caller: &Caller) -> NodeError {
+        let mut moved = self.watch_index();
         loop {
-            if let Err(error) = self.recheck(caller) {
+            if let Err(error) = self.recheck_access(caller) {
                 return error;
             }
             if moved.changed().await.is_err() {
@@ -288,6 +292,6 @@ impl Control {
     }
 }
 
-pub fn revoked() -> NodeError {
+pub fn access_revoked_error() -> NodeError {
     NodeError::Forbidden("the token or session lost its access while this request was open".to_owned())
 }

@@ -16,7 +16,7 @@ use ringfort_proto::kv::map::patch::Fault;
 use ringfort_proto::kv::object::BadContentType;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::message::Failure;
-use ringfort_proto::queue::options::Unfit;
+use ringfort_proto::queue::options::InvalidJobOption;
 use ringfort_proto::tasks::TaskError;
 use ringfort_store::partition::StoreError;
 
@@ -98,7 +98,7 @@ pub enum NodeError {
     /// The outcome is unknown, because the node or the operation stopped before it was confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]
     Unknown,
-    #[error("{}", with_outcome(.0))]
+    #[error("{}", describe_refusal(.0))]
     Control(Refused),
     #[error(
         "{answered} of the {need} owners that are needed answered; nothing was changed; try again, or another node"
@@ -240,7 +240,7 @@ impl NodeError {
 }
 
 /// Appends "nothing was changed" to the refusals whose own message lacks it.
-fn with_outcome(refused: &Refused) -> String {
+fn describe_refusal(refused: &Refused) -> String {
     match refused {
         Refused::NotFound { .. }
         | Refused::Taken { .. }
@@ -302,8 +302,8 @@ fn describe_acks(nodes: &[NodeId]) -> String {
     if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
 }
 
-impl From<Unfit> for NodeError {
-    fn from(Unfit { field, rule }: Unfit) -> Self {
+impl From<InvalidJobOption> for NodeError {
+    fn from(InvalidJobOption { field, rule }: InvalidJobOption) -> Self {
         Self::OutOfRange { field, reason: rule.to_owned() }
     }
 }

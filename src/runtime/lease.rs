@@ -34,7 +34,7 @@ impl LeaseRenewer {
 impl LeaseWatch {
     /// Returns once the lease is valid. If it has expired, waits for a renewal, which a new leader may still grant.
     /// Fails once the attempt has ended, that is, when the [`LeaseRenewer`] is dropped.
-    pub async fn check(&mut self) -> Result<(), NodeError> {
+    pub async fn wait_until_valid(&mut self) -> Result<(), NodeError> {
         while self.0.has_changed().is_ok() {
             if BootTime::now() < *self.0.borrow_and_update() {
                 return Ok(());
@@ -44,8 +44,8 @@ impl LeaseWatch {
         Err(NodeError::Unknown)
     }
 
-    pub fn check_blocking(&mut self) -> Result<(), NodeError> {
-        self.check().now_or_never().unwrap_or_else(|| Handle::current().block_on(self.check()))
+    pub fn block_until_valid(&mut self) -> Result<(), NodeError> {
+        self.wait_until_valid().now_or_never().unwrap_or_else(|| Handle::current().block_on(self.wait_until_valid()))
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     #[tokio::test]
     async fn a_thread_waits_for_a_lapsed_lease_and_stops_when_the_try_is_over() {
         let renewer = LeaseRenewer::new(0);
-        let check = |mut watch: LeaseWatch| tokio::task::spawn_blocking(move || watch.check_blocking().is_ok());
+        let check = |mut watch: LeaseWatch| tokio::task::spawn_blocking(move || watch.block_until_valid().is_ok());
         let mut waiting = check(renewer.watch());
         assert!(tokio::time::timeout(Duration::from_millis(50), &mut waiting).await.is_err());
         renewer.renew(60_000);

@@ -26,7 +26,7 @@ impl From<StoreError> for PeerError {
 
 impl PeerError {
     /// Logs the cause, and returns the refusal for the peer.
-    pub fn refusal(self, view: &View) -> Why {
+    pub fn into_refusal(self, view: &View) -> Why {
         let why = match self {
             Self::NotReady | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
                 tracing::debug!(error = %self, "a peer's request is refused for now");
@@ -44,8 +44,8 @@ impl PeerError {
 }
 
 /// Converts a handler's result into the response for the peer.
-pub fn respond(view: &View, result: Result<Response, impl Into<PeerError>>) -> Response {
-    result.unwrap_or_else(|error| Response::Refused(error.into().refusal(view)))
+pub fn into_peer_response(view: &View, result: Result<Response, impl Into<PeerError>>) -> Response {
+    result.unwrap_or_else(|error| Response::Refused(error.into().into_refusal(view)))
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
 
             let errors =
                 [NodeError::Busy.into(), PeerError::MalformedKey, StoreError::Corrupt { detail: String::new() }.into()];
-            assert_eq!(errors.map(|error| error.refusal(&view)), expected);
+            assert_eq!(errors.map(|error| error.into_refusal(&view)), expected);
         }
     }
 }

@@ -17,7 +17,7 @@ const KERNEL_RECORDS_MAX: usize = 100_000;
 
 /// The id of the machine's current boot. Empty if the kernel does not provide it.
 #[must_use]
-pub fn boot() -> String {
+pub fn boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
@@ -46,7 +46,7 @@ pub fn memory(pid: u32, group: Option<&Group>) -> Memory {
 
 /// A process's address space limit in bytes. `None` if there is none.
 #[must_use]
-pub fn address_limit(pid: u32) -> Option<u64> {
+pub fn address_space_limit(pid: u32) -> Option<u64> {
     match process(pid)?.limits().ok()?.max_address_space.soft_limit {
         LimitValue::Value(bytes) => Some(bytes),
         LimitValue::Unlimited => None,
@@ -79,13 +79,13 @@ pub fn paging() -> Option<Paging> {
 }
 
 #[must_use]
-pub fn open_files(pid: u32) -> Option<u64> {
+pub fn open_file_count(pid: u32) -> Option<u64> {
     fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|files| files.count() as u64)
 }
 
 /// The usual `process_` metrics of Prometheus. It leaves out what the kernel does not report.
 #[must_use]
-pub fn prometheus(started_s: u64) -> String {
+pub fn prometheus_metrics(started_s: u64) -> String {
     let status = Process::myself().and_then(|it| it.status()).ok();
     // Since Linux 6.2 this directory's size is the number of open descriptors, which saves listing a million sockets.
     let fd_count = fs::metadata("/proc/self/fd").ok().map(|it| it.len()).filter(|count| *count > 0);
@@ -93,7 +93,7 @@ pub fn prometheus(started_s: u64) -> String {
         ("resident_memory_bytes", "Resident memory.", status_bytes(status.as_ref(), |it| it.vmrss)),
         ("virtual_memory_bytes", "Virtual memory.", status_bytes(status.as_ref(), |it| it.vmsize)),
         ("threads", "Threads of the operating system.", status.as_ref().map(|it| it.threads)),
-        ("open_fds", "Open file descriptors.", fd_count.or_else(|| open_files(std::process::id()))),
+        ("open_fds", "Open file descriptors.", fd_count.or_else(|| open_file_count(std::process::id()))),
         ("max_fds", "The limit of file descriptors.", Some(ringfort_base::open_files::limit() as u64)),
         ("start_time_seconds", "The start, in seconds since 1970.", Some(started_s)),
     ];
@@ -117,7 +117,7 @@ pub fn is_stopped(pid: u32) -> bool {
 
 /// The threads of a process: name, state, and what each waits for in the kernel.
 #[must_use]
-pub fn threads(pid: u32) -> Vec<String> {
+pub fn describe_threads(pid: u32) -> Vec<String> {
     let Some(tasks) = process(pid).and_then(|it| it.tasks().ok()) else { return Vec::new() };
     let describe = |task: Task| {
         let Status { name, state, .. } = task.status().ok()?;
@@ -163,20 +163,20 @@ pub fn oom_kill_log_lines(pid: u32) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{is_stopped, memory, open_files, threads};
+    use super::{describe_threads, is_stopped, memory, open_file_count};
 
     #[test]
     fn the_address_limit_is_the_soft_limit_of_the_process() {
         let limit = rustix::process::getrlimit(rustix::process::Resource::As);
-        assert_eq!(super::address_limit(std::process::id()), limit.current);
+        assert_eq!(super::address_space_limit(std::process::id()), limit.current);
     }
 
     #[test]
     fn the_kernel_tells_of_this_process() {
         let me = std::process::id();
         assert!(memory(me, None).resident.is_some_and(|bytes| bytes > 1024 * 1024));
-        assert!(open_files(me).is_some_and(|count| count >= 3) && !is_stopped(me));
+        assert!(open_file_count(me).is_some_and(|count| count >= 3) && !is_stopped(me));
         assert!(super::paging().is_some_and(|paging| paging.faults < 1 << 40 && paging.swapped < 1 << 40));
-        assert!(threads(me).iter().any(|thread| thread.contains("(running)")), "{:?}", threads(me));
+        assert!(describe_threads(me).iter().any(|thread| thread.contains("(running)")), "{:?}", describe_threads(me));
     }
 }

@@ -185,7 +185,7 @@ impl Configuration {
 
     /// Follows the settings of the cluster.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut known = None;
         loop {
             let settings = self.control.state().sections.settings.clone();

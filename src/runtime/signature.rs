@@ -7,7 +7,7 @@ use zipsign_api::VerifyingKey;
 use zipsign_api::verify::verify_tar;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Signature {
+pub enum SignatureStatus {
     Trusted,
     /// The archive was altered, or signed with another key.
     Untrusted,
@@ -16,14 +16,14 @@ pub enum Signature {
 
 /// Checks the archive's signature against `keys`. `context` is a text that the signature covers in addition to the
 /// archive.
-pub fn verify(mut archive: impl Read + Seek, keys: &[[u8; 32]], context: &[u8]) -> io::Result<Signature> {
+pub fn verify(mut archive: impl Read + Seek, keys: &[[u8; 32]], context: &[u8]) -> io::Result<SignatureStatus> {
     let keys: Vec<_> = keys.iter().filter_map(|key| VerifyingKey::from_bytes(key).ok()).collect();
-    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else { return Ok(Signature::Trusted) };
+    let Err(error) = verify_tar(&mut archive, &keys, Some(context)) else { return Ok(SignatureStatus::Trusted) };
 
     // zipsign's error variants are private, so distinguish them by their source. Only "no matching key" has none.
     match error.source() {
-        None => Ok(Signature::Untrusted),
+        None => Ok(SignatureStatus::Untrusted),
         Some(source) if source.is::<io::Error>() => Err(io::Error::other(error)),
-        Some(_) => Ok(Signature::Missing),
+        Some(_) => Ok(SignatureStatus::Missing),
     }
 }

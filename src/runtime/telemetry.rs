@@ -27,17 +27,17 @@ pub const OPERATIONS: [(Operation, &str); OPERATION_COUNT] = [
 ];
 
 /// Response classes counted: 1xx to 5xx.
-const CLASSES: usize = 5;
+const STATUS_CLASS_COUNT: usize = 5;
 
 /// The latency histogram reaches 2^23 microseconds (8.4 s).
 const LATENCY_POWERS: usize = 23;
 /// The number of buckets per power of two. A quantile read from the histogram is off by an eighth at most.
-const LATENCY_STEPS: usize = 4;
+const BUCKETS_PER_POWER: usize = 4;
 /// The number of buckets in a histogram. The last bucket counts all latencies beyond the range.
-pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * LATENCY_STEPS + 1;
+pub const LATENCY_BUCKETS: usize = (LATENCY_POWERS - 1) * BUCKETS_PER_POWER + 1;
 
 struct OperationCounters {
-    classes: [AtomicU64; CLASSES],
+    classes: [AtomicU64; STATUS_CLASS_COUNT],
     latency: [AtomicU64; LATENCY_BUCKETS],
     latency_us: AtomicU64,
 }
@@ -60,8 +60,8 @@ fn bucket_of(us: u64) -> usize {
 /// The least latency of a bucket in microseconds: the inverse of [`bucket_of`].
 #[must_use]
 pub fn bucket_floor_us(bucket: usize) -> u64 {
-    let power = bucket / LATENCY_STEPS;
-    let step = (bucket % LATENCY_STEPS) as u64;
+    let power = bucket / BUCKETS_PER_POWER;
+    let step = (bucket % BUCKETS_PER_POWER) as u64;
     if power == 0 { step } else { (4 + step) << (power - 1) }
 }
 
@@ -69,7 +69,7 @@ pub fn bucket_floor_us(bucket: usize) -> u64 {
 #[derive(Debug, Clone, Copy)]
 pub struct Counts {
     /// Responses by class, 1xx to 5xx.
-    pub classes: [u64; CLASSES],
+    pub classes: [u64; STATUS_CLASS_COUNT],
     /// Responses by latency bucket. See [`bucket_floor_us`].
     pub latency: [u64; LATENCY_BUCKETS],
 }
@@ -89,11 +89,11 @@ pub struct Gauge {
 
 impl Telemetry {
     /// Records the status and latency of one response.
-    pub fn answered(&self, operation: Operation, status: u16, took: Duration) {
+    pub fn record_response(&self, operation: Operation, status: u16, took: Duration) {
         let index = OPERATIONS.iter().position(|(known, _)| *known == operation);
         let Some(counters) = index.and_then(|index| self.operations.get(index)) else { return };
 
-        let class = usize::from(status / 100).saturating_sub(1).min(CLASSES - 1);
+        let class = usize::from(status / 100).saturating_sub(1).min(STATUS_CLASS_COUNT - 1);
         if let Some(counter) = counters.classes.get(class) {
             counter.fetch_add(1, Ordering::Relaxed);
         }
@@ -107,7 +107,7 @@ impl Telemetry {
 
     /// The number of requests served so far.
     #[must_use]
-    pub fn total(&self) -> u64 {
+    pub fn requests_total(&self) -> u64 {
         let classes = self.operations.iter().flat_map(|counters| &counters.classes);
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
@@ -130,7 +130,7 @@ impl Telemetry {
 
     /// The text of `/metrics`.
     #[must_use]
-    pub fn prometheus(&self, gauges: &[Gauge]) -> String {
+    pub fn prometheus_metrics(&self, gauges: &[Gauge]) -> String {
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _infallible = self.write(&mut text, gauges);
@@ -200,9 +200,9 @@ mod tests {
     #[test]
     fn a_request_is_counted_in_its_class_and_its_bucket() {
         let telemetry = Telemetry::default();
-        telemetry.answered(Operation::Put, 200, Duration::from_micros(900));
-        telemetry.answered(Operation::Put, 507, Duration::from_secs(3600));
-        let text = telemetry.prometheus(&[]);
+        telemetry.record_response(Operation::Put, 200, Duration::from_micros(900));
+        telemetry.record_response(Operation::Put, 507, Duration::from_secs(3600));
+        let text = telemetry.prometheus_metrics(&[]);
         for line in [
             "ringfort_requests_total{operation=\"put\",class=\"2xx\"} 1",
             "ringfort_requests_total{operation=\"put\",class=\"5xx\"} 1",

@@ -60,7 +60,12 @@ impl Vendor {
 
     /// Writes the newest release that is newer than `current` to `writer`, and returns its version. `None` if there is
     /// none. Blocks.
-    pub fn fetch(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
+    pub fn fetch_newest_release(
+        &self,
+        current: &str,
+        channel: Channel,
+        writer: &mut dyn io::Write,
+    ) -> Result<Option<String>, String> {
         // Redact the whole message, because errors from libraries quote URLs too.
         let failed =
             |error: String| self.explain_failure(&format!("{} failed: {error}; nothing was changed", self.url));
@@ -68,7 +73,7 @@ impl Vendor {
     }
 
     /// Tests the connection by reading the list. Blocks.
-    pub fn try_list(&self) -> Result<String, String> {
+    pub fn probe_release_list(&self) -> Result<String, String> {
         let releases = self.releases().map_err(|why| self.explain_failure(&why))?;
         let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
         Ok(newest.map_or_else(
@@ -79,7 +84,7 @@ impl Vendor {
 
     /// Tests the connection without an upload, because a presigned URL may accept only one file. Any response counts as
     /// success. Blocks.
-    pub fn try_upload(&self) -> Result<String, String> {
+    pub fn probe_upload_url(&self) -> Result<String, String> {
         let url = redact::addresses(&self.url);
         self.request(Method::HEAD, &self.url, Bytes::new())
             .map(|_| format!("it reaches {url}; nothing was uploaded"))
@@ -121,7 +126,7 @@ impl Vendor {
     }
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
-    pub fn send(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
+    pub fn upload(&self, name: &str, bytes: &[u8]) -> Result<(), String> {
         // S3 and Azure sign the path too. Only a slash at its end says that the signature covers a directory.
         let (path, query) = self.url.split_at(self.url.find('?').unwrap_or(self.url.len()));
         let is_exact = !query.is_empty() && !path.ends_with('/');
@@ -184,7 +189,7 @@ impl Vendor {
 
         let stream = block_on(RESPONSE_TIMEOUT, proxy_endpoint.connect(authorities.clone()))
             .map_err(|error| format!("the proxy {error}"))?;
-        block_on(RESPONSE_TIMEOUT, endpoint.connect_through(stream, &proxy, authorities))
+        block_on(RESPONSE_TIMEOUT, endpoint.connect_via_proxy(stream, &proxy, authorities))
     }
 }
 
@@ -204,7 +209,7 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
 fn copy_body(mut response: Response, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
     let began = time::mono();
     let mut bytes = 0;
-    while let Some(chunk) = block_on(TRANSFER_TIMEOUT.saturating_sub(began.elapsed()), response.piece())? {
+    while let Some(chunk) = block_on(TRANSFER_TIMEOUT.saturating_sub(began.elapsed()), response.next_chunk())? {
         bytes += chunk.len() as u64;
         if bytes > bytes_max {
             return Err(format!("the response is larger than {} MiB", bytes_max >> 20));

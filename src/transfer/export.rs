@@ -12,7 +12,7 @@ use crate::export::columns::Columns;
 use crate::export::retries::PageRetries;
 use crate::export::table::CsvStyle;
 use crate::import::exported;
-use crate::import::exported::{Origin, Spacing};
+use crate::import::exported::{SourceBucket, Spacing};
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_MAX};
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::Keys;
@@ -37,7 +37,7 @@ pub mod table;
 
 /// How many entries this node reads ahead: enough to need few seeks per partition, and few enough to take only a few
 /// MiB.
-const EXPORT_AHEAD: usize = 4 * ROWS_MAX;
+const READ_AHEAD_ENTRIES: usize = 4 * ROWS_MAX;
 
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The most chunks that are buffered for a slow reader.
@@ -46,7 +46,7 @@ const CHUNKS_AHEAD: usize = 1;
 const SCAN_BATCH: usize = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum ExportFormat {
     /// One JSON value per line, with everything that an import needs.
     Ndjson,
     /// Columns with a header row.
@@ -67,31 +67,31 @@ impl Exports {
 
     /// Starts an export of the keys that begin with `prefix`. An error in the first chunk is returned; a later one
     /// aborts the stream.
-    pub async fn export(&self, name: &str, prefix: Vec<u8>, form: Form) -> Result<Pieces, NodeError> {
-        let bucket = self.control.view_with(name).await?.named(name)?.clone();
+    pub async fn export(&self, name: &str, prefix: Vec<u8>, form: ExportFormat) -> Result<Pieces, NodeError> {
+        let bucket = self.control.view_with_bucket(name).await?.named(name)?.clone();
         let permit = Arc::new(self.permits.long_job()?);
         let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
 
         let format = match form {
-            Form::Ndjson => {
+            ExportFormat::Ndjson => {
                 let strong_fields = self.control.view().state.schema(bucket.id).strong.clone();
-                let origin = Origin {
+                let origin = SourceBucket {
                     definition: bucket.definition.clone(),
                     strong_fields,
                     partition_by: PartitionBy::of(bucket.id),
                 };
-                OutputFormat::Lines {
+                Encoder::Lines {
                     definition: Some(origin).filter(|it| !it.definition.is_usual() || !it.partition_by.is_key()),
                     spacing: Spacing::Flattened,
                 }
             }
-            Form::Csv(style) => {
+            ExportFormat::Csv(style) => {
                 let found = self.find_columns(&bucket, prefix.clone(), Arc::clone(&permit)).await?;
-                OutputFormat::Table { columns: found, style }
+                Encoder::Table { columns: found, style }
             }
         };
 
-        let job = Job::new(format, walk_all(&self.keys, &bucket, prefix, permit));
+        let job = ExportState::new(format, walk_all(&self.keys, &bucket, prefix, permit));
         let (mut chunk, mut job) = next_chunk(job).await?;
         let name = name.to_owned();
         worker::feed("export", to.clone(), async move {
@@ -141,7 +141,7 @@ impl Exports {
             match next_step {
                 NextStep::Fetch => walk.fill(SteadyTime::now() + OPERATION_BUDGET).await?,
                 NextStep::Yield => {}
-                NextStep::Done => return Ok(columns.in_order(&bucket.columns)),
+                NextStep::Done => return Ok(columns.into_ordered(&bucket.columns)),
             }
         }
     }
@@ -149,7 +149,7 @@ impl Exports {
 
 /// Streams all values of a bucket that are live at `at_ms` as NDJSON lines, for a backup. The lines are in no
 /// particular order, and omit the bucket's definition.
-pub fn rows_of(
+pub fn backup_lines(
     keys: &Keys,
     snapshot: Option<&Arc<Snapshot>>,
     bucket: &Bucket,
@@ -157,21 +157,21 @@ pub fn rows_of(
     permit: Arc<Permit>,
 ) -> Lines {
     let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
-    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, EXPORT_AHEAD, permit).in_any_order();
-    Lines(Job {
+    let walk = Joined::at(keys, snapshot, bucket.id, range, Depth::Whole, READ_AHEAD_ENTRIES, permit).in_any_order();
+    Lines(ExportState {
         at_ms: Some(at_ms),
         retries_pages: true,
-        ..Job::new(OutputFormat::Lines { definition: None, spacing: Spacing::Exact }, walk)
+        ..ExportState::new(Encoder::Lines { definition: None, spacing: Spacing::Exact }, walk)
     })
 }
 
 fn walk_all(keys: &Keys, bucket: &Bucket, prefix: Vec<u8>, permit: Arc<Permit>) -> Joined {
     let range = Range { prefix, after: Vec::new(), way: Way::Forward };
-    Joined::new(keys, bucket.id, range, Depth::Whole, EXPORT_AHEAD, permit)
+    Joined::new(keys, bucket.id, range, Depth::Whole, READ_AHEAD_ENTRIES, permit)
 }
 
 /// The lines of a bucket, for a backup.
-pub struct Lines(Job);
+pub struct Lines(ExportState);
 
 impl Lines {
     /// The highest write timestamp of the keys read so far, including deleted ones.
@@ -186,14 +186,14 @@ impl Lines {
 }
 
 /// The next chunk of a job, or `None` at the end. It holds no thread while it waits for other nodes.
-async fn next_chunk(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
+async fn next_chunk(mut job: ExportState) -> Result<(Option<Bytes>, ExportState), NodeError> {
     let mut chunk = Vec::new();
     loop {
         let written = worker::block("exporting", move || Ok((job.write(&mut chunk)?, job, chunk)));
         let next_step;
         (next_step, job, chunk) = written.await?;
         match next_step {
-            NextStep::Fetch => job.fill().await?,
+            NextStep::Fetch => job.fetch_page().await?,
             NextStep::Yield => {}
             NextStep::Done => return Ok(((!chunk.is_empty()).then(|| chunk.into()), job)),
         }
@@ -201,8 +201,8 @@ async fn next_chunk(mut job: Job) -> Result<(Option<Bytes>, Job), NodeError> {
 }
 
 /// The state of an export between chunks.
-struct Job {
-    format: OutputFormat,
+struct ExportState {
+    format: Encoder,
     walk: Joined,
     wrote_header: bool,
     retries_pages: bool,
@@ -211,10 +211,10 @@ struct Job {
     highest_stamp: Option<Stamp>,
 }
 
-enum OutputFormat {
+enum Encoder {
     /// NDJSON. The bucket's definition, if given, goes into the first line.
     Lines {
-        definition: Option<Origin>,
+        definition: Option<SourceBucket>,
         spacing: Spacing,
     },
     Table {
@@ -232,17 +232,17 @@ enum NextStep {
     Done,
 }
 
-impl Job {
-    fn new(format: OutputFormat, walk: Joined) -> Self {
+impl ExportState {
+    fn new(format: Encoder, walk: Joined) -> Self {
         Self { format, walk, wrote_header: false, retries_pages: false, at_ms: None, highest_stamp: None }
     }
 
     /// Fetches the next page. A retry is safe, because a failed walk resumes after its last complete key.
-    async fn fill(&mut self) -> Result<(), NodeError> {
+    async fn fetch_page(&mut self) -> Result<(), NodeError> {
         let mut retries = PageRetries::default();
         loop {
             match self.walk.fill(SteadyTime::now() + OPERATION_BUDGET).await {
-                Err(error) if self.retries_pages => retries.after(error).await?,
+                Err(error) if self.retries_pages => retries.wait_or_give_up(error).await?,
                 filled => return filled,
             }
         }
@@ -250,10 +250,10 @@ impl Job {
 
     /// Appends the entries that are already fetched to a chunk.
     fn write(&mut self, chunk: &mut Vec<u8>) -> Result<NextStep, NodeError> {
-        if let OutputFormat::Table { columns, style } = &self.format
+        if let Encoder::Table { columns, style } = &self.format
             && !std::mem::replace(&mut self.wrote_header, true)
         {
-            style.header(columns, chunk)?;
+            style.write_header(columns, chunk)?;
         }
 
         while chunk.len() < CHUNK_BYTES {
@@ -262,7 +262,7 @@ impl Job {
                     let key = Key::new(entry.key().to_vec())?;
                     let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
                     self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
-                    self.line(&key, &entry.object, now_ms, chunk)?;
+                    self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
                 Ready::Wanting => return Ok(NextStep::Fetch),
                 Ready::End => break,
@@ -271,16 +271,16 @@ impl Job {
         Ok(NextStep::Done)
     }
 
-    fn line(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    fn write_entry(&mut self, key: &Key, object: &Object, now_ms: u64, to: &mut Vec<u8>) -> Result<(), NodeError> {
         match &mut self.format {
-            OutputFormat::Lines { definition, spacing } => {
+            Encoder::Lines { definition, spacing } => {
                 let live: Vec<&Sibling> = object.live(now_ms).collect();
                 let definition = if live.is_empty() { None } else { definition.take() };
                 exported::write(key, &live, now_ms, (definition.as_ref(), *spacing), to)
                     .map_err(|source| NodeError::Io { doing: "writing an export", source })
             }
-            OutputFormat::Table { columns, style } => match only_value(key, object, now_ms)? {
-                Some(body) => style.row(columns, key, body, to),
+            Encoder::Table { columns, style } => match only_value(key, object, now_ms)? {
+                Some(body) => style.write_row(columns, key, body, to),
                 None => Ok(()),
             },
         }

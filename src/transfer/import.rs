@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::import::rows::{Entry, Format, Row, Rows, Shape};
-use crate::import::storing::{Progress, Storing};
+use crate::import::rows::{Entry, Format, ParseOptions, Row, Rows};
+use crate::import::storing::{ImportWriter, Progress};
 use ringfort_base::time::WallTime;
 use ringfort_base::{compressed, rng};
 use ringfort_kv::Keys;
@@ -59,7 +59,7 @@ pub use text::is_web_page;
 
 #[derive(Debug, Clone)]
 pub struct ImportOptions {
-    pub shape: Shape,
+    pub shape: ParseOptions,
     /// What happens to keys that have a value.
     pub existing: ExistingRow,
 }
@@ -146,7 +146,7 @@ pub struct Imports {
 }
 
 /// A file that passed the first pass. Nothing has changed yet.
-pub struct Surveyed {
+pub struct SurveyedFile {
     options: ImportOptions,
     file: File,
     survey: Survey,
@@ -167,7 +167,7 @@ impl FileKeys {
     }
 }
 
-impl Surveyed {
+impl SurveyedFile {
     pub fn take_keys(&mut self) -> FileKeys {
         let Survey { rows, rejected, seed, .. } = self.survey;
         FileKeys { rows, rejected, seed, digests: std::mem::take(&mut self.survey.digests) }
@@ -195,7 +195,7 @@ impl Imports {
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         // Check access before the upload's result, because revoked access may be why the upload was aborted.
-        self.control.recheck(caller)?;
+        self.control.recheck_access(caller)?;
         let mut surveyed = self.survey(file?, options).await?;
         // Free the key digests. Only a mirroring source needs them, to delete the keys that its file lacks.
         drop(surveyed.take_keys());
@@ -205,7 +205,7 @@ impl Imports {
         let import = self.prepare(caller, name, surveyed, None).await?;
         // Write the audit entry before the first row, so that no import goes unrecorded.
         self.control
-            .note(
+            .record_audit(
                 caller,
                 AuditAction::WriteData.on(ResourceKind::Bucket, name),
                 format!("imports into bucket `{name}`"),
@@ -215,13 +215,13 @@ impl Imports {
     }
 
     /// The first pass: unpacks and validates the file without changing anything.
-    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<Surveyed, NodeError> {
+    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<SurveyedFile, NodeError> {
         let permit = self.permits.long_job()?;
         let shape = options.shape;
         let disk = Arc::clone(&self.disk);
         let read = worker::block("reading a file", move || {
-            let unpack::Unpacked { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
-            let (shape, mut survey) = Survey::of_any_layout(&file, shape)?;
+            let unpack::UnpackedFile { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
+            let (shape, mut survey) = Survey::scan_any_layout(&file, shape)?;
             survey.layout_notes.splice(..0, notes);
             Ok((file, shape, survey))
         });
@@ -229,7 +229,7 @@ impl Imports {
 
         let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
-        Ok(Surveyed { options, file, survey, permit })
+        Ok(SurveyedFile { options, file, survey, permit })
     }
 
     /// Creates the bucket if it is missing. With a lease, the import writes only while the lease is valid.
@@ -237,31 +237,31 @@ impl Imports {
         &self,
         caller: &Caller,
         name: &str,
-        surveyed: Surveyed,
+        surveyed: SurveyedFile,
         lease: Option<LeaseWatch>,
     ) -> Result<Import, NodeError> {
-        let Surveyed { options, file, survey, permit } = surveyed;
-        let created = match self.control.view_with(name).await {
+        let SurveyedFile { options, file, survey, permit } = surveyed;
+        let created = match self.control.view_with_bucket(name).await {
             Ok(_) => false,
             Err(_missing) if caller.is_limited() => {
                 let why = format!("bucket `{name}` does not exist, and a limited token cannot create it");
                 return Err(caller.out_of_reach(&why));
             }
-            Err(_missing) if survey.options().kind == Some(Kind::Register) => {
+            Err(_missing) if survey.bucket_options().kind == Some(Kind::Register) => {
                 let why = "this is the export of a register, and an import could make its fences repeat; nothing was \
                     stored; restore a backup instead, or first create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
-            Err(_missing) if survey.options().kind == Some(Kind::Queue) => {
+            Err(_missing) if survey.bucket_options().kind == Some(Kind::Queue) => {
                 let why = "this is the export of a queue; nothing was stored; restore a backup instead, or first \
                     create a bucket of another kind";
                 return Err(NodeError::Unsuitable(why.to_owned()));
             }
-            Err(_missing) => self.control.put_bucket(caller, name, survey.options()).await?,
+            Err(_missing) => self.control.put_bucket(caller, name, survey.bucket_options()).await?,
         };
 
         self.control.view().check_takes_values(name)?;
-        let bucket = self.control.view_with(name).await?.named(name)?.clone();
+        let bucket = self.control.view_with_bucket(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),
             bucket_made: created,
@@ -298,7 +298,8 @@ impl Import {
         }
 
         let shape = options.shape;
-        let storing = Storing::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).under(lease);
+        let storing =
+            ImportWriter::new(imports.keys, bucket, existing, report, Progress::new(to, survey.rows)).with_lease(lease);
         let stored = worker::block("importing", move || {
             let _permit = permit;
             store_all(storing, &survey, &file, &shape)
@@ -308,7 +309,7 @@ impl Import {
         if let Some(columns) = &report.columns {
             imports
                 .control
-                .note(
+                .record_audit(
                     &caller,
                     AuditAction::ChangeColumns.on(ResourceKind::Bucket, &name),
                     format!("changes the columns of bucket `{name}`: {columns}"),
@@ -318,13 +319,13 @@ impl Import {
         if let Some(columns) = columns
             && report.stored + report.unchanged > 0
         {
-            imports.control.order(&caller, Command::SetColumns { bucket: name, columns }).await?;
+            imports.control.submit(&caller, Command::SetColumns { bucket: name, columns }).await?;
         }
         Ok(report)
     }
 
     /// Like [`Import::run`], without progress events.
-    pub async fn finish(self) -> Result<ImportReport, NodeError> {
+    pub async fn run_without_progress(self) -> Result<ImportReport, NodeError> {
         let (to, mut events) = mpsc::channel(1);
         let discard = async { while events.recv().await.is_some() {} };
         tokio::join!(self.run(to), discard).0
@@ -344,11 +345,11 @@ fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
     Some(if fits { all } else { new.to_vec() })
 }
 
-fn unreadable(error: &io::Error) -> NodeError {
+fn unreadable_file_error(error: &io::Error) -> NodeError {
     NodeError::Unsuitable(format!("{error}; nothing was stored"))
 }
 
-fn open<'f>(mut file: &'f File, shape: &Shape) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
+fn open_rows<'f>(mut file: &'f File, shape: &ParseOptions) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
     Rows::open(compressed::gunzipped(file)?, shape, WallTime::now().as_millis())
 }
@@ -361,7 +362,7 @@ struct Survey {
     first_error: Option<RowError>,
     columns: Vec<String>,
     /// The definition of the bucket that an export came from.
-    definition: Option<exported::Origin>,
+    definition: Option<exported::SourceBucket>,
     has_siblings: bool,
     sample: drift::Sample,
     /// The seed of the key digests. It is random, so that a collision does not recur in the next import.
@@ -381,14 +382,17 @@ struct Survey {
 impl Survey {
     /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it for an array of rows.
     /// Returns the shape with which the second pass must read the file.
-    fn of_any_layout(file: &File, shape: Shape) -> Result<(Shape, Self), NodeError> {
-        let plain = Self::of(file, &shape);
+    fn scan_any_layout(file: &File, shape: ParseOptions) -> Result<(ParseOptions, Self), NodeError> {
+        let plain = Self::scan(file, &shape);
         let key = shape.key.as_deref();
         let is_one_object = match &plain {
             Ok(survey) => survey.rows == 1 && (survey.rejected == 1 || key == Some(columns::ROW_NUMBER)),
             Err(_no_export) => key.is_none(),
         };
-        if shape.format != Format::Ndjson || !is_one_object || key.is_some_and(|key| key.contains(wrapper::INSIDE)) {
+        if shape.format != Format::Ndjson
+            || !is_one_object
+            || key.is_some_and(|key| key.contains(wrapper::ARRAY_PATH_SEPARATOR))
+        {
             return Ok((shape, plain?));
         }
 
@@ -397,21 +401,21 @@ impl Survey {
             file.rewind()?;
             rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
         };
-        let Some(key) = wrapper::key_inside(open, key).map_err(|error| unreadable(&error))? else {
+        let Some(key) = wrapper::find_nested_key(open, key).map_err(|error| unreadable_file_error(&error))? else {
             return Ok((shape, plain?));
         };
 
         let note = format!("the file is one object, so the rows inside it were read, as with `--key '{key}'`");
-        let shape = Shape { key: Some(key), ..shape };
-        let mut survey = Self::of(file, &shape)?;
+        let shape = ParseOptions { key: Some(key), ..shape };
+        let mut survey = Self::scan(file, &shape)?;
         survey.layout_notes.push(note);
         Ok((shape, survey))
     }
 
     /// Runs the first pass, reading the file only as `shape` specifies.
-    fn of(file: &File, shape: &Shape) -> Result<Self, NodeError> {
-        let failed = |error: io::Error| unreadable(&error);
-        let mut rows = open(file, shape).map_err(failed)?;
+    fn scan(file: &File, shape: &ParseOptions) -> Result<Self, NodeError> {
+        let failed = |error: io::Error| unreadable_file_error(&error);
+        let mut rows = open_rows(file, shape).map_err(failed)?;
         let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
         let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
 
@@ -456,9 +460,9 @@ impl Survey {
     }
 
     /// Refuses a file with too few valid rows, or whose default key column is not unique.
-    fn check(&self, shape: &Shape) -> Result<(), NodeError> {
+    fn check(&self, shape: &ParseOptions) -> Result<(), NodeError> {
         if let Some(RowError { line, column, reason }) = &self.first_error
-            && let Some(others) = rows::too_few_fit(self.rows, self.rejected, shape.format)
+            && let Some(others) = rows::too_few_valid_message(self.rows, self.rejected, shape.format)
         {
             let message = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
             return Err(NodeError::Unsuitable(message));
@@ -478,11 +482,11 @@ impl Survey {
     }
 
     /// The options for creating a missing bucket.
-    fn options(&self) -> BucketOptions {
+    fn bucket_options(&self) -> BucketOptions {
         let kind = if self.has_siblings { Kind::Siblings } else { Kind::Lww };
         match &self.definition {
             None => BucketOptions { kind: Some(kind), ..BucketOptions::default() },
-            Some(exported::Origin {
+            Some(exported::SourceBucket {
                 definition: Definition { kind, n, r, w, ttl_ms, class },
                 strong_fields,
                 partition_by,
@@ -508,37 +512,42 @@ impl Survey {
 }
 
 /// The second pass: stores the rows, and reports those that are invalid or replaced by a later row.
-fn store_all(mut storing: Storing, survey: &Survey, file: &File, shape: &Shape) -> Result<ImportReport, NodeError> {
-    let mut rows = open(file, shape).map_err(|error| unreadable(&error))?;
+fn store_all(
+    mut storing: ImportWriter,
+    survey: &Survey,
+    file: &File,
+    shape: &ParseOptions,
+) -> Result<ImportReport, NodeError> {
+    let mut rows = open_rows(file, shape).map_err(|error| unreadable_file_error(&error))?;
     let mut number = 0;
-    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| unreadable(&error))? {
+    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| unreadable_file_error(&error))? {
         number += 1;
         let text = || rows.text();
         match entry {
             Ok(entry) => match survey.repeated.get(&survey.digest(entry.key.as_bytes())) {
-                Some((last, at)) if *last != number => storing.replaced(line, *at, &text)?,
-                Some(_) | None => storing.entry(line, entry, &text)?,
+                Some((last, at)) if *last != number => storing.record_replaced_row(line, *at, &text)?,
+                Some(_) | None => storing.import_entry(line, entry, &text)?,
             },
-            Err((column, reason)) => storing.rejected(RowError { line, column, reason }, &text)?,
+            Err((column, reason)) => storing.record_invalid_row(RowError { line, column, reason }, &text)?,
         }
     }
     storing.finish()
 }
 
 /// Whether a file is valid text in UTF-8, or in the encoding of its byte order mark. It blocks.
-pub fn needs_no_encoding(mut file: &File) -> io::Result<bool> {
+pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
     file.rewind()?;
     let plain = compressed::ImportLimit::of_file(file.metadata()?.len()).gunzipped(file)?;
     // The import reads the file again, and reports what else is wrong with it.
-    Ok(text::Text::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
+    Ok(text::TextReader::open(plain, None).and_then(|mut text| io::copy(&mut text, &mut io::sink())).is_ok())
 }
 
 /// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
-    let shape = Shape { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
+    let shape = ParseOptions { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
     if format == Format::Ndjson {
-        let _refused = wrapper::key_inside(|| Ok(bytes), key);
+        let _refused = wrapper::find_nested_key(|| Ok(bytes), key);
     }
 
     let Ok(mut rows) = Rows::open(bytes, &shape, 0) else { return };
@@ -557,5 +566,5 @@ pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
 /// For the fuzzer: parses `bytes` as each kind of workbook part, and as a number format.
 pub fn read_as_workbook(bytes: &[u8]) {
     archive::measure_in_all_roles(bytes);
-    let _code = digits::as_code("2035", &String::from_utf8_lossy(bytes));
+    let _code = digits::format_as_code("2035", &String::from_utf8_lossy(bytes));
 }

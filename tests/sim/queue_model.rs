@@ -3,7 +3,7 @@
 use crate::check::{Promise, Violation};
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::SKEW_MS;
-use ringfort_proto::queue::step::{Order, Reply, Report, Step, Which};
+use ringfort_proto::queue::step::{JobCommand, Reply, Report, Step, TargetJobs};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -96,11 +96,11 @@ impl Model {
             }
             (Step::Take { .. } | Step::Lease { .. }, Reply::Nothing, None) | (Step::Advance, Reply::Nothing, _) => true,
             (Step::Report { job, take, report }, ..) => *reply == self.report(*job, *take, report, now),
-            (Step::Order(order, Which::All), Reply::Ordered { jobs, left: 0 }, _) => {
+            (Step::Order(order, TargetJobs::All), Reply::Ordered { jobs, left: 0 }, _) => {
                 let mut dead = std::mem::take(&mut self.dead);
                 dead.sort_by_key(|job| job.number);
                 let anew = |job: &Job| Job { put_ms: now, used: 0, phase: Phase::New, pause: (0, 0, 0), ..*job };
-                dead.iter().filter(|_| *order == Order::Retry).for_each(|job| self.enter(anew(job)));
+                dead.iter().filter(|_| *order == JobCommand::Retry).for_each(|job| self.enter(anew(job)));
                 *jobs == dead.len()
             }
             _ => false,

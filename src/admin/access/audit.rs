@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use ringfort_base::codec;
-use ringfort_proto::access::audit::{Anchor, Chain, EntryDocument};
+use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPosition {
@@ -26,7 +26,7 @@ impl From<Anchor> for AuditPosition {
 pub struct AuditPage {
     /// The kept entries begin after this one. Older ones were discarded.
     pub anchor: AuditPosition,
-    pub entries: Vec<EntryDocument>,
+    pub entries: Vec<AuditEntryView>,
     /// The newest entry of the chain.
     pub head: AuditPosition,
     /// The `after` for the next page; null on the last page.
@@ -40,8 +40,8 @@ impl Access {
         let log = state.audit_chain(chain);
         let anchor = log.anchor();
         let head = log.head();
-        let entries: Vec<EntryDocument> =
-            log.after(after).take(limit).map(|(before, entry)| EntryDocument::new(before, entry)).collect();
+        let entries: Vec<AuditEntryView> =
+            log.entries_after(after).take(limit).map(|(before, entry)| AuditEntryView::new(before, entry)).collect();
         let next = entries.last().map(|last| last.seq).filter(|seq| *seq < head.seq);
         AuditPage { anchor: anchor.into(), entries, head: head.into(), next }
     }

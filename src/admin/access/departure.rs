@@ -28,7 +28,7 @@ pub fn remembered(data: &Path) -> OnceLock<String> {
 
 /// Runs until the node stops.
 pub async fn watch(identity_files: Arc<IdentityFiles>) {
-    let mut moved = identity_files.control.moved();
+    let mut moved = identity_files.control.watch_index();
     let mut warned = false;
     let mut claimed_at = None;
     let mut is_refuted = false;

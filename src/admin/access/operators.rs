@@ -43,7 +43,7 @@ impl IdentityFiles {
     }
 
     async fn copy_operators(&self) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut again = tokio::time::interval(OPERATORS_EVERY);
         again.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut written = None;

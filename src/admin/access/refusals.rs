@@ -23,10 +23,10 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 
-/// The most refusals of one kind that are logged per [`LOG_REFUSALS_EVERY`]. The next logged line reports how many were
+/// The most refusals of one kind that are logged per [`LOG_LIMIT_WINDOW`]. The next logged line reports how many were
 /// suppressed.
-const LOG_REFUSALS_MAX: u32 = 10;
-const LOG_REFUSALS_EVERY: Duration = Duration::from_secs(60);
+const LOG_LINES_PER_WINDOW_MAX: u32 = 10;
+const LOG_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 
 /// Rate-limits the log lines for one kind of refusal.
 #[derive(Default)]
@@ -67,7 +67,7 @@ impl Refusals {
     }
 
     /// Counts a refused token.
-    pub fn note_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
+    pub fn record_refused_token(&self, why: TokenRefusal, from: Option<IpAddr>) {
         let mut tokens = self.tokens.lock();
         tokens.note(why, from, SteadyTime::now().as_millis());
     }
@@ -84,10 +84,10 @@ impl Refusals {
 
     /// Counts a rejection for the alarm. A rejection that happened before routing, such as a failed TLS handshake, is
     /// also added to the table here.
-    pub fn note_rejection(&self, rejection: Rejection<'_>) {
+    pub fn record_rejection(&self, rejection: Rejection<'_>) {
         if !rejection.counted {
             let group = Group { code: rejection.code, token_state: TokenState::None, token: None, bucket: None };
-            self.count_group(
+            self.record_in_group(
                 &group,
                 Last { from: rejection.from, route: None, reason: Some(rejection.text.to_owned().into()) },
             );
@@ -113,12 +113,12 @@ impl LogLimiter {
     /// `Some` if this refusal should be logged, with the number suppressed before it.
     pub fn admit(&self, now: Instant) -> Option<u64> {
         let mut recent = self.0.lock();
-        if recent.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_REFUSALS_EVERY) {
+        if recent.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_LIMIT_WINDOW) {
             recent.since = Some(now);
             recent.lines = 0;
         }
 
-        if recent.lines >= LOG_REFUSALS_MAX {
+        if recent.lines >= LOG_LINES_PER_WINDOW_MAX {
             recent.dropped += 1;
             return None;
         }
@@ -129,7 +129,7 @@ impl LogLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::{LOG_REFUSALS_EVERY, LOG_REFUSALS_MAX, LogLimiter};
+    use super::{LOG_LIMIT_WINDOW, LOG_LINES_PER_WINDOW_MAX, LogLimiter};
     use ringfort_base::time;
 
     #[test]
@@ -137,8 +137,8 @@ mod tests {
         let refusals = LogLimiter::default();
         let start = time::mono();
         let logged = (0..1000).filter(|_| refusals.admit(start).is_some()).count();
-        assert_eq!(logged, LOG_REFUSALS_MAX as usize);
-        assert_eq!(refusals.admit(start + LOG_REFUSALS_EVERY), Some(1000 - u64::from(LOG_REFUSALS_MAX)));
-        assert_eq!(refusals.admit(start + LOG_REFUSALS_EVERY), Some(0));
+        assert_eq!(logged, LOG_LINES_PER_WINDOW_MAX as usize);
+        assert_eq!(refusals.admit(start + LOG_LIMIT_WINDOW), Some(1000 - u64::from(LOG_LINES_PER_WINDOW_MAX)));
+        assert_eq!(refusals.admit(start + LOG_LIMIT_WINDOW), Some(0));
     }
 }

@@ -82,7 +82,7 @@ impl Access {
         self.guard.lock().succeeded(&attempt);
         let user = self.new_user(name, password, vec![Scope::Admin]).await?;
         let caller = signing_in(name, from);
-        self.control.order(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
+        self.control.submit(&caller, Command::AddFirstUser { name: name.to_owned(), user }).await?;
         self.close_claim();
         self.begin_session(name, from, "signs in after the claim", None).await
     }
@@ -121,7 +121,7 @@ impl Access {
         let password_hash = self.hash_new(&caller.name, new).await?;
         let (begun, key, session) = new_session(&caller.name)?;
         let command = Command::ChangePassword { key, session, proved_hash, password_hash };
-        match self.control.order(caller, command).await {
+        match self.control.submit(caller, command).await {
             // An admin removed the user or changed its password during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::WrongCurrent),
             ordered => ordered?,
@@ -133,7 +133,7 @@ impl Access {
     /// Ends the caller's session, if it has one.
     pub async fn sign_out(&self, caller: &Caller) -> Result<(), NodeError> {
         if let Some(key) = caller.session {
-            self.control.order(caller, Command::RemoveSession { key }).await?;
+            self.control.submit(caller, Command::RemoveSession { key }).await?;
         }
         Ok(())
     }
@@ -210,7 +210,7 @@ impl Access {
             Some(password_hash) => Command::SignIn { key, session, password_hash },
             None => Command::AddSession { key, session },
         };
-        match self.control.order_with_text(&signing_in(user, from), what.to_owned(), command).await {
+        match self.control.submit_with_text(&signing_in(user, from), what.to_owned(), command).await {
             // The user was removed or its password changed during the check.
             Err(NodeError::Control(Refused::NotFound { .. })) => return Err(SignInError::Wrong),
             ordered => ordered?,

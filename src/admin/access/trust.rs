@@ -144,13 +144,13 @@ impl TrustService {
             Some(open) if step != Step::Prepare || open.step == step => open.authority,
             Some(_) | None => self.with_files(move |dir| replacement::create(dir, cluster)).await?,
         };
-        self.control.order(caller, Command::Trust(TrustCommand::Begin { authority, step })).await?;
+        self.control.submit(caller, Command::Trust(TrustCommand::Begin { authority, step })).await?;
         self.wait_until(|state| state.behind_in_replacement().is_empty()).await;
         Ok(self.status())
     }
 
     async fn wait_until(&self, holds: fn(&State) -> bool) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let _the_state_shows_it = timeout(TIMEOUT, moved.wait_for(|_| holds(&self.control.state()))).await;
     }
 
@@ -168,7 +168,7 @@ impl TrustService {
 
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut done = None;
         loop {
             let failure = Box::pin(self.follow(&mut done)).await.err().map(|error| error.to_string());

@@ -40,7 +40,7 @@ impl Access {
         scopes: Vec<Scope>,
     ) -> Result<bool, NodeError> {
         let user = self.new_user(name, password, scopes).await?;
-        let applied = self.control.order(caller, Command::PutUser { name: name.to_owned(), user }).await?;
+        let applied = self.control.submit(caller, Command::PutUser { name: name.to_owned(), user }).await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
@@ -53,7 +53,7 @@ impl Access {
             return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
         }
         let password_hash = self.hash_new(name, password).await?;
-        self.control.order(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
+        self.control.submit(caller, Command::SetPassword { name: name.to_owned(), password_hash }).await?;
         self.end_revoked(caller).await;
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Access {
             let user = User { password_hash: NO_PASSWORD.to_owned(), scopes, made_ms: WallTime::now().as_millis() };
             Command::PutUser { name: name.to_owned(), user }
         };
-        let applied = self.control.order(caller, command).await?;
+        let applied = self.control.submit(caller, command).await?;
         self.end_revoked(caller).await;
         self.close_claim();
         Ok(applied == Applied::Made)
@@ -75,7 +75,7 @@ impl Access {
 
     /// Removes a user with all its sessions and sign-in links.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
-        self.control.order(caller, Command::RemoveUser { name: name.to_owned() }).await?;
+        self.control.submit(caller, Command::RemoveUser { name: name.to_owned() }).await?;
         self.end_revoked(caller).await;
         Ok(())
     }

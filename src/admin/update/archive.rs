@@ -15,13 +15,13 @@ use ringfort_base::compressed::{GZIP_MAGIC, LAYERS_MAX};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::{compressed, release};
 use ringfort_runtime::program::TARGET;
-use ringfort_runtime::signature::{self, Signature};
+use ringfort_runtime::signature::{self, SignatureStatus};
 
 /// The size of the name field, which begins a tar header.
-const NAME_BYTES: usize = 100;
+const TAR_NAME_FIELD_BYTES: usize = 100;
 /// The size limit of the unpacked archive, about ten times the size of the program.
 const UNPACKED_BYTES_MAX: u64 = 1 << 30;
-const NOT_A_RELEASE: &str = "this file is no release of Ringfort";
+const NOT_A_RELEASE_MESSAGE: &str = "this file is no release of Ringfort";
 
 /// Removes gzip layers that were added in transit. The innermost layer stays, because it carries the signature. Returns
 /// only disk errors; [`unpack`] reports a bad file.
@@ -47,8 +47,8 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
         return Err("this machine trusts no key for releases; name the vendor's public key in `update_keys`".to_owned());
     }
 
-    let name = name_in(upload)?;
-    let release = release_of(&name)?;
+    let name = read_top_directory_name(upload)?;
+    let release = parse_release_version(&name)?;
     let failed = |error: io::Error| format!("the release could not be unpacked: {error}");
     let file_name = format!("{name}.tar.gz");
     let path = directory.join(&file_name);
@@ -71,17 +71,19 @@ pub fn unpack(directory: &Path, upload: &Path, keys: &[VerifyingKey]) -> Result<
 
 fn check_signature(path: &Path, file_name: &str, keys: &[VerifyingKey]) -> Result<(), String> {
     match File::open(path).and_then(|file| signature::verify(file, keys, file_name.as_bytes())) {
-        Ok(Signature::Trusted) => Ok(()),
-        Ok(Signature::Untrusted) => Err("its signature is of no key that this machine trusts".to_owned()),
-        Ok(Signature::Missing) => Err("it is not signed, or it was unpacked and packed again, which removes the \
+        Ok(SignatureStatus::Trusted) => Ok(()),
+        Ok(SignatureStatus::Untrusted) => Err("its signature is of no key that this machine trusts".to_owned()),
+        Ok(SignatureStatus::Missing) => {
+            Err("it is not signed, or it was unpacked and packed again, which removes the \
             signature; use the vendor's own file"
-            .to_owned()),
+                .to_owned())
+        }
         Err(error) => Err(error.to_string()),
     }
 }
 
 /// The name of the directory of the archive's first entry. Reads the whole archive to check that it is intact.
-fn name_in(path: &Path) -> Result<String, String> {
+fn read_top_directory_name(path: &Path) -> Result<String, String> {
     let unreadable = |error: io::Error| format!("the file cannot be read: {error}");
     let mut file = File::open(path).map_err(unreadable)?;
     let head = compressed::head(&file).map_err(unreadable)?;
@@ -92,7 +94,7 @@ fn name_in(path: &Path) -> Result<String, String> {
                 .to_owned()
         } else {
             compressed::advice(&head)
-                .map_or_else(|| NOT_A_RELEASE.to_owned(), |advice| format!("{NOT_A_RELEASE}: {advice}"))
+                .map_or_else(|| NOT_A_RELEASE_MESSAGE.to_owned(), |advice| format!("{NOT_A_RELEASE_MESSAGE}: {advice}"))
         });
     }
 
@@ -103,23 +105,27 @@ fn name_in(path: &Path) -> Result<String, String> {
         let what = if is_truncated { "this file is not whole: its end is missing" } else { "this file is damaged" };
         format!("{what}; download or copy it again")
     };
-    let mut head = [0; NAME_BYTES];
+    let mut head = [0; TAR_NAME_FIELD_BYTES];
     unpacked.read_exact(&mut head).map_err(damaged)?;
     let rest = io::copy(&mut (&mut unpacked).take(UNPACKED_BYTES_MAX), &mut io::sink()).map_err(damaged)?;
 
     let name = head.split(|byte| *byte == 0).next().unwrap_or_default();
     let name = std::str::from_utf8(name).ok().and_then(|name| name.split('/').next()).unwrap_or_default();
     let is_release_name = name.starts_with("ringfort-") && name.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_release_name && rest < UNPACKED_BYTES_MAX { Ok(name.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
+    if is_release_name && rest < UNPACKED_BYTES_MAX {
+        Ok(name.to_owned())
+    } else {
+        Err(NOT_A_RELEASE_MESSAGE.to_owned())
+    }
 }
 
 /// Extracts RELEASE from `ringfort-RELEASE-TARGET`. Fails if TARGET is not the platform of this build.
-fn release_of(name: &str) -> Result<String, String> {
+fn parse_release_version(name: &str) -> Result<String, String> {
     let rest = name.trim_start_matches("ringfort-");
     let Some(release) = rest.strip_suffix(TARGET).and_then(|rest| rest.strip_suffix('-')) else {
         return Err(format!("{name} is for another kind of machine; here the name ends in {TARGET}"));
     };
-    if release::is_one(release) { Ok(release.to_owned()) } else { Err(NOT_A_RELEASE.to_owned()) }
+    if release::is_one(release) { Ok(release.to_owned()) } else { Err(NOT_A_RELEASE_MESSAGE.to_owned()) }
 }
 
 #[cfg(test)]

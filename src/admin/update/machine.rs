@@ -95,7 +95,7 @@ impl Updates {
     pub async fn run(self: Arc<Self>) {
         let data = self.disk.dir().to_owned();
         let began_ms = WallTime::now().as_millis();
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let slots = worker::block("reading which release runs", move || Ok::<_, NodeError>(Slots::read(&data))).await;
         let away_ms = slots.map_or(0, |slots| began_ms.saturating_sub(slots.stopped_ms));
         let mut missing = Missing::default();
@@ -226,7 +226,7 @@ impl Updates {
     async fn report(&self, rollout: &Rollout, progress: Progress) -> Result<(), NodeError> {
         let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
         let command = UpdateCommand::Report { node: self.cluster.who.node, of_ms: rollout.begun_ms, progress };
-        self.control.order(&me, Command::Update(command)).await.map(|_applied| ())
+        self.control.submit(&me, Command::Update(command)).await.map(|_applied| ())
     }
 
     /// Finishes the update when the rollback window expires. The first member does this.
@@ -242,7 +242,7 @@ impl Updates {
         let is_first = there.next().is_some_and(|(node, _)| *node == self.cluster.who.node);
         if is_over && is_first && rollout.stage != Stage::Finished {
             let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
-            self.control.order(&me, Command::Update(UpdateCommand::Finish)).await?;
+            self.control.submit(&me, Command::Update(UpdateCommand::Finish)).await?;
         }
         Ok(())
     }

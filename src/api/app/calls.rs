@@ -5,12 +5,12 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form};
+use crate::parameter::{self, ParameterType};
 use crate::value;
-use ringfort_apps::call::{BARRED_TIME, CallError};
-use ringfort_http::path::APP;
+use ringfort_apps::call::{CallError, DEVICE_BAN_DURATION};
+use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -27,24 +27,29 @@ const ROOT_WITHOUT_SLASH: &str = "/app";
 pub(crate) fn routes() -> Routes {
     const SUMMARY: &str = "Call the app, as a device of its fleets or with the scope data";
     let mut endpoints = Vec::new();
-    for path in [ANY_PATH, APP, ROOT_WITHOUT_SLASH] {
+    for path in [ANY_PATH, APP_PREFIX, ROOT_WITHOUT_SLASH] {
         for method in [Route::get, Route::post, Route::put, Route::patch, Route::delete] {
             let route = method(path, Need::AnyValues, SUMMARY, call)
                 .touching(Touches::Each)
-                .answered_by(|node, request| Box::pin(call(State(node), request)));
+                .with_direct_handler(|node, request| Box::pin(call(State(node), request)));
             let has_body = !["GET", "DELETE"].contains(&route.method);
-            endpoints.push(route.described(if has_body { || describe().value() } else { describe }));
+            endpoints.push(route.described(if has_body { || describe().value_body() } else { describe }));
         }
     }
 
     Routes {
         endpoints,
-        in_path: vec![parameter::path("path", "Any path; the app decides what it means", Form::KEY, "readings")],
+        in_path: vec![parameter::path(
+            "path",
+            "Any path; the app decides what it means",
+            ParameterType::KEY,
+            "readings",
+        )],
     }
 }
 
-fn describe() -> Described {
-    describe::plain(&[
+fn describe() -> OperationSpec {
+    describe::from_responses(&[
         (200, "The app's response, which may have any status", Content::Stored),
         (404, "The cluster has no app with code", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
@@ -67,25 +72,25 @@ async fn start_call(node: &Node, request: Request) -> Result<Response, Problem> 
         admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller));
     }
 
-    let body = body::whole(node, &head.headers, body, admitted.map_err(problem_of)?).await?;
-    let url = host::origin(node, &head) + head.uri.path_and_query().map_or(APP, |path| path.as_str());
-    let response = node.app.fetch(&caller, &head, url, body.bytes).map_err(problem_of)?;
+    let body = body::whole(node, &head.headers, body, admitted.map_err(call_error_to_problem)?).await?;
+    let url = host::origin(node, &head) + head.uri.path_and_query().map_or(APP_PREFIX, |path| path.as_str());
+    let response = node.app.fetch(&caller, &head, url, body.bytes).map_err(call_error_to_problem)?;
 
     // A slow app must not hold the admission slots that key-value requests need.
     Ok(long_poll::without_slot(Box::pin(async {
         match response.await {
             Ok(mut response) => {
-                value::never_executed(response.headers_mut());
+                value::forbid_execution(response.headers_mut());
                 response.map(Body::from)
             }
-            Err(error) => problem_of(error).into_response(),
+            Err(error) => call_error_to_problem(error).into_response(),
         }
     })))
 }
 
 /// Converts a failed call to a problem document. The app's error text is left out, because it may quote another
 /// device's data.
-fn problem_of(error: CallError) -> Problem {
+fn call_error_to_problem(error: CallError) -> Problem {
     let retryable = |problem| Problem { retry_after_s: Some(1), ..problem };
     let unavailable = |why: &str| {
         let problem = Problem::new(
@@ -110,7 +115,7 @@ fn problem_of(error: CallError) -> Problem {
         CallError::Barred => {
             let why = "an earlier call of this device broke a limit of the app; nothing was changed";
             Problem {
-                retry_after_s: BARRED_TIME.as_secs().try_into().ok(),
+                retry_after_s: DEVICE_BAN_DURATION.as_secs().try_into().ok(),
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", why)
             }
         }

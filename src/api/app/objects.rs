@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::describe::{self, Content, Described};
+use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_http::problem::Problem;
@@ -38,7 +38,7 @@ pub(crate) fn routes() -> Routes {
                 .touching(Touches::Each)
                 .described(|| {
                     let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
-                    describe_turn().document::<MethodCall>(example).with(&[(
+                    describe_turn().json_body::<MethodCall>(example).with_responses(&[(
                         413,
                         "The call is larger than 128 KiB",
                         Content::Problem,
@@ -46,18 +46,20 @@ pub(crate) fn routes() -> Routes {
                 }),
             Route::post("/v1/app/wake", Need::Data, "Run an object's `wake` now", wake)
                 .touching(Touches::Each)
-                .described(|| describe_turn().document::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))),
+                .described(|| describe_turn().json_body::<ObjectName>(json!({ "class": "Meter", "id": "m-1" }))),
             Route::get("/v1/app/object", Need::Data, "An object's state and timer", show)
                 .touching(Touches::Each)
-                .described(|| with_error_responses(describe::ok::<ObjectView>("The object")).taking(OBJECT_PARAMETERS)),
+                .described(|| {
+                    with_error_responses(describe::ok::<ObjectView>("The object")).with_parameters(OBJECT_PARAMETERS)
+                }),
         ],
         in_path: Vec::new(),
     }
 }
 
 const OBJECT_PARAMETERS: &[Parameter] = &[
-    parameter::query("class", "The class name in app.toml", Form::Text, "Meter").required(),
-    parameter::query("id", "The object's id", Form::KEY, "m-1").required(),
+    parameter::query("class", "The class name in app.toml", ParameterType::Text, "Meter").required(),
+    parameter::query("id", "The object's id", ParameterType::KEY, "m-1").required(),
 ];
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -88,8 +90,8 @@ pub struct MethodResult {
     pub result: Box<RawValue>,
 }
 
-fn with_error_responses(described: Described) -> Described {
-    described.with(&[
+fn with_error_responses(described: OperationSpec) -> OperationSpec {
+    described.with_responses(&[
         (400, "The request or its id cannot be read", Content::Problem),
         (404, "There is no such app, class, method or object", Content::Problem),
         (409, "The stored value is not an object, or has a later format", Content::Problem),
@@ -97,8 +99,8 @@ fn with_error_responses(described: Described) -> Described {
     ])
 }
 
-fn describe_turn() -> Described {
-    with_error_responses(describe::change()).with(&[
+fn describe_turn() -> OperationSpec {
+    with_error_responses(describe::mutation()).with_responses(&[
         (200, "State, timer and puts are committed", Content::json::<MethodResult>()),
         (500, "The method threw or broke a limit; nothing was changed", Content::Problem),
     ])
@@ -114,7 +116,7 @@ async fn call(
     let MethodCall { class, id, method, argument, once } =
         body::from_json(&body::whole(&node, &headers, body, CALL_BYTES_MAX).await?.bytes)?;
     let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
-    Ok(run(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(run)| run)).await)
+    Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(run)| run)).await)
 }
 
 async fn wake(
@@ -124,11 +126,11 @@ async fn wake(
     body: Body,
 ) -> Result<Response, Problem> {
     let name = body::document(&node, &headers, body).await?;
-    Ok(run(node, caller, name, Trigger::Wake, None).await)
+    Ok(run_object_turn(node, caller, name, Trigger::Wake, None).await)
 }
 
 /// Runs one turn of the object. `job` is set if the call comes from a queue job that the app is running.
-async fn run(
+async fn run_object_turn(
     node: Node,
     caller: Caller,
     ObjectName { class, id }: ObjectName,
@@ -138,7 +140,7 @@ async fn run(
     let has_slot = !caller.is_app();
     let response = Box::pin(async move {
         let result = match job {
-            Some(run) => Box::pin(node.objects.call_within(&run, &caller, class, id, trigger)).await,
+            Some(run) => Box::pin(node.objects.call_from_job(&run, &caller, class, id, trigger)).await,
             None => node.objects.call(&caller, class, id, trigger).await,
         };
         result

@@ -10,10 +10,10 @@ use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 
-use super::{EXAMPLE_ETAG, describe_file, if_match};
-use crate::describe::{Content, Described};
+use super::{EXAMPLE_ETAG, describe_file, parse_if_match};
+use crate::describe::{Content, OperationSpec};
 use crate::headers::header_value;
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::{ranges, value};
 use ringfort_base::codec::{self, Blob};
 use ringfort_features::files::{self, FileRef};
@@ -47,26 +47,26 @@ pub(super) async fn read(
     let (bucket, key) = path::bucket_and_id(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     let wait = long_poll::wanted(&query, &headers)?;
-    let file = super::bucket_of(&node, &bucket).await?.file(key);
+    let file = super::resolve_bucket(&node, &bucket).await?.file(key);
     let request = FileRequest { node, caller, file, method, headers };
 
-    let Some(wait) = wait else { return request.answer_now().await };
+    let Some(wait) = wait else { return request.respond_now().await };
     match request.node.watches.waiter(&request.caller, &bucket, request.file.key()).await {
         Ok(waiter) => Box::pin(request.poll(&bucket, waiter, wait)).await,
         Err(error) if query.bytes("wait").is_some() => Err(error.into()),
         // The wait came from a `Prefer` header, which a server may ignore.
-        Err(_) => request.answer_now().await,
+        Err(_) => request.respond_now().await,
     }
 }
 
 /// Decodes a file's metadata row, and returns the current version if there is one.
-fn version_in(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
-    Ok(files::row_of(row.and_then(|row| row.object.live(row.now_ms).next()))?.current)
+fn current_version(row: Option<&Value>) -> Result<Option<Version>, NodeError> {
+    Ok(files::decode_stored_row(row.and_then(|row| row.object.live(row.now_ms).next()))?.current)
 }
 
 impl FileRequest {
-    pub(crate) async fn answer_now(&self) -> Result<Response, Problem> {
-        self.respond(self.node.files.current(&self.file).await?).await
+    pub(crate) async fn respond_now(&self) -> Result<Response, Problem> {
+        self.respond(self.node.files.current_version(&self.file).await?).await
     }
 
     /// Whether `If-None-Match` matches `version`. If the file does not exist, a client without that header is current.
@@ -78,7 +78,7 @@ impl FileRequest {
 
     async fn poll(self, bucket: &str, mut waiter: Waiter, wait: Duration) -> Result<Response, Problem> {
         let mut row = self.node.keys.get_watched(bucket, self.file.key()).await?;
-        let known = version_in(row.as_ref())?;
+        let known = current_version(row.as_ref())?;
         let immediate_response = self.respond(known.clone()).await?;
         if !self.client_is_current(known.as_ref()) {
             return Ok(immediate_response);
@@ -89,7 +89,7 @@ impl FileRequest {
             let changed = async {
                 loop {
                     row = waiter.changed(row.as_ref()).await?;
-                    let version = version_in(row.as_ref())?;
+                    let version = current_version(row.as_ref())?;
                     if !self.client_is_current(version.as_ref()) || waiter.has_ended() {
                         return Ok::<_, NodeError>(version);
                     }
@@ -98,12 +98,12 @@ impl FileRequest {
             let version = tokio::select! {
                 changed = tokio::time::timeout(wait, changed) => match changed {
                     Ok(changed) => changed?,
-                    Err(_elapsed) => self.node.files.current(&self.file).await?,
+                    Err(_elapsed) => self.node.files.current_version(&self.file).await?,
                 },
                 dismissed = self.node.watches.dismissed(&self.caller) => dismissed.map(|()| known)?,
             };
 
-            self.node.control.recheck(&self.caller)?;
+            self.node.control.recheck_access(&self.caller)?;
             self.respond(version).await
         }))
     }
@@ -114,16 +114,16 @@ impl FileRequest {
             return Ok(Problem::new(StatusCode::NOT_FOUND, "no_such_key", "the bucket has no file with this key")
                 .into_response());
         };
-        if_match(&self.headers).check(Some(&version)).map_err(files::refused)?;
+        parse_if_match(&self.headers).check(Some(&version)).map_err(files::refusal_to_error)?;
 
         let etag = version.etag();
         let size = version.size;
         let mut response = match range::wanted(&self.headers, etag.as_bytes(), size) {
             _ if self.client_is_current(Some(&version)) => StatusCode::NOT_MODIFIED.into_response(),
             Wanted::Unsatisfiable => range::unsatisfiable(size),
-            Wanted::Whole => self.content(version, 0..size).await?,
+            Wanted::Whole => self.content_response(version, 0..size).await?,
             Wanted::Part(bytes) => {
-                let mut response = self.content(version, bytes.clone()).await?;
+                let mut response = self.content_response(version, bytes.clone()).await?;
                 range::mark_partial(&mut response, &bytes, size);
                 response
             }
@@ -132,8 +132,8 @@ impl FileRequest {
         Ok(response)
     }
 
-    async fn content(&self, version: Version, bytes: Range<u64>) -> Result<Response, NodeError> {
-        let mut response = value::harmless(&version.content_type, "", &Blob::default());
+    async fn content_response(&self, version: Version, bytes: Range<u64>) -> Result<Response, NodeError> {
+        let mut response = value::non_executable_response(&version.content_type, "", &Blob::default());
         range::advertise(&mut response);
         let digest = codec::base64(&version.sha256);
         let headers = response.headers_mut();
@@ -166,19 +166,19 @@ const PARAMETERS: &[Parameter] = &[
     parameter::query(
         "wait",
         "Wait up to 5m for another version than that of `If-None-Match`; without it, for any version",
-        Form::DURATION,
+        ParameterType::DURATION,
         "1s",
     ),
     parameter::header(
         "If-None-Match",
         "ETags: 304 if one matches the current version",
-        Form::TextUpTo(4096),
+        ParameterType::TextUpTo(4096),
         EXAMPLE_ETAG,
     ),
 ];
 
-pub(super) fn describe() -> Described {
-    ranges::describe(describe_file().taking(PARAMETERS)).with(&[
+pub(super) fn describe() -> OperationSpec {
+    ranges::describe(describe_file().with_parameters(PARAMETERS)).with_responses(&[
         (200, "The file. Its `ETag` is its SHA-256. `HEAD` gives only the headers", Content::Stored),
         (304, "The file is still the one with this ETag", Content::Nothing),
         (404, "There is no such bucket or file", Content::Problem),

@@ -22,7 +22,7 @@ pub(super) fn write(
 
     for (listed, object) in rows {
         if object.as_ref().and_then(|object| write_common_row(&mut json, &listed, object, now_ms)).is_none() {
-            append(&mut json, b"", &super::row(listed, object.as_deref(), now_ms));
+            append(&mut json, b"", &super::build_row(listed, object.as_deref(), now_ms));
         }
         json.push(b',');
     }

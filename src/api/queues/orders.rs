@@ -8,11 +8,11 @@ use axum::http::Uri;
 use axum::{Extension, Json};
 use serde_json::json;
 
-use super::{GROUP, PATH_PARAMETERS, describe_step, queue_name, with_error_responses};
+use super::{GROUP, PATH_PARAMETERS, describe_queue_change, queue_name, with_error_responses};
 use crate::describe::{self, Content};
 use crate::endpoint::{Describe, Endpoint, Routes};
 use crate::kv;
-use crate::parameter::{self, Form, Parameter};
+use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_features::queues::check_access;
 use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged, PAGE_GROUPS_MAX};
@@ -23,13 +23,13 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::queue::step::Order;
+use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::caller::Caller;
 
 fn command_endpoint<T>(path: &'static str, summary: &'static str, handler: impl Handler<T, Node>) -> Endpoint {
     Route::post(path, Need::Data, summary, handler).touching(Touches::Each).described(|| {
         let changed = (200, "How many jobs were changed", Content::json::<JobsChanged>());
-        describe_step().document::<JobSelection>(json!({ "group": "door-7" })).with(&[changed])
+        describe_queue_change().json_body::<JobSelection>(json!({ "group": "door-7" })).with_responses(&[changed])
     })
 }
 
@@ -39,29 +39,29 @@ pub(crate) fn routes() -> Routes {
             Route::get("/v1/queue", Need::Observe, "Count the jobs of all queues", list)
                 .touching(Touches::Each)
                 .described(|| describe::ok::<QueueList>("The queues that the caller may access")),
-            Route::get("/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", count)
+            Route::get("/v1/queue/{queue}", Need::Observe, "Count the jobs of a queue", count_jobs)
                 .touching(Touches::Bucket)
                 .described(|| with_error_responses(describe::ok::<QueueView>("The counts"))),
-            Route::get("/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", jobs)
+            Route::get("/v1/queue/{queue}/jobs", Need::ReadData, "List the jobs of a group", list_jobs)
                 .touching(Touches::Each)
                 .described(|| {
                     with_error_responses(describe::ok::<Jobs>("The jobs in their order, then the dead ones"))
-                        .taking(&[GROUP.required()])
+                        .with_parameters(&[GROUP.required()])
                 }),
-            Route::get("/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", dead)
+            Route::get("/v1/queue/{queue}/dead", Need::ReadData, "List dead jobs", list_dead_jobs)
                 .touching(Touches::Bucket)
                 .described(|| {
                     with_error_responses(describe::ok::<Jobs>("A page, the latest deaths first"))
-                        .taking(PAGE_PARAMETERS)
+                        .with_parameters(PAGE_PARAMETERS)
                 }),
             command_endpoint("/v1/queue/{queue}/dead/retry", "Retry dead jobs", |node, caller, request| {
-                order(node, caller, request, Order::Retry)
+                run_job_command(node, caller, request, JobCommand::Retry)
             }),
             command_endpoint("/v1/queue/{queue}/dead/drop", "Remove dead jobs", |node, caller, request| {
-                order(node, caller, request, Order::Drop)
+                run_job_command(node, caller, request, JobCommand::Drop)
             }),
             command_endpoint("/v1/queue/{queue}/cancel", "Remove jobs that are not dead", |node, caller, request| {
-                order(node, caller, request, Order::Cancel)
+                run_job_command(node, caller, request, JobCommand::Cancel)
             }),
         ],
         in_path: PATH_PARAMETERS.to_vec(),
@@ -69,8 +69,8 @@ pub(crate) fn routes() -> Routes {
 }
 
 const PAGE_PARAMETERS: &[Parameter] = &[
-    parameter::query("after", "The `next` of the previous page", Form::Text, ""),
-    parameter::query("limit", "The maximum number of groups per page", Form::UpTo(PAGE_GROUPS_MAX), "100"),
+    parameter::query("after", "The `next` of the previous page", ParameterType::Text, ""),
+    parameter::query("limit", "The maximum number of groups per page", ParameterType::UpTo(PAGE_GROUPS_MAX), "100"),
 ];
 
 async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Json<QueueList> {
@@ -78,40 +78,44 @@ async fn list(State(node): State<Node>, Extension(caller): Extension<Caller>) ->
     Json(node.queues.views(may_observe).await)
 }
 
-async fn count(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
+async fn count_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<QueueView>, Problem> {
     parameter::parse(&uri, &[])?;
-    Ok(Json(node.queues.view(&*node.queues.named(&queue_name(&uri)?).await?).await?))
+    Ok(Json(node.queues.view(&*node.queues.by_name(&queue_name(&uri)?).await?).await?))
 }
 
-async fn jobs(State(node): State<Node>, Extension(caller): Extension<Caller>, uri: Uri) -> Result<Json<Jobs>, Problem> {
+async fn list_jobs(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<Jobs>, Problem> {
     let name = queue_name(&uri)?;
     let query = parameter::parse(&uri, &[GROUP])?;
     let group = query.text("group")?;
     check_access(&caller, Need::ReadData, &name, group)?;
     let group = group.ok_or_else(|| Problem::bad_request("bad_query", "give a `group`"))?;
-    Ok(Json(node.queues.jobs_of(&*node.queues.named(&name).await?, group).await?))
+    Ok(Json(node.queues.list_group_jobs(&*node.queues.by_name(&name).await?, group).await?))
 }
 
-async fn dead(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
+async fn list_dead_jobs(State(node): State<Node>, uri: Uri) -> Result<Json<Jobs>, Problem> {
     let query = parameter::parse(&uri, PAGE_PARAMETERS)?;
-    let queue = node.queues.named(&queue_name(&uri)?).await?;
-    Ok(Json(node.queues.dead(&queue, query.text("after")?, kv::limit(&query, PAGE_GROUPS_MAX)?).await?))
+    let queue = node.queues.by_name(&queue_name(&uri)?).await?;
+    Ok(Json(node.queues.list_dead_jobs(&queue, query.text("after")?, kv::parse_limit(&query, PAGE_GROUPS_MAX)?).await?))
 }
 
-async fn order(
+async fn run_job_command(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-    order: Order,
+    order: JobCommand,
 ) -> Result<Json<JobsChanged>, Problem> {
     let (parts, body) = request.into_parts();
     parameter::parse(&parts.uri, &[])?;
     let selection = body::document(&node, &parts.headers, body).await?;
 
     if let Some(run) = parts.extensions.get::<Arc<JobRun>>()
-        && order == Order::Cancel
+        && order == JobCommand::Cancel
     {
         run.record_cancel();
     }
-    Ok(Json(node.queues.order(&caller, &queue_name(&parts.uri)?, order, selection).await?))
+    Ok(Json(node.queues.apply_command(&caller, &queue_name(&parts.uri)?, order, selection).await?))
 }

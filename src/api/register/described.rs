@@ -3,27 +3,27 @@
 use serde_json::json;
 
 use super::REFUSED_PAGE_MAX;
-use crate::describe::{Answer, Content, Described};
-use crate::parameter::{self, Form, Parameter};
+use crate::describe::{Content, OperationSpec, ResponseSpec};
+use crate::parameter::{self, Parameter, ParameterType};
 use crate::register::{RefusedStates, RegisterIds, RegisterReceipt};
 use crate::{describe, kv};
 use ringfort_features::register::IdView;
 
-const DONE: Answer = (204, "Done", Content::Nothing);
+const NO_CONTENT_RESPONSE: ResponseSpec = (204, "Done", Content::Nothing);
 
 const FENCE: Parameter = parameter::header(
     "Ringfort-Fence",
     "The fencing token returned when the id was taken",
-    Form::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
+    ParameterType::Other(|| json!({ "type": "string", "pattern": "^[1-9][0-9]{0,15}$" })),
     "1",
 )
 .required();
 
 const fn if_match(text: &'static str) -> Parameter {
-    parameter::header("If-Match", text, Form::TextUpTo(4096), "*")
+    parameter::header("If-Match", text, ParameterType::TextUpTo(4096), "*")
 }
 
-fn reading(parameters: &[Parameter], responses: &[Answer]) -> Described {
+fn read_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let refusals = [
         (400, "The id, a parameter or a header is malformed", Content::Problem),
         (404, "There is no such register, or no such state", Content::Problem),
@@ -31,25 +31,26 @@ fn reading(parameters: &[Parameter], responses: &[Answer]) -> Described {
         (422, "The bucket is not a register, or a parameter is out of range", Content::Problem),
         (500, "The stored data for this id is corrupt", Content::Problem),
     ];
-    describe::plain(&refusals).with(responses).taking(parameters)
+    describe::from_responses(&refusals).with_responses(responses).with_parameters(parameters)
 }
 
-fn writing(parameters: &[Parameter], responses: &[Answer]) -> Described {
+fn write_operation(parameters: &[Parameter], responses: &[ResponseSpec]) -> OperationSpec {
     let failures = [
         (504, "Whether the request took effect is unknown; retry it", Content::Problem),
         (507, "The disk is full; nothing was changed", Content::Problem),
     ];
-    reading(parameters, &[&failures, responses].concat())
+    read_operation(parameters, &[&failures, responses].concat())
 }
 
-pub(super) fn look_up() -> Described {
-    reading(&[], &[(200, "The id's status; its fence is 0 if it was never taken", Content::json::<IdView>())])
+pub(super) fn look_up() -> OperationSpec {
+    read_operation(&[], &[(200, "The id's status; its fence is 0 if it was never taken", Content::json::<IdView>())])
 }
 
 pub(super) const TAKE_PARAMETERS: &[Parameter] =
-    &[parameter::query("as", "The program's session (`life`)", Form::Text, "3f9c0a1b2c3d4e5f.10000.gate-1").required()];
+    &[parameter::query("as", "The program's session (`life`)", ParameterType::Text, "3f9c0a1b2c3d4e5f.10000.gate-1")
+        .required()];
 
-pub(super) fn take() -> Described {
+pub(super) fn take_id() -> OperationSpec {
     let responses = [
         (
             200,
@@ -63,10 +64,10 @@ pub(super) fn take() -> Described {
             Content::Problem,
         ),
     ];
-    writing(TAKE_PARAMETERS, &responses)
+    write_operation(TAKE_PARAMETERS, &responses)
 }
 
-pub(super) fn save() -> Described {
+pub(super) fn save() -> OperationSpec {
     let responses = [
         (200, "The state is on disk; send the `ETag` with the next save", Content::json::<RegisterReceipt>()),
         (408, "Reading the request body timed out", Content::Problem),
@@ -84,35 +85,37 @@ pub(super) fn save() -> Described {
         (428, "`Ringfort-Fence` or `If-Match` is missing", Content::Problem),
     ];
     let etag = if_match("The ETag of the take or of the last save; `*` accepts saves in any order");
-    writing(&[FENCE, etag.required()], &responses).value()
+    write_operation(&[FENCE, etag.required()], &responses).value_body()
 }
 
-pub(super) const RELEASE_PARAMETERS: &[Parameter] =
-    &[FENCE, parameter::query("state", "`drop` also removes the state", Form::OneOf(&["keep", "drop"]), "keep")];
+pub(super) const RELEASE_PARAMETERS: &[Parameter] = &[
+    FENCE,
+    parameter::query("state", "`drop` also removes the state", ParameterType::OneOf(&["keep", "drop"]), "keep"),
+];
 
-pub(super) fn release() -> Described {
+pub(super) fn release() -> OperationSpec {
     let responses = [
-        DONE,
+        NO_CONTENT_RESPONSE,
         (409, "`fenced`: the fence is stale, and `fence` is the current one", Content::Problem),
         (428, "`Ringfort-Fence` is missing", Content::Problem),
     ];
-    writing(RELEASE_PARAMETERS, &responses)
+    write_operation(RELEASE_PARAMETERS, &responses)
 }
 
-pub(super) fn state() -> Described {
-    reading(&[], &[(200, "The state, with the headers `Ringfort-Fence` and `ETag`", Content::Stored)])
+pub(super) fn read_state() -> OperationSpec {
+    read_operation(&[], &[(200, "The state, with the headers `Ringfort-Fence` and `ETag`", Content::Stored)])
 }
 
 pub(super) const LIST_PARAMETERS: &[Parameter] = &[
     kv::PREFIX,
-    kv::AFTER,
-    kv::AFTER_B64,
-    kv::LIMIT,
-    parameter::query("by", "Only ids held by the program with this name", Form::TextUpTo(80), "gate-1"),
+    kv::AFTER_KEY,
+    kv::AFTER_KEY_B64,
+    kv::PAGE_LIMIT,
+    parameter::query("by", "Only ids held by the program with this name", ParameterType::TextUpTo(80), "gate-1"),
 ];
 
-pub(super) fn list() -> Described {
-    reading(
+pub(super) fn list() -> OperationSpec {
+    read_operation(
         LIST_PARAMETERS,
         &[(
             200,
@@ -123,12 +126,12 @@ pub(super) fn list() -> Described {
 }
 
 pub(super) const REFUSED_PARAMETERS: &[Parameter] = &[
-    parameter::query("after", "`next` from the previous page", Form::Text, ""),
-    parameter::query("limit", "Maximum states per page", Form::UpTo(REFUSED_PAGE_MAX), "20"),
+    parameter::query("after", "`next` from the previous page", ParameterType::Text, ""),
+    parameter::query("limit", "Maximum states per page", ParameterType::UpTo(REFUSED_PAGE_MAX), "20"),
 ];
 
-pub(super) fn refused() -> Described {
-    reading(
+pub(super) fn list_refused_states() -> OperationSpec {
+    read_operation(
         REFUSED_PARAMETERS,
         &[(
             200,
@@ -138,21 +141,26 @@ pub(super) fn refused() -> Described {
     )
 }
 
-pub(super) fn refused_state() -> Described {
-    reading(&[], &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
+pub(super) fn refused_state() -> OperationSpec {
+    read_operation(&[], &[(200, "The state as it was sent, with its `Ringfort-Fence`", Content::Stored)])
 }
 
 /// Describes a write that has no parameters and no response body.
-pub(super) fn change() -> Described {
-    writing(&[], &[DONE])
+pub(super) fn empty_write_operation() -> OperationSpec {
+    write_operation(&[], &[NO_CONTENT_RESPONSE])
 }
 
 pub(super) const RESTORE_PARAMETERS: &[Parameter] = &[
-    parameter::query("kept", "The `name` of the refused state", Form::Text, "0000000000000001-5d41402abc4b2a76")
-        .required(),
+    parameter::query(
+        "kept",
+        "The `name` of the refused state",
+        ParameterType::Text,
+        "0000000000000001-5d41402abc4b2a76",
+    )
+    .required(),
     if_match("Only if the id still has this ETag"),
 ];
 
-pub(super) fn restore() -> Described {
-    writing(RESTORE_PARAMETERS, &[DONE, (412, "The id has changed", Content::Problem)])
+pub(super) fn restore() -> OperationSpec {
+    write_operation(RESTORE_PARAMETERS, &[NO_CONTENT_RESPONSE, (412, "The id has changed", Content::Problem)])
 }

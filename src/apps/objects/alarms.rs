@@ -9,12 +9,12 @@ use futures_util::future::BoxFuture;
 
 use super::Objects;
 use crate::manifest::Manifest;
-use crate::status::subject_of;
+use crate::status::alarm_subject;
 use ringfort_base::tick;
 use ringfort_features::indexes::query::Query;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::{ALARMS_INDEX, STUCK};
+use ringfort_proto::app::row::{ALARMS_INDEX, STUCK_ALARM};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::due;
 use ringfort_proto::resource::ResourceKind;
@@ -24,21 +24,21 @@ use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
 
-const COUNT_EVERY: Duration = Duration::from_secs(5);
+const COUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Counting stops at this many objects for each class and alarm.
-const COUNTED_MAX: usize = 100;
+const COUNTED_OBJECTS_MAX: usize = 100;
 /// The number of object ids in one page of [`AppAlarms::objects`].
 const ID_PAGE_SIZE: usize = 1000;
 /// A longer timer lag raises the `AppBehind` alarm.
-const BEHIND_MS: u64 = 60_000;
+const TIMER_LAG_ALARM_MS: u64 = 60_000;
 /// The grace period before that alarm is raised, so that a cluster can work off overdue timers after a long stop.
-const DOUBT_MS: u64 = 30_000;
+const ALARM_GRACE_MS: u64 = 30_000;
 
 /// The number of objects with a raised alarm, by class and alarm name.
 pub(super) type Counts = BTreeMap<(String, String), usize>;
 
 /// The objects of one class that have raised one alarm. Only the first 100 ids are listed.
-pub struct Raised {
+pub struct RaisedAlarm {
     pub class: String,
     pub alarm: String,
     pub ids: Vec<String>,
@@ -47,10 +47,10 @@ pub struct Raised {
 impl Objects {
     pub(super) async fn keep_counting_alarms(self: &Arc<Self>) {
         loop {
-            tick::next(COUNT_EVERY).await;
+            tick::next(COUNT_INTERVAL).await;
             // If the query fails, keep the previous counts.
-            if let Ok(raised) = self.raised().await {
-                raised.iter().filter(|it| it.alarm == STUCK).for_each(|stuck| self.retry_stuck(stuck));
+            if let Ok(raised) = self.raised_alarms().await {
+                raised.iter().filter(|it| it.alarm == STUCK_ALARM).for_each(|stuck| self.retry_stuck(stuck));
                 *self.alarms.lock() = raised.into_iter().map(|it| ((it.class, it.alarm), it.ids.len())).collect();
             }
         }
@@ -59,34 +59,35 @@ impl Objects {
     /// Retries objects whose timers keep failing. A wrong clock may have scheduled their retries so far ahead that the
     /// scan for due rows does not find them. Each node retries only the objects whose calls it runs itself, for which
     /// `first_owner` returns `None`.
-    fn retry_stuck(self: &Arc<Self>, Raised { class, ids, .. }: &Raised) {
-        let keys = ids.iter().filter_map(|id| Some(self.locate(class, id).ok()?.key));
+    fn retry_stuck(self: &Arc<Self>, RaisedAlarm { class, ids, .. }: &RaisedAlarm) {
+        let keys = ids.iter().filter_map(|id| Some(self.resolve(class, id).ok()?.key));
         for key in keys.filter(|key| self.keys.strong().first_owner(key).is_none()) {
-            worker::spawn_for_request("due row", Arc::clone(self).fire(class.clone(), key));
+            worker::spawn_for_request("due row", Arc::clone(self).fire_timer(class.clone(), key));
         }
     }
 
-    pub async fn raised(&self) -> Result<Vec<Raised>, NodeError> {
+    pub async fn raised_alarms(&self) -> Result<Vec<RaisedAlarm>, NodeError> {
         let mut raised = Vec::new();
         let Some(package) = self.host.package() else { return Ok(raised) };
         for (class, declared) in &package.manifest.objects {
             if !self.has_class_indexes(&package.manifest, &declared.bucket)
-                || self.page(&declared.bucket, None, None, 1).await?.ids.is_empty()
+                || self.query_alarm_index(&declared.bucket, None, None, 1).await?.ids.is_empty()
             {
                 continue;
             }
 
-            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK.to_owned()]) {
-                let ids = self.page(&declared.bucket, Some(alarm.clone()), None, COUNTED_MAX).await?.ids;
+            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()]) {
+                let ids =
+                    self.query_alarm_index(&declared.bucket, Some(alarm.clone()), None, COUNTED_OBJECTS_MAX).await?.ids;
                 if !ids.is_empty() {
-                    raised.push(Raised { class: class.clone(), alarm, ids });
+                    raised.push(RaisedAlarm { class: class.clone(), alarm, ids });
                 }
             }
         }
         Ok(raised)
     }
 
-    async fn page(
+    async fn query_alarm_index(
         &self,
         bucket: &str,
         equals: Option<String>,
@@ -107,10 +108,10 @@ impl Objects {
         })
     }
 
-    fn missing_indexes(&self, manifest: &Manifest) -> Vec<Finding> {
+    fn missing_index_findings(&self, manifest: &Manifest) -> Vec<Finding> {
         let finding = |class: &String| {
             let cause = format!("Class `{class}` has lost its bucket or an index that finds its timers and alarms.");
-            Finding::new(Code::AppBehind, subject_of(class), cause, "Apply the app's package again.")
+            Finding::new(Code::AppBehind, alarm_subject(class), cause, "Apply the app's package again.")
         };
         manifest
             .objects
@@ -130,7 +131,7 @@ impl AppAlarms for Objects {
         let Some(package) = self.host.package() else { return Vec::new() };
         let describe = |class: Option<&String>, name: &String| {
             let declared = package.manifest.alarms.get(name)?;
-            let subject = subject_of(&class.map_or_else(|| name.clone(), |class| format!("{class}/{name}")));
+            let subject = alarm_subject(&class.map_or_else(|| name.clone(), |class| format!("{class}/{name}")));
             Some(AppAlarm {
                 name: name.clone(),
                 class: class.cloned(),
@@ -150,7 +151,13 @@ impl AppAlarms for Objects {
         Box::pin(async move {
             let Some(class) = &alarm.class else { return Ok(IdPage { ids: vec![String::new()], next: None }) };
             let bucket = self.host.package().and_then(|it| Some(it.manifest.objects.get(class)?.bucket.clone()));
-            self.page(&bucket.ok_or(ObjectError::NotRunning)?, Some(alarm.name.clone()), after, ID_PAGE_SIZE).await
+            self.query_alarm_index(
+                &bucket.ok_or(ObjectError::NotRunning)?,
+                Some(alarm.name.clone()),
+                after,
+                ID_PAGE_SIZE,
+            )
+            .await
         })
     }
 }
@@ -169,22 +176,23 @@ impl Subsystem for Objects {
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let cause = "Timers of the app's objects have waited for more than a minute.";
         let to_do = "None is lost. Fix other alarms first; `ringfort app status` shows how long `wake` takes.";
-        let finding = || Finding { doubt_ms: DOUBT_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
-        Vec::from_iter((self.host.objects.timers().lag_ms > BEHIND_MS && !self.host.is_held()).then(finding))
+        let finding =
+            || Finding { doubt_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppBehind, me, cause.to_owned(), to_do) };
+        Vec::from_iter((self.host.objects.timers().lag_ms > TIMER_LAG_ALARM_MS && !self.host.is_held()).then(finding))
     }
 
     fn findings(&self) -> Vec<Finding> {
         let Some(package) = self.host.package() else { return Vec::new() };
         let manifest = &package.manifest;
         let finding = |((class, name), count): (&(String, String), &usize)| {
-            let subject = subject_of(&format!("{class}/{name}"));
+            let subject = alarm_subject(&format!("{class}/{name}"));
             let objects = match *count {
                 1 => format!("1 object of class `{class}`"),
-                COUNTED_MAX => format!("{count} or more objects of class `{class}`"),
+                COUNTED_OBJECTS_MAX => format!("{count} or more objects of class `{class}`"),
                 _ => format!("{count} objects of class `{class}`"),
             };
 
-            if name == STUCK {
+            if name == STUCK_ALARM {
                 let to_do = "Each is tried again. The console lists them under App, Objects, with their errors.";
                 return Some(
                     Finding::new(
@@ -201,6 +209,6 @@ impl Subsystem for Objects {
             let cause = format!("App {}, alarm `{name}` of {objects}: {}", manifest.name, alarm.text);
             Some(Finding::new(Code::AppAlarm, subject, cause, &alarm.to_do).about([ResourceKind::Class.named(class)]))
         };
-        self.alarms.lock().iter().filter_map(finding).chain(self.missing_indexes(manifest)).collect()
+        self.alarms.lock().iter().filter_map(finding).chain(self.missing_index_findings(manifest)).collect()
     }
 }

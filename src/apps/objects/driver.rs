@@ -13,16 +13,16 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
-use super::{INPUT_BYTES, Objects, ResolvedObject, busy, unavailable};
+use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
 use crate::call::{CallError, Work};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
-use ringfort_engine::wire::{CALL_TIMEOUT, cut};
-use ringfort_features::queues::FREE_BYTES;
+use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
+use ringfort_features::queues::UNCHARGED_ROW_BYTES;
 use ringfort_kv::requests::WriteOptions;
-use ringfort_proto::app::call::{Called, ObjectCall, ObjectError, ObjectResponse};
+use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
 use ringfort_proto::app::row::{Put, Row, Value};
-use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, name_jobs};
+use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job_keys};
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::Key;
@@ -35,15 +35,15 @@ use ringfort_runtime::error::NodeError;
 
 /// In a bucket with a change log, this many bytes of a row are not charged to the device's write quota, because the
 /// call's request has already been charged about this much.
-const LOGGED_FREE_BYTES: usize = 512;
+const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
 /// The size limit of a method's change. Together with the sixteen results that a row keeps to deduplicate calls, it
 /// fits into one value. The prelude enforces lower limits.
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
-const DOUBT_MS_MAX: u64 = 5 * 60_000;
+const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
 /// The delivery retry interval while a single bucket is restored. It is fixed, because such a restore does not record
 /// its start time.
-const BUCKET_RESTORE_PAUSE_MS: u64 = 30_000;
+const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The input of a method call, as `prelude/object.js` reads it.
 #[derive(Serialize)]
@@ -70,7 +70,7 @@ fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
     Ok((content_type.to_owned(), body))
 }
 
-fn weigh_put(put: &Put) -> usize {
+fn put_quota_bytes(put: &Put) -> usize {
     WRITE_WEIGHT + put.key.len() + put.text().len()
 }
 
@@ -82,7 +82,7 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
         let (content_type, body) = content_of(value)?;
         options.since = Some(now_ms);
         options.device = device;
-        options.job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
+        options.build_job(content_type, &body).map_err(|unfit| format!("me.enqueue: {unfit}"))?;
         *key = format!("{:032x}", rng::u128().map_err(without_outcome)?);
     }
 
@@ -91,13 +91,13 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
     if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
         && JobId::parse(once).is_some()
     {
-        name_jobs(&mut change.out, &serde_json::json!([call.class, call.id, method, once]).to_string());
+        derive_job_keys(&mut change.out, &serde_json::json!([call.class, call.id, method, once]).to_string());
     }
     Ok(change)
 }
 
 impl Objects {
-    pub(super) async fn drive(
+    pub(super) async fn run_turn(
         &self,
         call: &ObjectCall,
         job: Option<RunningJob>,
@@ -107,40 +107,40 @@ impl Objects {
         let mut reply = Some(reply);
         let mut answer = |answer: ObjectResponse| {
             if let Err(ObjectError::Refused(Refusal::Threw(error))) = &answer {
-                self.host.objects.note_failure(call, error, self.cluster.time_ms());
+                self.host.objects.record_failure(call, error, self.cluster.time_ms());
             }
             let _caller_left = reply.take().map(|reply| reply.send(answer));
         };
 
-        if let Err(error) = self.take_steps(call, job, began, &mut answer).await {
+        if let Err(error) = self.run_turn_steps(call, job, began, &mut answer).await {
             answer(Err(error));
         }
     }
 
-    async fn take_steps(
+    async fn run_turn_steps(
         &self,
         call: &ObjectCall,
         job: Option<RunningJob>,
         began: Instant,
         answer: &mut impl FnMut(ObjectResponse),
     ) -> Result<(), ObjectError> {
-        let object = self.locate(&call.class, &call.id)?;
+        let object = self.resolve(&call.class, &call.id)?;
         self.cluster.wait_for_time().await.map_err(unavailable)?;
 
         let now_ms = || self.cluster.time_ms();
-        let mut turn = Turn::new(call.trigger.clone(), object.format).within(job);
+        let mut turn = Turn::new(call.trigger.clone(), object.format).with_calling_job(job);
         let mut step = Step::Read;
         let mut put_bytes = 0;
         loop {
-            if let Some(result) = turn.take_answer() {
+            if let Some(result) = turn.take_response() {
                 answer(
                     result
-                        .map(|json| Called { result: json.get().to_owned(), put_bytes })
+                        .map(|json| CallOutput { result: json.get().to_owned(), put_bytes })
                         .map_err(ObjectError::Refused),
                 );
             }
             if let Step::Write(Action::Put { body, .. }, _) = &step {
-                put_bytes += self.weigh_row(&object, turn.row(), body.0.len());
+                put_bytes += self.row_quota_bytes(&object, turn.row(), body.0.len());
             }
 
             step = match step {
@@ -148,28 +148,28 @@ impl Objects {
                 Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
                 Step::Read => {
                     let value = self.keys.strong().read(&object.key).await.map_err(unavailable)?;
-                    turn.read(value.as_ref().and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot)))), now_ms())
+                    turn.on_read(value.as_ref().and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot)))), now_ms())
                 }
                 Step::Run { wake_at } => {
                     let outcome = self.run_method(&object, call, turn.row(), wake_at).await?;
                     put_bytes = match (&outcome, &call.trigger, call.sender) {
                         (Ok(change), Trigger::Call { .. } | Trigger::Wake, Some(_)) => {
-                            self.weigh_puts(&change.out).await
+                            self.total_put_quota_bytes(&change.out).await
                         }
-                        (Ok(change), ..) => change.out.iter().map(weigh_put).sum::<usize>() as u64,
+                        (Ok(change), ..) => change.out.iter().map(put_quota_bytes).sum::<usize>() as u64,
                         (Err(_), ..) => 0,
                     };
-                    turn.ran(outcome, now_ms())
+                    turn.on_method_result(outcome, now_ms())
                 }
                 Step::Deliver => {
                     let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
-                    turn.delivered_some(&delivered);
-                    turn.wait_for_restore(self.restore_pause_ms(&turn.row().out));
-                    turn.delivered(outcome, now_ms())
+                    turn.remove_delivered(&delivered);
+                    turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
+                    turn.on_delivered(outcome, now_ms())
                 }
                 Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
-                    Ok(etag) => turn.written(etag, now_ms()),
-                    Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.conflicted(),
+                    Ok(etag) => turn.on_written(etag, now_ms()),
+                    Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.on_conflict(),
                     Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) => {
                         return Err(ObjectError::DiskFull);
                     }
@@ -194,25 +194,25 @@ impl Objects {
 
     /// The bytes that writing an object's row charges to a device's write quota. A bucket with a change log costs more,
     /// because the log keeps every version of the row.
-    fn weigh_row(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
-        if bytes <= LOGGED_FREE_BYTES {
+    fn row_quota_bytes(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
+        if bytes <= LOGGED_ROW_UNCHARGED_BYTES {
             return 0;
         }
         let free_bytes = if self.control.view().log_of(object.key.bucket()).is_some() {
-            LOGGED_FREE_BYTES
+            LOGGED_ROW_UNCHARGED_BYTES
         } else {
             // The results kept for deduplication are not charged, because an app cannot keep them small.
-            FREE_BYTES + row.done_bytes()
+            UNCHARGED_ROW_BYTES + row.dedup_bytes()
         };
         bytes.saturating_sub(free_bytes) as u64
     }
 
     /// The bytes that a method's puts charge to a device's write quota. Enqueuing a job also rewrites the row of its
     /// group.
-    async fn weigh_puts(&self, puts: &[Put]) -> u64 {
+    async fn total_put_quota_bytes(&self, puts: &[Put]) -> u64 {
         let mut bytes = 0;
         for put in puts {
-            bytes += weigh_put(put);
+            bytes += put_quota_bytes(put);
             if let Some(group) = put.group() {
                 // An unavailable queue must not fail the call, because the job can wait in the object's row.
                 bytes += Box::pin(self.job_queues.excess_bytes(&put.bucket, group)).await.unwrap_or(0);
@@ -243,7 +243,7 @@ impl Objects {
             method,
             argument: None,
             is_once: false,
-            now: (time.doubt_ms <= DOUBT_MS_MAX).then_some(time.latest_ms()),
+            now: (time.doubt_ms <= CLOCK_UNCERTAINTY_MS_MAX).then_some(time.latest_ms()),
             format: row.format,
             state: row.state.as_deref(),
             wake_at,
@@ -251,14 +251,14 @@ impl Objects {
         };
 
         match trigger {
-            Trigger::Timer => self.host.objects.note_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
+            Trigger::Timer => self.host.objects.record_timer(row.due.map_or(0, |due| time.now_ms.saturating_sub(due))),
             Trigger::Wake if exists => {}
             Trigger::Call { argument, once, .. } if exists && method != "wake" => {
                 input.argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(unavailable)?;
                 input.is_once = once.is_some();
             }
             Trigger::Wake | Trigger::Call { .. } => {
-                let method = cut(method, 64).escape_debug();
+                let method = truncate(method, 64).escape_debug();
                 return Err(ObjectError::NotFound(format!(
                     "class `{class}` has no method `{method}` that can be called"
                 )));
@@ -266,11 +266,11 @@ impl Objects {
         }
 
         let bytes: usize = [input.state, input.argument].iter().flatten().map(|json| json.get().len()).sum();
-        let _permits = self.inputs.acquire_many(bytes.min(INPUT_BYTES).try_into().unwrap_or(0)).await;
+        let _permits = self.inputs.acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0)).await;
         let run = || {
             let work =
                 Work::Method { export: export.clone(), input: serde_json::to_string(&input).unwrap_or_default() };
-            let queued = object.current.queue(work, *sender);
+            let queued = object.current.enqueue(work, *sender);
             async { queued?.await }
         };
 
@@ -281,7 +281,7 @@ impl Objects {
         };
 
         match outcome.map(http::Response::into_body) {
-            Ok(json) => self.change_of(call, &json, time),
+            Ok(json) => self.parse_change(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
             // Record this as a failure in the row, so that the timer backs off. Otherwise it would stay due and starve
@@ -301,7 +301,7 @@ impl Objects {
 
     /// Parses a method's output, and prepares its jobs. The inner error means that the output is invalid; the outer one
     /// that the clocks disagree too much to measure a job's TTL.
-    fn change_of(
+    fn parse_change(
         &self,
         call: &ObjectCall,
         json: &[u8],
@@ -349,14 +349,14 @@ impl Objects {
 
     /// The delay before the next delivery attempt, or `None` unless all these puts wait for a restore. Each attempt
     /// writes the row, so the delay grows with the restore's duration.
-    fn restore_pause_ms(&self, puts: &[Put]) -> Option<u64> {
+    fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
         let view = self.control.view();
         if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
             return None;
         }
 
         let elapsed_ms = self.cluster.time_ms().saturating_sub(view.state.sections.restored_ms);
-        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_PAUSE_MS })
+        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_RETRY_MS })
     }
 
     /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
@@ -386,12 +386,12 @@ impl Objects {
         let is_allowed = if !manifest.buckets.contains_key(bucket) {
             self.control.state().sections.app_site.outputs.contains(bucket)
         } else if job.is_some() {
-            manifest.takes_jobs(bucket)
+            manifest.is_queue(bucket)
         } else {
-            manifest.takes_puts(bucket)
+            manifest.accepts_puts(bucket)
         };
         if !is_allowed {
-            return Err(format!("app.toml allows no puts into bucket `{}`", cut(bucket, 64).escape_debug()));
+            return Err(format!("app.toml allows no puts into bucket `{}`", truncate(bucket, 64).escape_debug()));
         }
         self.control.view().check_open(bucket).map_err(without_outcome)?;
 

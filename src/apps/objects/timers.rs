@@ -19,16 +19,16 @@ impl Objects {
     /// Runs until the node stops.
     pub async fn run(self: Arc<Self>) {
         loop {
-            let classes = self.open_classes();
+            let classes = self.available_classes();
             let finders: BTreeMap<_, _> =
-                classes.iter().map(|(class, bucket)| (class.clone(), Arc::new(self.due.of(*bucket)))).collect();
+                classes.iter().map(|(class, bucket)| (class.clone(), Arc::new(self.due.finder_for(*bucket)))).collect();
             self.host.objects.finders.lock().clone_from(&finders);
             self.alarms.lock().retain(|(class, _), _| classes.contains_key(class));
 
             let searches = join_all(
                 finders
                     .iter()
-                    .map(|(class, finder)| finder.run(|key| Arc::clone(&self).fire(class.clone(), key.clone()))),
+                    .map(|(class, finder)| finder.run(|key| Arc::clone(&self).fire_timer(class.clone(), key.clone()))),
             );
             tokio::select! {
             () = self.stopping.begun() => return,
@@ -40,7 +40,7 @@ impl Objects {
     }
 
     /// The classes whose timers may fire, with their buckets. Omits classes whose bucket is missing or being restored.
-    fn open_classes(&self) -> BTreeMap<String, BucketId> {
+    fn available_classes(&self) -> BTreeMap<String, BucketId> {
         let view = self.control.view();
         if view.state.is_app_held() {
             return BTreeMap::new();
@@ -52,9 +52,9 @@ impl Objects {
     }
 
     async fn wait_for_class_change(&self, classes: &BTreeMap<String, BucketId>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut switched = self.host.current.subscribe();
-        while self.open_classes() == *classes {
+        while self.available_classes() == *classes {
             tokio::select! {
             _ = moved.changed() => {}
             _ = switched.changed() => {}
@@ -62,7 +62,7 @@ impl Objects {
         }
     }
 
-    pub(super) async fn fire(self: Arc<Self>, class: String, key: IndexKey) {
+    pub(super) async fn fire_timer(self: Arc<Self>, class: String, key: IndexKey) {
         let id = String::from_utf8_lossy(key.user_key()).into_owned();
         // Each object counts as its own sender, so that a single failing object, like a single device, causes no
         // rollback.

@@ -40,7 +40,7 @@ pub struct ObjectView {
 
 impl Objects {
     pub async fn view(&self, caller: &Caller, class: &str, id: &str) -> Result<ObjectView, NodeError> {
-        let object = self.locate_for(caller, class, id).await?;
+        let object = self.resolve_and_authorize(caller, class, id).await?;
         let value = self.keys.strong().read(&object.key).await?;
         let row = value
             .as_ref()

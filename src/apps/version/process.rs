@@ -29,14 +29,15 @@ use crate::messages;
 use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
-    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, REQUESTS_MAX, Thrown, ToEngine, ToNode,
+    self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ThrownError, ToEngine, ToNode,
 };
 use ringfort_observe::crash;
 use ringfort_proto::app::SERVERS_MAX;
 
 /// The most concurrent calls in one process. This is twice the number that may wait for one stored object.
 const OPEN_CALLS_MAX: usize = 512;
-const ALL_REQUESTS_MAX: usize = REQUESTS_MAX[0] + REQUESTS_MAX[1] + SERVERS_MAX * REQUESTS_MAX[2];
+const ALL_NESTED_REQUESTS_MAX: usize =
+    NESTED_REQUESTS_MAX[0] + NESTED_REQUESTS_MAX[1] + SERVERS_MAX * NESTED_REQUESTS_MAX[2];
 const SIGKILL: i32 = 9;
 const READ_BYTES: usize = 16 << 10;
 /// A buffer that a large body has grown beyond this is freed at the next tick.
@@ -46,7 +47,7 @@ const TICK: Duration = Duration::from_secs(2);
 /// out itself. Counting ticks instead of elapsed time avoids blaming the app for a frozen machine.
 const SILENT_TICKS_MAX: u64 = CALL_TIMEOUT.as_secs() / TICK.as_secs() + 1;
 /// The same limit for a process that runs jobs. On a busy machine, a job's CPU budget can take far longer in wall time.
-const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU.as_secs() / TICK.as_secs();
+const JOB_SILENT_TICKS_MAX: u64 = 5 * wire::JOB_CPU_MAX.as_secs() / TICK.as_secs();
 const DRAIN_TIMEOUT: Duration = CALL_TIMEOUT.saturating_add(TICK);
 
 pub(crate) struct Process {
@@ -107,7 +108,7 @@ enum Phase {
 }
 
 impl OpenCall {
-    fn note(&mut self, obstacle: Obstacle) {
+    fn record_obstacle(&mut self, obstacle: Obstacle) {
         if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt())
             && !self.call.reply.is_closed()
         {
@@ -117,7 +118,7 @@ impl OpenCall {
     }
 
     /// The HTTP status of the call's last obstacle, if that was a refusal by Ringfort.
-    fn refusal(&self) -> Option<u16> {
+    fn refusal_status(&self) -> Option<u16> {
         if let Some(Obstacle::Refusal { status, .. }) = self.obstacle { Some(status) } else { None }
     }
 }
@@ -136,10 +137,10 @@ impl Process {
             child,
             socket,
             input: Vec::new(),
-            output: version.load_message(role),
+            output: version.encode_load_message(role),
             written: 0,
             calls: BTreeMap::new(),
-            last_call: wire::LOAD,
+            last_call: wire::LOAD_CALL_NUMBER,
             requests: FuturesUnordered::new(),
             reply_ends: Vec::new(),
             phase: Phase::Loading,
@@ -152,7 +153,7 @@ impl Process {
         };
 
         while process.phase == Phase::Loading {
-            process.step(None).await?;
+            process.handle_next_event(None).await?;
         }
         Ok(process)
     }
@@ -168,8 +169,8 @@ impl Process {
             if self.has_cancelled && self.is_replaceable {
                 break;
             }
-            if let Err(failure) = self.step(Some(queue)).await {
-                self.end(failure);
+            if let Err(failure) = self.handle_next_event(Some(queue)).await {
+                self.handle_process_loss(failure);
             }
         }
         self.phase != Phase::Retired
@@ -186,8 +187,8 @@ impl Process {
         while !self.calls.is_empty()
             && (began.elapsed() < DRAIN_TIMEOUT || (self.role.runs_jobs() && self.phase != Phase::Broken))
         {
-            if let Err(failure) = self.step(None).await {
-                self.end(failure);
+            if let Err(failure) = self.handle_next_event(None).await {
+                self.handle_process_loss(failure);
             }
         }
 
@@ -196,24 +197,28 @@ impl Process {
         while self.requests.next().await.is_some() {}
     }
 
-    fn end(&mut self, failure: Failure) {
+    fn handle_process_loss(&mut self, failure: Failure) {
         if matches!(failure, Failure::Killed(_)) {
             let attempts = self.calls.values().filter_map(|open| open.call.work.attempt());
             attempts.for_each(|attempt| attempt.was_killed.store(true, Ordering::Relaxed));
         }
-        self.note_broken(failure, None);
+        self.mark_broken(failure, None);
         self.abandon_calls();
     }
 
-    fn note_broken(&mut self, failure: Failure, call: Option<u64>) {
+    fn mark_broken(&mut self, failure: Failure, call: Option<u64>) {
         if std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken {
-            self.version.note_death(self.role, failure, call.and_then(|call| Some(&self.calls.get(&call)?.call)));
+            self.version.record_process_death(
+                self.role,
+                failure,
+                call.and_then(|call| Some(&self.calls.get(&call)?.call)),
+            );
         }
     }
 
     fn abandon_calls(&mut self) {
         for OpenCall { call, may_have_written, .. } in std::mem::take(&mut self.calls).into_values() {
-            self.version.finish(
+            self.version.finish_call(
                 call,
                 Err(if may_have_written { CallError::Unknown } else { CallError::Interrupted }),
                 false,
@@ -222,7 +227,7 @@ impl Process {
     }
 
     /// Handles one event. An error means that the process is lost.
-    async fn step(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
+    async fn handle_next_event(&mut self, queue: Option<&Queue>) -> Result<(), Failure> {
         let free_slots = OPEN_CALLS_MAX - self.calls.len();
         let mut new = Vec::new();
         let take = async { Some(queue?.lock().await.recv_many(&mut new, free_slots).await) };
@@ -244,7 +249,7 @@ impl Process {
             written = writer.write(unwritten), if !unwritten.is_empty() => {
                 // Discard the output after a write error. The read branch then receives the process's last messages and
                 // the EOF.
-                self.note_written(written.unwrap_or(self.output.len() - self.written));
+                self.advance_output(written.unwrap_or(self.output.len() - self.written));
             }
             read = reader.read_buf(&mut self.input) => match read {
                 Ok(0) | Err(_) => return Err(self.cause_of_death().await),
@@ -277,7 +282,7 @@ impl Process {
         Ok(())
     }
 
-    fn note_written(&mut self, bytes: usize) {
+    fn advance_output(&mut self, bytes: usize) {
         self.written += bytes;
         self.reply_ends.retain(|end| *end > self.written);
         if 2 * self.written >= self.output.len() {
@@ -313,7 +318,7 @@ impl Process {
         }
 
         self.last_call += 1;
-        wire::write(&mut self.output, &call.message(self.last_call));
+        wire::write(&mut self.output, &call.to_engine_message(self.last_call));
         self.calls.insert(
             self.last_call,
             OpenCall { call, may_have_written: false, effects: 0, obstacle: None, was_abandoned: false },
@@ -321,15 +326,15 @@ impl Process {
     }
 
     fn send_reply(&mut self, NestedRequest { request, call, is_write }: NestedRequest, response: &Response<Bytes>) {
-        if let Some(obstacle) = Obstacle::of(response) {
+        if let Some(obstacle) = Obstacle::from_response(response) {
             if self.obstacles.len() == OPEN_CALLS_MAX {
                 self.obstacles.pop_front();
             }
             self.obstacles.push_back((call, obstacle.clone()));
             if let Some(open) = self.calls.get_mut(&call) {
-                open.note(obstacle);
+                open.record_obstacle(obstacle);
                 // A refused write had no effect, except after a 504, whose outcome is unknown.
-                open.effects -= u64::from(is_write && open.refusal().is_some_and(|status| status != 504));
+                open.effects -= u64::from(is_write && open.refusal_status().is_some_and(|status| status != 504));
             }
         }
 
@@ -364,7 +369,7 @@ impl Process {
             ToNode::SharesError { call, of } => {
                 let obstacle = self.obstacles.iter().rfind(|(call, _)| *call == of);
                 if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).zip(obstacle) {
-                    open.note(obstacle.clone());
+                    open.record_obstacle(obstacle.clone());
                 }
             }
             ToNode::Responded { content, .. } if is_loading => {
@@ -377,25 +382,25 @@ impl Process {
             ToNode::Returned { call } => {
                 self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
             }
-            ToNode::Responded { call, status, content } => match messages::response_of(status, content) {
-                Some(response) => self.finish(call, Ok(response)),
+            ToNode::Responded { call, status, content } => match messages::response_from_engine(status, content) {
+                Some(response) => self.finish_call(call, Ok(response)),
                 None => {
                     self.version
-                        .note_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
-                    self.finish(call, Err(CallError::Failed(String::new())));
+                        .record_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
+                    self.finish_call(call, Err(CallError::Failed(String::new())));
                 }
             },
-            ToNode::Failed { call, cause, thrown } => self.fail(call, cause, thrown),
+            ToNode::Failed { call, cause, thrown } => self.fail_call(call, cause, thrown),
             ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request { request, call, method, path, content }
-                if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_REQUESTS_MAX =>
+                if !is_loading && self.requests.len() + self.reply_ends.len() < ALL_NESTED_REQUESTS_MAX =>
             {
                 let open = self.calls.get_mut(&call).ok_or_else(protocol_violation)?;
                 let sent = NestedRequest { request, call, is_write: method != "GET" };
                 open.may_have_written |= sent.is_write;
                 open.effects += u64::from(sent.is_write);
-                let response = self.version.request(&open.call, method, path, content);
+                let response = self.version.serve_nested_request(&open.call, method, path, content);
                 self.requests.push(Box::pin(async move { (sent, response.await) }));
             }
             ToNode::Request { .. } | ToNode::Unconfined { .. } => return Err(protocol_violation()),
@@ -407,17 +412,17 @@ impl Process {
     fn fail_by_obstacle(&mut self, call: u64, status: u16) {
         let shares_error = |open: &&mut OpenCall| open.obstacle.is_none() && status != 500;
         if let Some((open, (_, obstacle))) = self.calls.get_mut(&call).filter(shares_error).zip(self.obstacles.back()) {
-            open.note(obstacle.clone());
+            open.record_obstacle(obstacle.clone());
         }
-        self.finish(call, Err(CallError::Store { status }));
+        self.finish_call(call, Err(CallError::Store { status }));
     }
 
-    fn fail(&mut self, call: u64, cause: Cause, thrown: Thrown) {
+    fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
         let open = if self.role == Role::Handlers { None } else { self.calls.get(&call) };
         let failure =
-            Failure::Call(cause, Thrown { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
+            Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
         let why = failure.summary_line(&self.version.package);
-        let refusal = self.calls.get(&call).and_then(OpenCall::refusal);
+        let refusal = self.calls.get(&call).and_then(OpenCall::refusal_status);
         let error = match (self.role, cause, refusal) {
             (Role::Methods, Cause::Threw, Some(status)) => CallError::Store { status },
             // Another job may hold the memory.
@@ -429,24 +434,24 @@ impl Process {
             // A failure that follows a refusal by Ringfort needs no crash report.
             Cause::Status500 if refusal.is_some() => return,
             Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
-            Cause::Status500 | Cause::Unhandled => return self.version.note_failure(failure),
-            Cause::Threw => self.version.note_failure(failure),
+            Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
+            Cause::Threw => self.version.record_failure(failure),
             // A timeout also replaces the process, because a promise that later calls need may be stuck too.
-            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.blame(call, failure),
+            Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.handle_exceeded_limit(call, failure),
         }
-        self.finish(call, Err(error));
+        self.finish_call(call, Err(error));
     }
 
     /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only
     /// timed out.
-    fn blame(&mut self, call: u64, failure: Failure) {
+    fn handle_exceeded_limit(&mut self, call: u64, failure: Failure) {
         let device = self.calls.get(&call).and_then(|open| open.call.sender);
         if let Some(device) = device
             && !matches!(failure, Failure::Call(Cause::OutOfTime, _))
         {
-            self.version.bar(device);
+            self.version.bar_device(device);
         }
-        self.note_broken(failure, Some(call));
+        self.mark_broken(failure, Some(call));
     }
 
     /// Handles a process that exited because `call` ignored the interrupt. Its other calls are retried unless they may
@@ -455,19 +460,19 @@ impl Process {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = Failure::Process(why.to_owned());
         if self.phase != Phase::Loading {
-            self.blame(call, failure.clone());
+            self.handle_exceeded_limit(call, failure.clone());
         }
 
-        self.finish(call, Err(CallError::Failed(why.to_owned())));
+        self.finish_call(call, Err(CallError::Failed(why.to_owned())));
         self.calls.extract_if(.., |_, it| !it.may_have_written).for_each(|(_, it)| self.version.requeue(it.call));
         failure
     }
 
-    fn finish(&mut self, call: u64, outcome: Outcome) {
+    fn finish_call(&mut self, call: u64, outcome: Outcome) {
         let Some(open) = self.calls.remove(&call) else { return };
-        let can_wait = self.role == Role::Tasks && open.refusal().is_some() && open.effects == 0;
+        let can_wait = self.role == Role::Tasks && open.refusal_status().is_some() && open.effects == 0;
         let outcome = outcome.map_err(|error| if can_wait { CallError::Deferred } else { error });
-        self.version.finish(open.call, outcome, open.obstacle.is_some());
+        self.version.finish_call(open.call, outcome, open.obstacle.is_some());
     }
 
     async fn cause_of_death(&mut self) -> Failure {

@@ -14,7 +14,7 @@ use crate::log::{Entry, Log};
 use crate::servers::Servers;
 use crate::version::Version;
 use ringfort_base::time::WallTime;
-use ringfort_proto::app::Switch;
+use ringfort_proto::app::AppAlarmState;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcomes;
 
@@ -24,13 +24,13 @@ pub type Api = Arc<dyn Fn(Request<Bytes>) -> BoxFuture<'static, Response<Bytes>>
 /// A request extension that marks a request as coming from the app. Only code in this process can add it. The caller
 /// carries the quotas of the device that called the app, so the request counts against them.
 #[derive(Clone)]
-pub struct Nested(pub Caller);
+pub struct NestedCaller(pub Caller);
 
 /// A new failure, with the last lines of the log before it.
-pub(crate) type Unreported = (Arc<Version>, Failure, Vec<Entry>);
+pub(crate) type UnreportedFailure = (Arc<Version>, Failure, Vec<Entry>);
 
 /// State and services that outlive a single version of the app.
-pub(crate) struct Shared {
+pub(crate) struct HostServices {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
@@ -39,13 +39,13 @@ pub(crate) struct Shared {
     pub(crate) log: Log,
     pub(crate) outcomes: Arc<Outcomes>,
     /// The state to which the app last set each of its alarms on this node.
-    pub(crate) alarms: Mutex<BTreeMap<String, Switch>>,
-    pub(crate) failures: mpsc::Sender<Unreported>,
+    pub(crate) alarms: Mutex<BTreeMap<String, AppAlarmState>>,
+    pub(crate) failures: mpsc::Sender<UnreportedFailure>,
     /// The code is a test file of `ringfort app test`.
     pub(crate) runs_tests: bool,
 }
 
-impl Shared {
+impl HostServices {
     pub(crate) fn without_node() -> Self {
         Self {
             time_ms: Box::new(|| WallTime::now().as_millis()),

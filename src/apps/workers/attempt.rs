@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::Workers;
 use crate::blame::Attempt;
 use crate::call::{CallError, Role, Work};
-use crate::manifest::Worker;
+use crate::manifest::WorkerSettings;
 use ringfort_base::{pulse, time, units};
 use ringfort_features::app_jobs::JobError;
 use ringfort_features::queues::nested::JobRun;
@@ -17,9 +17,9 @@ use ringfort_features::queues::view::JobView;
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_runtime::error::NodeError;
 
-const TOO_LATE: Unfinished = Unfinished::Interrupted("it could not start in time");
+const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could not start in time");
 
-pub(super) enum Unfinished {
+pub(super) enum AttemptError {
     /// The job itself failed. Only this variant uses up a try.
     Failed(String),
     /// Ringfort refused one of the job's requests.
@@ -28,7 +28,7 @@ pub(super) enum Unfinished {
     Interrupted(&'static str),
 }
 
-impl From<CallError> for Unfinished {
+impl From<CallError> for AttemptError {
     fn from(error: CallError) -> Self {
         if let CallError::Failed(why) = error {
             return Self::Failed(why);
@@ -40,28 +40,28 @@ impl From<CallError> for Unfinished {
     }
 }
 
-pub(super) fn run_of(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
+pub(super) fn new_job_run(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
     let id = JobId::parse(&job.id).ok_or(NodeError::Unknown)?;
     Ok(Arc::new(JobRun::new(RunningJob { queue: Some(queue.to_owned()), id }, job.progress.clone())))
 }
 
 impl Workers {
     /// Runs the queue's export on a job. Dropping the future cancels the call.
-    pub(super) async fn call(
+    pub(super) async fn run_attempt(
         &self,
         queue: &str,
-        worker: fn(&Self, &str) -> Option<Worker>,
+        worker: fn(&Self, &str) -> Option<WorkerSettings>,
         job: &JobView,
         run: &Arc<JobRun>,
         latest_start: Instant,
-    ) -> Result<(), Unfinished> {
+    ) -> Result<(), AttemptError> {
         // Wait for a pending version switch, so that a job from the new version does not run on the old export.
         self.host.wait_until_running().await?;
-        let Worker { export, timeout_ms, .. } =
-            worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(TOO_LATE)?;
+        let WorkerSettings { export, timeout_ms, .. } =
+            worker(self, queue).filter(|_| time::mono() < latest_start).ok_or(START_DEADLINE_MISSED)?;
         let version = self.host.current.borrow().version.clone().ok_or(CallError::NotRunning)?;
 
-        let json = serde_json::to_string(job).map_err(|error| Unfinished::Failed(error.to_string()))?;
+        let json = serde_json::to_string(job).map_err(|error| AttemptError::Failed(error.to_string()))?;
         let new_attempt = || Arc::new(Attempt::new(Arc::clone(run)));
         // Other jobs can delay the engine process, so the engine checks the start deadline again.
         let work = |attempt: &Arc<Attempt>, start_within_ms: u64| {
@@ -80,7 +80,7 @@ impl Workers {
         let start_within_ms = time::millis(latest_start.saturating_duration_since(time::mono()));
         let mut attempt = new_attempt();
         let revision = self.control.state().sections.app.revision;
-        let queued = self.host.current.borrow().queue(work(&attempt, start_within_ms), None)?;
+        let queued = self.host.current.borrow().enqueue(work(&attempt, start_within_ms), None)?;
         let mut outcome = timeout(limit, queued).await;
 
         let may_be_anothers_fault = match &outcome {
@@ -92,31 +92,31 @@ impl Workers {
             let expires_ms = job.expires_at.as_deref().filter(|_| job.died_at.is_none()).and_then(time::parse_rfc3339);
             let ttl_left_ms = expires_ms.unwrap_or(u64::MAX).saturating_sub(self.cluster.latest_time_ms());
             attempt = new_attempt();
-            let alone = Box::pin(version.run_alone(work(&attempt, ttl_left_ms))).await?;
+            let alone = Box::pin(version.run_isolated(work(&attempt, ttl_left_ms))).await?;
             outcome = timeout(limit, async { alone.await.unwrap_or(Err(CallError::Unknown)) }).await;
         }
 
         match (outcome, attempt.refusal.get()) {
-            (Ok(Ok(response)), _) if response.body() == "late" => Err(TOO_LATE),
+            (Ok(Ok(response)), _) if response.body() == "late" => Err(START_DEADLINE_MISSED),
             (Ok(Ok(_)), _) => Ok(()),
             (Ok(Err(CallError::Failed(why))), Some(refusal)) => {
-                Err(Unfinished::Refused(format!("{refusal}; then {why}")))
+                Err(AttemptError::Refused(format!("{refusal}; then {why}")))
             }
-            (_, Some(refusal)) => Err(Unfinished::Refused(refusal.clone())),
-            _ if attempt.was_killed.load(Ordering::Relaxed) => Err(Unfinished::Interrupted("its process was killed")),
+            (_, Some(refusal)) => Err(AttemptError::Refused(refusal.clone())),
+            _ if attempt.was_killed.load(Ordering::Relaxed) => Err(AttemptError::Interrupted("its process was killed")),
             // The job may have called a method that the new version has removed.
             (Ok(Err(_)), None) if self.control.state().sections.app.revision != revision => {
-                Err(Unfinished::Interrupted("the app's version changed while it ran"))
+                Err(AttemptError::Interrupted("the app's version changed while it ran"))
             }
             (Ok(Err(error)), None) => Err(error.into()),
             (Err(_late), None) if pulse::stood_still_within(limit) >= limit / 10 => {
-                Err(Unfinished::Interrupted("the machine was frozen"))
+                Err(AttemptError::Interrupted("the machine was frozen"))
             }
             (Err(_late), None) => {
                 let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
                 version.log("error", &[&format!("the app failed: {export}: {why}")]);
                 version.record.lock().count_unreported(format!("{export}: {why}"));
-                Err(Unfinished::Failed(why))
+                Err(AttemptError::Failed(why))
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Passes a queue's dead jobs to the export that the manifest names as `dead`, and drops each job that the export has
 //! handled. A dead job is one that the queue has given up on. Only one node runs the export, but every node polls, so
-//! that a job left unhandled for [`STUCK_MS`] raises the alarm.
+//! that a job left unhandled for [`DEAD_JOB_ALARM_MS`] raises the alarm.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::Workers;
-use crate::manifest::Worker;
+use crate::manifest::WorkerSettings;
 use ringfort_base::time;
 use ringfort_features::queues::orders::{JobSelection, PAGE_GROUPS_MAX};
 use ringfort_features::queues::view::JobView;
-use ringfort_proto::queue::step::Order;
+use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The poll interval after a failure, and on nodes that only watch.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A dead job that is still there after this time raises the alarm.
-const STUCK_MS: u64 = 60_000;
+const DEAD_JOB_ALARM_MS: u64 = 60_000;
 
 /// The groups whose dead jobs this node is handling. Each group has its own task, so that a slow group does not delay
 /// the others.
@@ -47,23 +47,23 @@ impl Drop for GroupTasks {
 }
 
 impl Workers {
-    fn worker_for_dead(&self, name: &str) -> Option<Worker> {
-        self.host.package()?.manifest.queues.get(name)?.worker_for_dead()
+    fn dead_job_settings(&self, name: &str) -> Option<WorkerSettings> {
+        self.host.package()?.manifest.queues.get(name)?.dead_job_settings()
     }
 
     /// Whether this node handles the dead jobs. That is the first healthy serving node, or the first serving node if
     /// none is healthy.
-    fn is_first(&self) -> bool {
+    fn is_dead_job_handler(&self) -> bool {
         let first = self.cluster.serving().into_iter().min_by_key(|node| !self.cluster.is_fit(*node));
         first == Some(self.cluster.who.node)
     }
 
-    pub(super) async fn hand_over_dead(self: Arc<Self>, name: String) {
+    pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
         let mut switched = self.host.current.subscribe();
         let mut handling = None::<GroupTasks>;
         loop {
-            let is_first = self.is_first();
-            let worker = self.worker_for_dead(&name);
+            let is_first = self.is_dead_job_handler();
+            let worker = self.dead_job_settings(&name);
             let at_once = if is_first { worker.as_ref().map(|it| it.at_once) } else { None };
             if at_once != handling.as_ref().map(|it| it.at_once) {
                 handling = at_once.map(GroupTasks::new);
@@ -74,9 +74,10 @@ impl Workers {
             } else {
                 None
             };
-            let is_handled = oldest_death
-                .is_some_and(|oldest_ms| oldest_ms.is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < STUCK_MS));
-            self.queues.set_dead_are_handled(&name, is_handled);
+            let is_handled = oldest_death.is_some_and(|oldest_ms| {
+                oldest_ms.is_none_or(|ms| ms.abs_diff(self.cluster.time_ms()) < DEAD_JOB_ALARM_MS)
+            });
+            self.queues.set_app_handles_dead_jobs(&name, is_handled);
 
             let interval = if is_first && is_handled { POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
             tokio::select! {
@@ -98,16 +99,16 @@ impl Workers {
             return Err(NodeError::Busy);
         }
 
-        let queue = self.queues.named(name).await?;
+        let queue = self.queues.by_name(name).await?;
         let mut oldest_ms = None;
         let mut after = None;
         loop {
-            let page = self.queues.dead(&queue, after.as_deref(), PAGE_GROUPS_MAX).await?;
+            let page = self.queues.list_dead_jobs(&queue, after.as_deref(), PAGE_GROUPS_MAX).await?;
             oldest_ms =
                 page.jobs.iter().filter_map(|job| time::parse_rfc3339(job.died_at.as_ref()?)).chain(oldest_ms).min();
             // Update the flag during the scan, because a long pass over failing jobs would otherwise delay the alarm.
-            if oldest_ms.is_some_and(|ms| ms + STUCK_MS < self.cluster.time_ms()) {
-                self.queues.set_dead_are_handled(name, false);
+            if oldest_ms.is_some_and(|ms| ms + DEAD_JOB_ALARM_MS < self.cluster.time_ms()) {
+                self.queues.set_app_handles_dead_jobs(name, false);
             }
 
             if let Some(handling) = &mut handling {
@@ -152,7 +153,7 @@ impl Workers {
                 Some(permit) => Ok(permit),
                 None => Arc::clone(&permits).acquire_owned().await,
             };
-            has_failed |= self.handle_dead(&name, job).await.is_err();
+            has_failed |= self.handle_dead_job(&name, job).await.is_err();
         }
 
         if has_failed {
@@ -160,19 +161,20 @@ impl Workers {
         }
     }
 
-    async fn handle_dead(&self, name: &str, job: JobView) -> Result<(), NodeError> {
+    async fn handle_dead_job(&self, name: &str, job: JobView) -> Result<(), NodeError> {
         // An operator may have retried or dropped the job since it was listed.
-        if !self.queues.is_dead(&*self.queues.named(name).await?, &job.id).await? {
+        if !self.queues.is_dead(&*self.queues.by_name(name).await?, &job.id).await? {
             return Ok(());
         }
 
-        let run = super::attempt::run_of(name, &job)?;
-        let called = self.call(name, Self::worker_for_dead, &job, &run, time::mono() + SLOW_POLL_INTERVAL).await;
+        let run = super::attempt::new_job_run(name, &job)?;
+        let called =
+            self.run_attempt(name, Self::dead_job_settings, &job, &run, time::mono() + SLOW_POLL_INTERVAL).await;
         called.map_err(|_already_logged| NodeError::Busy)?;
 
         // Drop the job as the app, so that it gets no audit entry.
         let app = Caller { name: APP_PREFIX.into(), ..Caller::local() };
         let selection = JobSelection { id: Some(job.id), ..JobSelection::default() };
-        self.queues.order(&app, name, Order::Drop, selection).await.map(drop)
+        self.queues.apply_command(&app, name, JobCommand::Drop, selection).await.map(drop)
     }
 }

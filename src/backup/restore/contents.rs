@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use super::RestoreOptions;
 use crate::file_buckets::Verifier;
-use crate::format::{Access, BucketHead, FORMAT, Head, Line, Part, Position, Reader};
+use crate::format::{BackupHeader, BucketHeader, FORMAT, Line, Part, Position, Reader, SavedConfiguration};
 use crate::progress::{Job, Step};
-use crate::{app, encryption, refused};
+use crate::{app, encryption, refusal_error};
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage::SavedFleet;
@@ -24,14 +24,14 @@ use ringfort_transfer::import::exported;
 const LOST_JUMPS_MAX: u64 = 256;
 /// How many rows of each bucket this pass parses. The checksum covers the rest, and parsing them all would delay
 /// opening the first buckets.
-const PARSED_ROWS: u64 = 10_000;
+const PARSED_ROWS_MAX: u64 = 10_000;
 /// Unpacked bytes between two updates of the progress.
-const PROGRESS_BYTES: u64 = 1024 * 1024;
+const PROGRESS_INTERVAL_BYTES: u64 = 1024 * 1024;
 
 /// A bucket in the file.
 #[derive(Debug, Clone)]
-pub(super) struct Section {
-    pub(super) head: BucketHead,
+pub(super) struct BucketSection {
+    pub(super) head: BucketHeader,
     /// The lines that hold the bucket's values or files.
     pub(super) lines: Range<Position>,
 }
@@ -44,19 +44,19 @@ pub(super) struct Upload {
 
 impl Upload {
     /// Starts a pass over the file. Blocks.
-    pub(super) fn read(&self) -> Result<Reader<'_>, NodeError> {
-        (&self.file).rewind().map_err(refused)?;
+    pub(super) fn open_reader(&self) -> Result<Reader<'_>, NodeError> {
+        (&self.file).rewind().map_err(refusal_error)?;
         let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
-        encryption::opened(&self.file, key_file).and_then(Reader::open).map_err(refused)
+        encryption::decrypting_reader(&self.file, key_file).and_then(Reader::open).map_err(refusal_error)
     }
 }
 
 /// What the first pass collects: the definitions in a backup, and the positions of its values.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
-    pub(super) head: Option<Head>,
-    pub(super) access: Access,
-    pub(super) buckets: Vec<Section>,
+    pub(super) head: Option<BackupHeader>,
+    pub(super) access: SavedConfiguration,
+    pub(super) buckets: Vec<BucketSection>,
     /// The lines with changes that sinks had not delivered.
     pub(super) undelivered: Range<Position>,
     /// The (sink, bucket) pairs that have undelivered changes.
@@ -70,7 +70,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// When the backup began, in RFC 3339 format.
-    pub(super) fn made(&self) -> String {
+    pub(super) fn created_at(&self) -> String {
         self.head.as_ref().map(|head| head.at.clone()).unwrap_or_default()
     }
 
@@ -78,7 +78,7 @@ impl Contents {
     /// restore makes tokens jump ahead of it. A full restore also adds a margin for the jumps that the lost cluster may
     /// have made after the backup.
     pub(super) fn advance_fences(&mut self, now_ms: u64, is_full_restore: bool) {
-        let made_ms = time::parse_rfc3339(&self.made()).unwrap_or(now_ms);
+        let made_ms = time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms);
         let advance = |saved: u64| saved.saturating_add(now_ms.saturating_sub(made_ms).saturating_mul(1000));
         self.access.tasks.values_mut().for_each(|task| task.fence = advance(task.fence));
 
@@ -94,24 +94,25 @@ impl Contents {
     /// Without them, a sink's receiver would take new events for older than those that it already has.
     pub(super) fn stamp_floors(&self, options: &RestoreOptions, now_ms: u64) -> Vec<(String, u64)> {
         // The lost cluster kept issuing versions after the backup, and so did each cluster restored from it.
-        let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.made()).unwrap_or(now_ms));
+        let margin_ms = 1 + now_ms.abs_diff(time::parse_rfc3339(&self.created_at()).unwrap_or(now_ms));
 
-        let raise = |Section { head, .. }: &Section| {
+        let raise = |BucketSection { head, .. }: &BucketSection| {
             // In other buckets a floor would only keep the clock from ordering concurrent writes.
             let has_sink = self.access.sinks.values().any(|sink| sink.buckets.contains(&head.name));
-            let is_restored = options.wants(&head.name) && !options.without.contains(&head.name);
+            let is_restored = options.includes_bucket(&head.name) && !options.without.contains(&head.name);
             let is_needed = is_restored && (has_sink || head.definition.kind == Kind::Strong);
             let highest_ms = self.highest_ms.get(&head.name).filter(|ms| is_needed && **ms >= now_ms)?;
-            Some((options.name_of(&head.name), highest_ms.saturating_add(margin_ms)))
+            Some((options.restored_name(&head.name), highest_ms.saturating_add(margin_ms)))
         };
         self.buckets.iter().filter_map(raise).collect()
     }
 
     /// The selected buckets, under their new names.
-    pub(super) fn wanted(&self, options: &RestoreOptions) -> Vec<Section> {
-        let mut wanted: Vec<_> = self.buckets.iter().filter(|it| options.wants(&it.head.name)).cloned().collect();
-        for Section { head, lines } in &mut wanted {
-            head.name = options.name_of(&head.name);
+    pub(super) fn selected_buckets(&self, options: &RestoreOptions) -> Vec<BucketSection> {
+        let mut wanted: Vec<_> =
+            self.buckets.iter().filter(|it| options.includes_bucket(&it.head.name)).cloned().collect();
+        for BucketSection { head, lines } in &mut wanted {
+            head.name = options.restored_name(&head.name);
             if options.without.contains(&head.name) {
                 lines.end = lines.start;
             }
@@ -120,9 +121,9 @@ impl Contents {
     }
 
     /// The first pass: reads and verifies the whole file.
-    pub(super) fn of(file: &Upload, options: &RestoreOptions, job: &Job) -> Result<Self, NodeError> {
-        job.begin(Step::Checking, file.file.metadata().map_err(refused)?.len());
-        let mut reader = file.read()?;
+    pub(super) fn read_and_verify(file: &Upload, options: &RestoreOptions, job: &Job) -> Result<Self, NodeError> {
+        job.begin_step(Step::Checking, file.file.metadata().map_err(refusal_error)?.len());
+        let mut reader = file.open_reader()?;
         let mut contents = Self::default();
         let mut verifier = Verifier::default();
         let mut file_offset = 0;
@@ -131,16 +132,16 @@ impl Contents {
             let before = reader.position();
             let number = before.lines + 1;
             let line = reader.next_line().map_err(|reason| match number {
-                1 => refused(format!("this is no backup of ringfort ({reason}); choose a backup file")),
-                _ => refused(reason),
+                1 => refusal_error(format!("this is no backup of ringfort ({reason}); choose a backup file")),
+                _ => refusal_error(reason),
             })?;
 
             match line {
                 None => return verifier.end_file().map(|()| contents),
                 Some(Line::Value(text)) => {
-                    if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS) {
+                    if contents.buckets.last().is_none_or(|last| number - last.lines.start.lines <= PARSED_ROWS_MAX) {
                         exported::read(text, WallTime::now().as_millis())
-                            .map_err(|(_, reason)| refused(format!("line {number}: {reason}")))?;
+                            .map_err(|(_, reason)| refusal_error(format!("line {number}: {reason}")))?;
                     }
                     contents.extend_last_bucket(reader.position());
                 }
@@ -150,8 +151,9 @@ impl Contents {
                 }
             }
 
-            if before.bytes / PROGRESS_BYTES != reader.position().bytes / PROGRESS_BYTES {
-                let earlier = std::mem::replace(&mut file_offset, (&file.file).stream_position().map_err(refused)?);
+            if before.bytes / PROGRESS_INTERVAL_BYTES != reader.position().bytes / PROGRESS_INTERVAL_BYTES {
+                let earlier =
+                    std::mem::replace(&mut file_offset, (&file.file).stream_position().map_err(refusal_error)?);
                 job.advance(file_offset - earlier);
             }
         }
@@ -167,11 +169,11 @@ impl Contents {
         match part {
             Part::Backup(head) if head.format > FORMAT => {
                 let what = format!("release {} made this backup, and this one cannot read it", head.release);
-                return Err(refused(format!("{what}; update this cluster first")));
+                return Err(refusal_error(format!("{what}; update this cluster first")));
             }
             Part::Backup(head) => self.head = Some(head),
             Part::Access(access) => self.access = access,
-            Part::Bucket(head) => self.buckets.push(Section { head, lines: line.end..line.end }),
+            Part::Bucket(head) => self.buckets.push(BucketSection { head, lines: line.end..line.end }),
             Part::Versions { highest_ms } => {
                 if let Some(last) = self.buckets.last() {
                     self.highest_ms.insert(last.head.name.clone(), highest_ms);
@@ -179,7 +181,7 @@ impl Contents {
             }
             Part::Fleet(fleet) => self.fleets.push(fleet),
             Part::App(_) if options.without_app || options.bucket.is_some() => {}
-            Part::App(text) => app::append(&mut self.app, &text)?,
+            Part::App(text) => app::append_chunk(&mut self.app, &text)?,
             Part::Undelivered(change) => {
                 let start = if self.undelivered_feeds.is_empty() { line.start } else { self.undelivered.start };
                 self.undelivered = start..line.end;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::contents::{Contents, Upload};
 use super::{RestoreOptions, RestoreReport, SavedApp};
 use crate::format::{Line, Part};
-use crate::{Backups, refused};
+use crate::{Backups, refusal_error};
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::control::members::Change;
@@ -21,7 +21,7 @@ use ringfort_runtime::worker;
 impl Backups {
     /// Keeps the app from running until an admin starts it.
     pub(super) async fn hold_app(&self, caller: &Caller, report: &mut RestoreReport) -> Result<(), NodeError> {
-        self.control.order(caller, Command::App(AppCommand::Hold(true))).await?;
+        self.control.submit(caller, Command::App(AppCommand::Hold(true))).await?;
         report.notes.push("the app is held until you run `ringfort app start`, or start it on its page".to_owned());
         Ok(())
     }
@@ -39,7 +39,7 @@ impl Backups {
         if !self.packages.restore(caller, app.package.into(), app.paused).await? {
             report.kept.push("the app".to_owned());
         } else if !app.outputs.is_empty() {
-            self.control.order(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
+            self.control.submit(caller, Command::App(AppCommand::AddOutputs(app.outputs))).await?;
         }
 
         let note = "`ringfort app status` lists what the app still needs, such as the addresses of its servers";
@@ -59,10 +59,10 @@ impl Backups {
         let runtime = tokio::runtime::Handle::current();
 
         let read = worker::block("restoring documents", move || {
-            let mut reader = file.read()?;
+            let mut reader = file.open_reader()?;
             let mut kept = Vec::new();
             let mut last_numbers = BTreeMap::new();
-            while let Some(Line::Part(part)) = reader.next_line().map_err(refused)? {
+            while let Some(Line::Part(part)) = reader.next_line().map_err(refusal_error)? {
                 if matches!(*part, Part::Bucket(_)) {
                     break;
                 }
@@ -70,7 +70,7 @@ impl Backups {
 
                 let label = format!("document {}", saved.document);
                 let previous = last_numbers.insert(saved.document.clone(), saved.number).unwrap_or(0);
-                backups.control.recheck(&caller)?;
+                backups.control.recheck_access(&caller)?;
                 let restore = Box::pin(backups.documents.restore(&caller, saved, previous));
                 if !kept.contains(&label) && !runtime.block_on(restore)? {
                     kept.push(label);
@@ -93,7 +93,7 @@ impl Backups {
         saved: &Document,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
-        self.control.recheck(caller)?;
+        self.control.recheck_access(caller)?;
         if self.control.state().tasks.all.contains_key(&name) {
             report.kept.push(format!("source {name}"));
             return Ok(());
@@ -105,7 +105,7 @@ impl Backups {
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
-        self.control.order(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
+        self.control.submit(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
     }
 
     /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns the new (sink,
@@ -124,7 +124,7 @@ impl Backups {
                 continue;
             }
 
-            self.control.recheck(caller)?;
+            self.control.recheck_access(caller)?;
             match self.control.state().sink(name) {
                 Ok(sink) if saved.buckets.iter().any(|it| sink.feeds.contains_key(it)) => {
                     self.sinks.attach(caller, name, &buckets).await?;
@@ -158,32 +158,32 @@ impl Backups {
 
         let current = self.control.state();
         for (name, user) in access.users.clone() {
-            self.control.recheck(caller)?;
+            self.control.recheck_access(caller)?;
             match current.users.get(&name) {
                 // An earlier attempt restored it.
                 Some(known) if *known == user => report.users += 1,
                 Some(_) => report.kept.push(format!("user {name}")),
                 None => {
-                    self.control.order(caller, Command::PutUser { name, user }).await?;
+                    self.control.submit(caller, Command::PutUser { name, user }).await?;
                     report.users += 1;
                 }
             }
         }
 
         for token in access.tokens.iter().cloned() {
-            self.control.recheck(caller)?;
+            self.control.recheck_access(caller)?;
             match current.tokens.values().find(|known| known.name == token.name) {
                 Some(known) if *known == token => report.tokens += 1,
                 Some(_) => report.kept.push(format!("token {}", token.name)),
                 None => {
-                    self.control.order(caller, Command::AddToken(token)).await?;
+                    self.control.submit(caller, Command::AddToken(token)).await?;
                     report.tokens += 1;
                 }
             }
         }
 
         if current.layout_commit != access.layout_commit {
-            self.control.order(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
+            self.control.submit(caller, Command::Cluster(Change::SetLayoutCommit(access.layout_commit))).await?;
         }
         Ok(())
     }

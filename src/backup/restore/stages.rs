@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::contents::{Section, Upload};
+use super::contents::{BucketSection, Upload};
 use crate::claim::Claim;
 use crate::file_buckets::Uploader;
 use crate::format::{Line, Part, Position, Reader};
 use crate::plan::ROW_WEIGHT;
 use crate::progress::Job;
-use crate::{Backups, refused};
+use crate::{Backups, refusal_error};
 use ringfort_base::sort;
 use ringfort_base::time::WallTime;
 use ringfort_proto::control::Bucket;
@@ -22,18 +22,18 @@ use ringfort_proto::kv::object::Action;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::register::refused_bucket;
 use ringfort_runtime::error::NodeError;
-use ringfort_transfer::import::storing::Storing;
+use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
 
-/// Small buckets join the first stage up to this total weight, or up to 1/[`SMALL_SHARE`] of the whole restore if that
+/// Small buckets join the first stage up to this total weight, or up to 1/[`FIRST_STAGE_BUDGET_DIVISOR`] of the whole restore if that
 /// is more.
-const SMALL_WEIGHT: u64 = 10_000_000;
-const SMALL_SHARE: u64 = 200;
-const UNDELIVERED_BYTES_AT_ONCE: usize = 1024 * 1024;
+const FIRST_STAGE_BUDGET_MIN: u64 = 10_000_000;
+const FIRST_STAGE_BUDGET_DIVISOR: u64 = 200;
+const UNDELIVERED_BATCH_BYTES: usize = 1024 * 1024;
 
 /// A created bucket and the lines that fill it.
 pub(super) struct Target {
-    pub section: Section,
+    pub section: BucketSection,
     pub bucket: Bucket,
 }
 
@@ -47,11 +47,12 @@ impl Target {
 
 /// Groups the buckets into stages. The first has the app's objects, queues and small buckets. Each other bucket is a
 /// stage of its own, the smaller ones first.
-pub(super) fn in_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
-    let mut weight_left = SMALL_WEIGHT.max(targets.iter().map(Target::weight).sum::<u64>() / SMALL_SHARE);
+pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
+    let mut weight_left =
+        FIRST_STAGE_BUDGET_MIN.max(targets.iter().map(Target::weight).sum::<u64>() / FIRST_STAGE_BUDGET_DIVISOR);
     sort::by_key(&mut targets, Target::weight);
     let (mut first, mut later): (Vec<_>, Vec<_>) = targets.into_iter().partition(|target| {
-        target.section.head.holds_work()
+        target.section.head.holds_jobs_or_objects()
             || weight_left.checked_sub(target.weight()).map(|rest| weight_left = rest).is_some()
     });
 
@@ -75,7 +76,7 @@ impl<'f> Cursor<'f> {
     }
 
     /// Visits each line with its number. Fails at the end if the lines differ from what the first pass read.
-    fn read(
+    fn visit_lines(
         &mut self,
         lines: &Range<Position>,
         mut visit: impl FnMut(u64, Line<'_>) -> Result<(), NodeError>,
@@ -85,27 +86,27 @@ impl<'f> Cursor<'f> {
         }
 
         let reusable = self.reader.take().filter(|reader| reader.position().bytes <= lines.start.bytes);
-        let reader = self.reader.insert(reusable.map_or_else(|| self.file.read(), Ok)?);
-        reader.skip_to(lines.start).map_err(refused)?;
+        let reader = self.reader.insert(reusable.map_or_else(|| self.file.open_reader(), Ok)?);
+        reader.skip_to(lines.start).map_err(refusal_error)?;
 
-        let changed = || refused("this machine's copy of the file has changed since its check");
+        let changed = || refusal_error("this machine's copy of the file has changed since its check");
         for number in lines.start.lines + 1..=lines.end.lines {
-            visit(number, reader.next_line().map_err(refused)?.ok_or_else(changed)?)?;
+            visit(number, reader.next_line().map_err(refusal_error)?.ok_or_else(changed)?)?;
         }
         if reader.position() == lines.end { Ok(()) } else { Err(changed()) }
     }
 
     /// Stores one bucket, and waits until it is durable. Returns the number of files, which is 0 unless it is a file
     /// bucket.
-    pub fn store(
+    pub fn store_bucket(
         &mut self,
         backups: &Backups,
         claim: &Claim,
         job: &Job,
-        storing: &mut Storing,
+        storing: &mut ImportWriter,
         target: &Target,
     ) -> Result<u64, NodeError> {
-        let Target { section: Section { head, lines }, bucket } = target;
+        let Target { section: BucketSection { head, lines }, bucket } = target;
         let line_weight = target.weight() / (lines.end.lines - lines.start.lines).max(1);
         let mut uploader = Uploader::new(Arc::clone(&backups.files));
 
@@ -115,7 +116,7 @@ impl<'f> Cursor<'f> {
         without_ttl.definition.ttl_ms = None;
         storing.switch_bucket(without_ttl)?;
 
-        self.read(lines, |number, line| {
+        self.visit_lines(lines, |number, line| {
             claim.check_writable(bucket)?;
             job.advance(line_weight);
 
@@ -126,7 +127,7 @@ impl<'f> Cursor<'f> {
                         &backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?,
                         &part,
                     )?;
-                    storing.count()
+                    storing.begin_row()
                 }
                 Line::Part(part) if matches!(*part, Part::Refused { .. }) => {
                     let states = backups.control.state().buckets.get(&refused_bucket(bucket.id)).cloned();
@@ -151,7 +152,7 @@ impl<'f> Cursor<'f> {
         let mut page = Vec::new();
         let mut bytes = 0;
 
-        self.read(lines, |_, line| {
+        self.visit_lines(lines, |_, line| {
             if let Line::Part(part) = line
                 && let Part::Undelivered(change) = *part
                 && feeds.contains(&(change.sink.clone(), change.bucket.clone()))
@@ -159,7 +160,7 @@ impl<'f> Cursor<'f> {
                 bytes += change.entry.len();
                 page.push(change);
             }
-            if bytes > UNDELIVERED_BYTES_AT_ONCE {
+            if bytes > UNDELIVERED_BATCH_BYTES {
                 bytes = 0;
                 log(std::mem::take(&mut page))?;
             }
@@ -169,10 +170,10 @@ impl<'f> Cursor<'f> {
     }
 }
 
-fn store_value(storing: &mut Storing, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {
+fn store_value(storing: &mut ImportWriter, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {
     let mut entry = match exported::read(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
-        Err((column, reason)) => return storing.rejected(RowError { line, column, reason }, &String::new),
+        Err((column, reason)) => return storing.record_invalid_row(RowError { line, column, reason }, &String::new),
     };
 
     if target.bucket.definition.kind == Kind::Queue {

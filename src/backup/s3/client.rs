@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 use url::Url;
 
-use super::error::{ErrorDocument, S3Error};
+use super::error::{ErrorBody, S3Error};
 use ringfort_base::backoff::Backoff;
 use ringfort_base::{codec, time};
 use ringfort_net::call::Endpoint;
@@ -24,7 +24,7 @@ use ringfort_runtime::settings::s3::S3Folder;
 use ringfort_runtime::worker;
 
 /// How long a signed URL is valid. This equals the clock skew that S3 tolerates.
-const SIGNATURE_SECONDS: u64 = 900;
+const SIGNATURE_VALID_SECONDS: u64 = 900;
 /// The timeout for a response, or for the next chunk of a download.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A slower upload counts as stalled.
@@ -32,7 +32,7 @@ const BYTES_PER_S_MIN: u64 = 32 * 1024;
 /// Joining the parts of a large upload takes minutes.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
 /// The largest XML response. It must hold one page of a listing, which has 1,000 objects.
-const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
+const XML_RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
 const LIST_PAGES_MAX: usize = 100;
 /// The prefix of every object name that Ringfort writes.
 const NAME_PREFIX: &str = "ringfort-";
@@ -70,8 +70,8 @@ pub(super) struct Upload {
 /// An XML response body. Each variant is named after its root element.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
-enum Document {
-    Error(ErrorDocument),
+enum XmlResponse {
+    Error(ErrorBody),
     ListBucketResult {
         #[serde(default)]
         contents: Vec<Object>,
@@ -114,7 +114,7 @@ struct Retries {
 
 impl Retries {
     /// Sleeps until the next attempt. Returns `error` instead if it is permanent, or if the retry period is over.
-    async fn after(&mut self, error: S3Error) -> Result<(), S3Error> {
+    async fn wait_or_give_up(&mut self, error: S3Error) -> Result<(), S3Error> {
         if !error.is_transient || self.first_failure.get_or_insert_with(time::mono).elapsed() >= self.retry_for {
             return Err(error);
         }
@@ -135,8 +135,8 @@ impl Client {
         for _ in 0..LIST_PAGES_MAX {
             let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
             query.extend([("list-type", "2"), ("prefix", &prefix)]);
-            let (_, Some(Document::ListBucketResult { contents, is_truncated, next_continuation_token })) =
-                self.call(&Request::new(Method::Get, None, &query)).await?
+            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) =
+                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
             else {
                 return Err(S3Error::unexpected());
             };
@@ -154,17 +154,19 @@ impl Client {
     }
 
     /// The first thousand unfinished uploads in the folder.
-    pub async fn uploads(&self) -> Result<Vec<Upload>, S3Error> {
+    pub async fn list_unfinished_uploads(&self) -> Result<Vec<Upload>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
         let (_, document) =
-            self.call(&Request::new(Method::Get, None, &[("prefix", &prefix), ("uploads", "")])).await?;
-        let Some(Document::ListMultipartUploadsResult { upload }) = document else { return Err(S3Error::unexpected()) };
+            self.send_with_retries(&Request::new(Method::Get, None, &[("prefix", &prefix), ("uploads", "")])).await?;
+        let Some(XmlResponse::ListMultipartUploadsResult { upload }) = document else {
+            return Err(S3Error::unexpected());
+        };
         Ok(upload.into_iter().filter_map(|it| Some(Upload { name: self.relative_name(&it.name)?, ..it })).collect())
     }
 
     pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
-        let (_, document) = self.call(&Request::new(Method::Post, Some(name), &[("uploads", "")])).await?;
-        let Some(Document::InitiateMultipartUploadResult { upload_id }) = document else {
+        let (_, document) = self.send_with_retries(&Request::new(Method::Post, Some(name), &[("uploads", "")])).await?;
+        let Some(XmlResponse::InitiateMultipartUploadResult { upload_id }) = document else {
             return Err(S3Error::unexpected());
         };
         Ok(Upload { name: name.to_owned(), id: upload_id })
@@ -183,7 +185,7 @@ impl Client {
             body,
             ..Request::new(Method::Put, Some(&upload.name), &query)
         };
-        let (headers, _) = self.call(&request).await?;
+        let (headers, _) = self.send_with_retries(&request).await?;
         headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned).ok_or_else(S3Error::unexpected)
     }
 
@@ -202,8 +204,8 @@ impl Client {
             timeout: COMPLETION_TIMEOUT,
             ..Request::new(Method::Post, Some(&upload.name), &query)
         };
-        let error_if_unlisted = match self.call(&request).await {
-            Ok((_, Some(Document::CompleteMultipartUploadResult {}))) => {
+        let error_if_unlisted = match self.send_with_retries(&request).await {
+            Ok((_, Some(XmlResponse::CompleteMultipartUploadResult {}))) => {
                 S3Error { is_transient: true, ..S3Error::permanent("S3 has accepted the upload, but does not list it") }
             }
             Ok(_) => S3Error::unexpected(),
@@ -217,13 +219,13 @@ impl Client {
             if let Some(object) = self.list().await?.into_iter().find(|object| object.name == upload.name) {
                 break object.bytes;
             }
-            retries.after(error_if_unlisted.clone()).await?;
+            retries.wait_or_give_up(error_if_unlisted.clone()).await?;
         };
         if listed_bytes == bytes {
             return Ok(());
         }
 
-        let advice = match self.discard(&upload.name).await {
+        let advice = match self.delete_or_mark_damaged(&upload.name).await {
             Ok(()) => "it does not count as a backup",
             Err(_) => "delete it",
         };
@@ -231,7 +233,7 @@ impl Client {
     }
 
     /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it for a backup.
-    async fn discard(&self, name: &str) -> Result<(), S3Error> {
+    async fn delete_or_mark_damaged(&self, name: &str) -> Result<(), S3Error> {
         let deleted = self.delete(name).await;
         if deleted.is_ok() || backup::time_of(name).is_none() {
             return deleted;
@@ -239,20 +241,20 @@ impl Client {
 
         let marker = format!("{name}{DAMAGED_SUFFIX}");
         let headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
-        self.call(&Request { headers, ..Request::new(Method::Put, Some(&marker), &[]) }).await.map(drop)
+        self.send_with_retries(&Request { headers, ..Request::new(Method::Put, Some(&marker), &[]) }).await.map(drop)
     }
 
     pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {
-        self.remove(&upload.name, &[("uploadId", &upload.id)]).await
+        self.send_delete(&upload.name, &[("uploadId", &upload.id)]).await
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), S3Error> {
-        self.remove(name, &[]).await
+        self.send_delete(name, &[]).await
     }
 
     /// Sends a DELETE request. A missing object or upload counts as success.
-    async fn remove(&self, name: &str, query: &[(&str, &str)]) -> Result<(), S3Error> {
-        match self.call(&Request::new(Method::Delete, Some(name), query)).await {
+    async fn send_delete(&self, name: &str, query: &[(&str, &str)]) -> Result<(), S3Error> {
+        match self.send_with_retries(&Request::new(Method::Delete, Some(name), query)).await {
             Err(error) if !error.is_absent => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -275,32 +277,34 @@ impl Client {
     }
 
     /// Sends a request, retrying transient errors. The document is `None` if the body is empty or of an unknown type.
-    async fn call(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<Document>), S3Error> {
+    async fn send_with_retries(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut retries = self.retries();
         loop {
-            match with_timeout(request.timeout, async { self.read(Box::pin(self.send(request)).await?).await }).await {
-                Err(error) => retries.after(error).await?,
+            match with_timeout(request.timeout, async { self.read_response(Box::pin(self.send(request)).await?).await })
+                .await
+            {
+                Err(error) => retries.wait_or_give_up(error).await?,
                 response => return response,
             }
         }
     }
 
-    async fn read(&self, mut response: Response) -> Result<(HeaderMap, Option<Document>), S3Error> {
+    async fn read_response(&self, mut response: Response) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut xml = Vec::new();
-        while let Some(chunk) = response.piece().await.map_err(S3Error::connection)? {
+        while let Some(chunk) = response.next_chunk().await.map_err(S3Error::connection)? {
             xml.extend_from_slice(&chunk);
-            if xml.len() > DOCUMENT_BYTES_MAX {
+            if xml.len() > XML_RESPONSE_BYTES_MAX {
                 return Err(S3Error::unexpected());
             }
         }
 
         // S3 can report that completing an upload failed in the body of a 200 response.
         let error = match quick_xml::de::from_reader(xml.trim_ascii()).ok() {
-            Some(Document::Error(error)) => error,
+            Some(XmlResponse::Error(error)) => error,
             document if response.head.status.is_success() => return Ok((response.head.headers, document)),
-            Some(_) | None => ErrorDocument::default(),
+            Some(_) | None => ErrorBody::default(),
         };
-        Err(S3Error::of_response(&response.head, &error, &self.folder.region, self.cluster.time_ms()))
+        Err(S3Error::from_response(&response.head, &error, &self.folder.region, self.cluster.time_ms()))
     }
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
@@ -334,7 +338,7 @@ impl Client {
             secret,
             None,
             region,
-            SIGNATURE_SECONDS,
+            SIGNATURE_VALID_SECONDS,
             query,
             headers,
         ))
@@ -364,7 +368,7 @@ impl Download {
         while self.offset < self.object.bytes {
             match with_timeout(TIMEOUT, self.read_chunk()).await {
                 Ok(chunk) => return Ok(Some(chunk)),
-                Err(error) => retries.after(error).await?,
+                Err(error) => retries.wait_or_give_up(error).await?,
             }
         }
         Ok(None)
@@ -375,7 +379,7 @@ impl Download {
             Some(response) => response,
             None => Box::pin(self.open()).await?,
         };
-        let chunk = response.strict_chunk().await.map_err(S3Error::connection)?;
+        let chunk = response.next_chunk_strict().await.map_err(S3Error::connection)?;
         let chunk = chunk.ok_or_else(|| S3Error::connection("the file ends too early"))?;
 
         self.offset += chunk.len() as u64;
@@ -393,7 +397,7 @@ impl Download {
         match response.head.status {
             status if status == expected => Ok(response),
             status if status.is_success() => Err(S3Error::permanent("the download broke off, and S3 cannot resume it")),
-            _ => self.client.read(response).await.and(Err(S3Error::unexpected())),
+            _ => self.client.read_response(response).await.and(Err(S3Error::unexpected())),
         }
     }
 }

@@ -13,7 +13,7 @@ use ringfort_runtime::error::NodeError;
 
 /// Above this clock skew, a rejection is blamed on the clocks. Servers tolerate up to 15 minutes, but may report a
 /// larger skew only as an expired or denied request.
-const CLOCK_SKEW_MS: u64 = 5 * 60_000;
+const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ pub(super) struct S3Error {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub(super) struct ErrorDocument {
+pub(super) struct ErrorBody {
     code: String,
     region: String,
 }
@@ -64,7 +64,7 @@ impl S3Error {
     }
 
     /// Explains an error response. `region` and `now_ms` are the values that the request was signed with.
-    pub fn of_response(head: &Parts, document: &ErrorDocument, region: &str, now_ms: u64) -> Self {
+    pub fn from_response(head: &Parts, document: &ErrorBody, region: &str, now_ms: u64) -> Self {
         let header_text = |name: &str| head.headers.get(name)?.to_str().ok();
         let status = head.status;
         let code = safe_identifier(&document.code).unwrap_or_default();
@@ -90,7 +90,7 @@ impl S3Error {
                 is_transient = true;
                 "it is overloaded, or the connection is unreliable".to_owned()
             }
-            (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_MS || code == "RequestTimeTooSkewed" => {
+            (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_THRESHOLD_MS || code == "RequestTimeTooSkewed" => {
                 let side = if server_ms > now_ms { "behind" } else { "ahead of" };
                 // To the nearest minute, because `Date` drops the fraction of a second.
                 let skew = units::duration((skew_ms + 30_000) / 60_000 * 60);

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::client::{Client, Object, Upload};
-use super::{BackupName, RETRY_BRIEFLY, RETRY_FOR, S3Backups};
-use crate::failed;
+use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD};
+use crate::backup_io_error;
 use ringfort_base::time;
 use ringfort_proto::control::Refused;
 use ringfort_proto::control::format::Level;
@@ -30,15 +30,15 @@ use ringfort_runtime::settings::Settings;
 use ringfort_runtime::settings::s3::S3Folder;
 
 /// The range of the random delay between two checks, so that nodes seldom announce at the same time.
-const TICK_MS: u64 = 4000;
+const CHECK_JITTER_MS: u64 = 4000;
 /// How long the other nodes wait before they take over from an uploader that has stopped responding.
 const TAKEOVER_AFTER: Duration = Duration::from_secs(30);
 /// The shortest delay before a failed attempt is retried.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 /// The retry delay is this multiple of the duration of the failed attempt, up to a quarter of the backup interval.
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster is abandoned at this age.
-const ABANDONED_MS: u64 = 7 * 86_400_000;
+const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
 
 /// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part size is derived from
 /// the backup's estimated size, and grows only if that estimate was far too low.
@@ -107,7 +107,7 @@ impl S3Backups {
         let mut history = AttemptHistory { failures: 0, not_before: time::mono(), peer_uploaded_at: None };
 
         loop {
-            sleep(Duration::from_millis(TICK_MS / 8 + draw() % TICK_MS)).await;
+            sleep(Duration::from_millis(CHECK_JITTER_MS / 8 + draw() % CHECK_JITTER_MS)).await;
             let began = time::mono();
             let Err(error) = self.upload_if_due(schedule, &mut history).await else { continue };
             self.abort_own_upload().await;
@@ -115,7 +115,7 @@ impl S3Backups {
             self.failures.fetch_add(1, Ordering::Relaxed);
             history.failures += 1;
             history.not_before =
-                time::mono() + (began.elapsed() * RETRY_FACTOR).min(schedule.every / 4).max(RETRY_AFTER);
+                time::mono() + (began.elapsed() * RETRY_FACTOR).min(schedule.every / 4).max(RETRY_DELAY_MIN);
 
             // Report a first failure only if it comes from S3 and the keys are set. Otherwise the nodes may still be
             // starting, or an admin may still be entering the settings.
@@ -127,7 +127,7 @@ impl S3Backups {
     }
 
     /// Records the newest of `times`, which are those of existing backups, and returns whether another backup is due.
-    fn is_due_after(&self, schedule: &Schedule<S3Folder>, times: impl IntoIterator<Item = u64>) -> bool {
+    fn record_newest_and_check_due(&self, schedule: &Schedule<S3Folder>, times: impl IntoIterator<Item = u64>) -> bool {
         let now_ms = self.backups.cluster.time_ms();
         let mut status = self.status.lock();
         let known = times.into_iter().chain([status.announcement.newest_ms]);
@@ -136,7 +136,7 @@ impl S3Backups {
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
         let earlier_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);
         if newest_ms > earlier_ms && (earlier_ms > 0 || !is_due) {
-            status.succeed();
+            status.record_success();
         }
         is_due
     }
@@ -147,7 +147,7 @@ impl S3Backups {
         history: &mut AttemptHistory,
     ) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
-        if !self.is_due_after(schedule, None) {
+        if !self.record_newest_and_check_due(schedule, None) {
             history.failures = 0;
             return Ok(());
         }
@@ -167,7 +167,8 @@ impl S3Backups {
         }
 
         let peer_times = all.iter().filter(|node| node.folder == own.folder).map(|node| node.newest_ms);
-        if !self.is_due_after(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some() {
+        if !self.record_newest_and_check_due(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some()
+        {
             return Ok(());
         }
         if self.backups.control.state().level() < Level::THREE {
@@ -180,17 +181,21 @@ impl S3Backups {
             });
         }
 
-        self.take_turn(schedule, history).await
+        self.upload_and_prune(schedule, history).await
     }
 
     /// Uploads a backup if the listing confirms that one is due, then prunes old ones. The caller has checked that no
     /// peer is uploading.
-    async fn take_turn(&self, schedule: &Schedule<S3Folder>, history: &mut AttemptHistory) -> Result<(), NodeError> {
-        let client = self.client(schedule.dir.clone(), RETRY_BRIEFLY);
+    async fn upload_and_prune(
+        &self,
+        schedule: &Schedule<S3Folder>,
+        history: &mut AttemptHistory,
+    ) -> Result<(), NodeError> {
+        let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let listed = client.list().await?;
         let own = self.own_backups(&listed);
         let aborted = self.abort_abandoned(&client).await;
-        if !self.is_due_after(schedule, own.iter().map(|(saved, _)| saved.at_ms)) {
+        if !self.record_newest_and_check_due(schedule, own.iter().map(|(saved, _)| saved.at_ms)) {
             return Ok(());
         }
 
@@ -200,15 +205,15 @@ impl S3Backups {
         if self.backups.is_cluster_empty()
             && (has_others || self.backups.control.state().sections.documents.all.is_empty())
         {
-            self.status.lock().succeed();
-            history.not_before = time::mono() + RETRY_AFTER;
+            self.status.lock().record_success();
+            history.not_before = time::mono() + RETRY_DELAY_MIN;
             return Ok(());
         }
 
-        let new = Box::pin(self.upload(&self.client(schedule.dir.clone(), RETRY_FOR))).await?;
+        let new = Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD))).await?;
         self.uploads.fetch_add(1, Ordering::Relaxed);
-        self.is_due_after(schedule, Some(new.at_ms));
-        self.status.lock().succeed();
+        self.record_newest_and_check_due(schedule, Some(new.at_ms));
+        self.status.lock().record_success();
 
         // Object lock or a restrictive policy may refuse deletions. That is only a warning, because the new backup is
         // stored.
@@ -237,10 +242,10 @@ impl S3Backups {
         let cluster = &self.backups.cluster;
         let is_abandoned = |name: BackupName| {
             name.cluster == cluster.who.cluster.to_string()
-                || cluster.time_ms().saturating_sub(name.saved.at_ms) > ABANDONED_MS
+                || cluster.time_ms().saturating_sub(name.saved.at_ms) > ABANDONED_AFTER_MS
         };
 
-        for upload in client.uploads().await? {
+        for upload in client.list_unfinished_uploads().await? {
             if BackupName::parse(&upload.name).is_some_and(is_abandoned) {
                 client.abort(&upload).await?;
             }
@@ -250,7 +255,7 @@ impl S3Backups {
 
     async fn abort_own_upload(&self) {
         let Some((folder, upload)) = self.unfinished.lock().take() else { return };
-        if let Err(error) = self.client(folder, RETRY_BRIEFLY).abort(&upload).await {
+        if let Err(error) = self.client(folder, SHORT_RETRY_PERIOD).abort(&upload).await {
             tracing::warn!(error = error.text, "an unfinished upload stays in S3 until the next attempt");
         }
     }
@@ -258,9 +263,9 @@ impl S3Backups {
     async fn upload(&self, client: &Client) -> Result<Saved, NodeError> {
         let cluster = &self.backups.cluster;
         let at_ms = cluster.time_ms();
-        let backup = self.backups.make_automatic().await?;
+        let backup = self.backups.start_automatic_backup().await?;
         let part_bytes = usize::try_from(PART_BYTES_MIN.max(backup.raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX);
-        let mut parts = Parts { pieces: backup.pieces, rest: Bytes::new(), part_bytes, count: 0 };
+        let mut parts = PartSplitter { pieces: backup.pieces, rest: Bytes::new(), part_bytes, count: 0 };
 
         // Read the first part before choosing the name, which records whether there are values. A backup that fills a
         // whole part is assumed to have some.
@@ -292,14 +297,14 @@ impl S3Backups {
 }
 
 /// Cuts a backup into the parts of an upload.
-struct Parts {
+struct PartSplitter {
     pieces: Pieces,
     rest: Bytes,
     part_bytes: usize,
     count: usize,
 }
 
-impl Parts {
+impl PartSplitter {
     /// The next part, which is empty at the end of the backup.
     async fn next(&mut self) -> Result<Bytes, NodeError> {
         let size = self.part_bytes << self.count.saturating_sub(PARTS_BEFORE_GROWTH).div_ceil(PARTS_PER_DOUBLING);
@@ -309,7 +314,7 @@ impl Parts {
         while part.len() < size {
             if self.rest.is_empty() {
                 let Some(chunk) = self.pieces.recv().await else { break };
-                self.rest = chunk.map_err(failed)?;
+                self.rest = chunk.map_err(backup_io_error)?;
             }
             part.extend_from_slice(&self.rest.split_to(self.rest.len().min(size - part.len())));
         }

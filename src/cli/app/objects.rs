@@ -10,10 +10,10 @@ use crate::output::{self, Done, Failure};
 use ringfort_api::app::objects::{MethodCall, MethodResult, ObjectName};
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_base::exit::Exit;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 #[derive(Args, Debug, Clone)]
-pub struct Object {
+pub struct ObjectArguments {
     /// The class name in app.toml
     class: String,
     /// The object's id
@@ -21,9 +21,9 @@ pub struct Object {
 }
 
 #[derive(Args, Debug, Clone)]
-pub struct Call {
+pub struct CallArguments {
     #[command(flatten)]
-    object: Object,
+    object: ObjectArguments,
     /// The method's name
     method: String,
     /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
@@ -49,12 +49,16 @@ async fn print<T: DeserializeOwned>(response: Answer, as_json: bool, print_text:
 }
 
 async fn post(client: &Client, path: &str, document: &impl Serialize, as_json: bool) -> Done {
-    let body = full(serde_json::to_vec(document).unwrap_or_default());
+    let body = full_body(serde_json::to_vec(document).unwrap_or_default());
     let response = client.send(Method::POST, path, &[("content-type", "application/json")], body).await?;
     print(response, as_json, |MethodResult { result }| output::line(result)).await
 }
 
-pub(super) async fn call(client: &Client, Call { object, method, argument, once }: Call, as_json: bool) -> Done {
+pub(super) async fn call(
+    client: &Client,
+    CallArguments { object, method, argument, once }: CallArguments,
+    as_json: bool,
+) -> Done {
     let invalid_json =
         |error| Failure::new(Exit::Usage, format!(r#"the argument is no JSON ({error}); write a text as '"text"'"#));
     let argument = argument.as_deref().map(serde_json::from_str).transpose().map_err(invalid_json)?;
@@ -62,13 +66,13 @@ pub(super) async fn call(client: &Client, Call { object, method, argument, once 
     post(client, "/v1/app/call", &call, as_json).await
 }
 
-pub(super) async fn wake(client: &Client, Object { class, id }: Object, as_json: bool) -> Done {
+pub(super) async fn wake(client: &Client, ObjectArguments { class, id }: ObjectArguments, as_json: bool) -> Done {
     post(client, "/v1/app/wake", &ObjectName { class, id }, as_json).await
 }
 
-pub(super) async fn show(client: &Client, Object { class, id }: &Object, as_json: bool) -> Done {
+pub(super) async fn show(client: &Client, ObjectArguments { class, id }: &ObjectArguments, as_json: bool) -> Done {
     let path = format!("/v1/app/object?class={}&id={}", escape(class.as_bytes()), escape(id.as_bytes()));
-    print(client.send(Method::GET, &path, &[], full("")).await?, as_json, |object: ObjectView| {
+    print(client.send(Method::GET, &path, &[], full_body("")).await?, as_json, |object: ObjectView| {
         let facts = [
             ("state", Some(object.state.as_ref().map_or("none", |json| json.get()).to_owned())),
             ("format", object.state.is_some().then(|| object.format.to_string())),

@@ -12,7 +12,7 @@ use zipsign_api::keys::{encode_signing_key, encode_verifying_key, parse_signing_
 
 use crate::output::{self, Done, Failure};
 use ringfort_apps::manifest::{self, Manifest};
-use ringfort_apps::package::{self, CODE, Entries, Package, SOURCE_MAP, Trust};
+use ringfort_apps::package::{self, CODE_FILE, Entries, Package, SOURCE_MAP_FILE, TrustPolicy};
 use ringfort_apps::setup;
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
@@ -32,7 +32,7 @@ const ESBUILD_OPTIONS: [&str; 10] = [
     "--loader:.svg=text",
     "--log-level=warning",
 ];
-const INLINE_MAP: &str = "\n//# sourceMappingURL=data:application/json";
+const INLINE_SOURCE_MAP_PREFIX: &str = "\n//# sourceMappingURL=data:application/json";
 
 fn bad_data(why: impl Into<String>) -> Failure {
     Failure::new(Exit::BadData, why)
@@ -63,7 +63,7 @@ pub(super) fn keygen(private: &Path, public: &Path) -> Done {
 
 fn read_key(file: &Path) -> Result<SigningKey, Failure> {
     let bytes = read(file)?;
-    let as_text = || parse_signing_key(manifest::text_of("", &bytes).ok()?.trim().as_bytes()).ok();
+    let as_text = || parse_signing_key(manifest::decode_text("", &bytes).ok()?.trim().as_bytes()).ok();
     let key = parse_signing_key(&bytes).ok().or_else(as_text);
     key.ok_or_else(|| bad_data(format!("{} is no private key of `ringfort app keygen`", file.display())))
 }
@@ -92,9 +92,9 @@ pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_
 
 /// Builds the package. Fails if every cluster would refuse its manifest.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad_data)?;
-    let code = match manifest.main.as_deref().or_else(|| dir.join(CODE).exists().then_some(CODE)) {
-        Some(main) => code_of(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?,
+    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
+    let code = match manifest.main.as_deref().or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE)) {
+        Some(main) => build_code_entries(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?,
         None => {
             output::note("app.toml names no `main`, and there is no app.js, so this app only sets a site up");
             Entries::new()
@@ -105,9 +105,9 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
 
 /// The app's package with a test file as its code.
 pub(super) fn build_test(dir: &Path, file: &str) -> Result<Package, Failure> {
-    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE))?).map_err(bad_data)?;
-    let code = code_of(dir, file, |why| bad_data(format!("{file}: {why}")))?;
-    Ok(assemble(dir, &manifest, code, None)?.with_code_named(file))
+    let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
+    let code = build_code_entries(dir, file, |why| bad_data(format!("{file}: {why}")))?;
+    Ok(assemble(dir, &manifest, code, None)?.with_source_name(file))
 }
 
 fn assemble(
@@ -116,16 +116,17 @@ fn assemble(
     mut entries: Entries,
     key: Option<SigningKey>,
 ) -> Result<Package, Failure> {
-    entries.insert(manifest::FILE.to_owned(), manifest.text().into());
+    entries.insert(manifest::FILE_NAME.to_owned(), manifest.text().into());
     for (file, path) in manifest.files() {
         entries.insert(
-            package::path_of(file),
+            package::archive_path(file),
             read(&dir.join(file)).map_err(|why| bad_data(manifest.error_at(&path, why.message)))?,
         );
     }
 
     let bytes = package::pack(&entries, key).map_err(|error| Failure::io("packing", &error))?;
-    let package = Package::open(bytes.into(), &Trust { keys: Vec::new(), allows_unsigned: true }).map_err(bad_data)?;
+    let package =
+        Package::open(bytes.into(), &TrustPolicy { keys: Vec::new(), allows_unsigned: true }).map_err(bad_data)?;
     setup::check(&package).map(|()| package).map_err(bad_data)
 }
 
@@ -143,18 +144,18 @@ fn find_esbuild(dir: &Path) -> Option<PathBuf> {
 
 fn is_workspace(dir: &Path) -> bool {
     let package =
-        || serde_json::from_str::<Value>(&manifest::text_of("", &read(&dir.join("package.json")).ok()?).ok()?).ok();
+        || serde_json::from_str::<Value>(&manifest::decode_text("", &read(&dir.join("package.json")).ok()?).ok()?).ok();
     dir.join("pnpm-workspace.yaml").exists() || package().is_some_and(|it| it.get("workspaces").is_some())
 }
 
 /// The package entries for the entry point `main`: its code, bundled if esbuild is installed, and any source map.
-fn code_of(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
+fn build_code_entries(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Result<Entries, Failure> {
     let main_bytes = read(&dir.join(main)).map_err(|why| to_failure(&why.message))?;
     let absolute_dir = dir.canonicalize().map_err(|error| Failure::io(dir.display(), &error))?;
     let code = match find_esbuild(&absolute_dir) {
         Some(esbuild) => bundle(&esbuild, dir, main)?,
         None if main.ends_with(".js") || main.ends_with(".mjs") => {
-            manifest::text_of(main, &main_bytes).map_err(bad_data)?
+            manifest::decode_text(main, &main_bytes).map_err(bad_data)?
         }
         None => {
             return Err(to_failure(
@@ -165,14 +166,17 @@ fn code_of(dir: &Path, main: &str, to_failure: impl Fn(&str) -> Failure) -> Resu
     };
 
     let map_file = dir.join(format!("{main}.map"));
-    let (code, map) = match code.rsplit_once(INLINE_MAP) {
+    let (code, map) = match code.rsplit_once(INLINE_SOURCE_MAP_PREFIX) {
         Some((code, map)) => {
             let map = map.split_once(";base64,").and_then(|(_charset, map)| codec::from_base64(map.trim()));
             (code, Some(map.ok_or_else(|| to_failure("its source map is damaged"))?))
         }
         None => (&*code, map_file.exists().then(|| read(&map_file)).transpose()?),
     };
-    Ok([(CODE.to_owned(), code.into())].into_iter().chain(map.map(|map| (SOURCE_MAP.to_owned(), map))).collect())
+    Ok([(CODE_FILE.to_owned(), code.into())]
+        .into_iter()
+        .chain(map.map(|map| (SOURCE_MAP_FILE.to_owned(), map)))
+        .collect())
 }
 
 fn bundle(esbuild: &Path, dir: &Path, main: &str) -> Result<String, Failure> {

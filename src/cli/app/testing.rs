@@ -19,7 +19,7 @@ use ringfort_apps::package::Package;
 use ringfort_apps::testing::{self, TestResult};
 use ringfort_base::exit::Exit;
 use ringfort_base::time;
-use site::Site;
+use site::TestEnvironment;
 
 const TEST_FILE_SUFFIXES: [&str; 3] = [".test.js", ".test.mjs", ".test.ts"];
 
@@ -67,7 +67,8 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
     for path in find_files(dir, Path::new("")).map_err(|error| Failure::io(dir.display(), &error))? {
         let path = path.to_string_lossy();
         let file = Arc::new(pack::build_test(dir, &path)?);
-        let names = testing::names(&file).await.map_err(|why| Failure::new(Exit::BadData, format!("{path}: {why}")))?;
+        let names =
+            testing::list_tests(&file).await.map_err(|why| Failure::new(Exit::BadData, format!("{path}: {why}")))?;
 
         for name in names {
             let full_name = format!("{path}: {name}");
@@ -88,7 +89,7 @@ async fn run_all(dir: &Path, filter: &str, as_json: bool) -> Result<Vec<Report>,
 }
 
 async fn run_one(dir: &Path, app: &Arc<Package>, file: &Arc<Package>, name: &str) -> Result<TestResult, Failure> {
-    let site = Arc::new(Site::start(dir, Arc::clone(app)).await?);
+    let site = Arc::new(TestEnvironment::start(dir, Arc::clone(app)).await?);
     let mut result = tokio::select! {
         result = testing::run(file, name, Arc::clone(&site).api()) => result,
         failure = site.mocks.serve() => return Err(failure),

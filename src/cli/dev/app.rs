@@ -42,8 +42,8 @@ pub(super) struct DevApp {
 }
 
 pub(super) fn check_directory(source: &Path) -> Done {
-    let why = format!("{} has no {}; `ringfort app new DIR` writes an app", source.display(), manifest::FILE);
-    if source.join(manifest::FILE).exists() { Ok(()) } else { Err(Failure::new(Exit::NoInput, why)) }
+    let why = format!("{} has no {}; `ringfort app new DIR` writes an app", source.display(), manifest::FILE_NAME);
+    if source.join(manifest::FILE_NAME).exists() { Ok(()) } else { Err(Failure::new(Exit::NoInput, why)) }
 }
 
 pub(super) fn open_factory(file: &Path) -> Result<Factory, Failure> {
@@ -139,7 +139,7 @@ impl DevApp {
         let began = time::mono();
         let package = pack::build(&self.source, None)?;
         // A developer wants to see a failing version, not the one before it.
-        let deploy = || app::send(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes);
+        let deploy = || app::send_package(node, Method::PUT, "/v1/app?no_rollback=true", &package.bytes);
         let plan: Plan = read(&patiently(deploy).await?)?;
 
         for fleet in package.manifest.fleets.keys() {

@@ -21,7 +21,7 @@ use ringfort_base::{program, time};
 use ringfort_config as config;
 use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::supervisor;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_store::data_dir;
 
@@ -245,7 +245,7 @@ async fn wait_until_ready(local: &Client, pid: Option<u32>) -> Result<(), Failur
 
 /// Whether the node that answers is ready, and the one that we started: another one on the same data answers too.
 async fn ready(local: &Client, pid: Option<u32>) -> Result<(), Failure> {
-    local.send(Method::GET, "/readyz", &[], full("")).await?.bytes().await?;
+    local.send(Method::GET, "/readyz", &[], full_body("")).await?.bytes().await?;
     let status: Status = local.get("/v1/status").await?;
     let worker = i32::try_from(status.worker_pid).ok();
     if status.alarms.iter().any(|alarm| alarm.code == Code::Removed.name()) {

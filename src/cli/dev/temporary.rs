@@ -58,7 +58,7 @@ impl TemporaryNode {
         let Status { addresses, .. } = owner.get("/v1/status").await?;
         let target = Target::parse(addresses.first().map_or("", String::as_str))?;
 
-        patiently(|| crate::app::send(&owner, Method::PUT, "/v1/app?no_rollback=true", &package.bytes)).await?;
+        patiently(|| crate::app::send_package(&owner, Method::PUT, "/v1/app?no_rollback=true", &package.bytes)).await?;
         let factory = app::open_factory(&dir.path().join(app::FACTORY_KEY))?;
         for fleet in package.manifest.fleets.keys() {
             app::add_key(&owner, fleet, &factory).await?;

@@ -16,7 +16,7 @@ use ringfort_base::checksum::Running;
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file::{self, Output};
 use ringfort_base::{codec, time, units};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// A connection that is silent for this long is opened again.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ pub(super) async fn get(client: &Client, path: &str, file: &Path, as_json: bool)
     Ok(())
 }
 
-fn stalled<E>(_elapsed: E) -> Failure {
+fn stall_failure<E>(_elapsed: E) -> Failure {
     Failure::new(Exit::Unavailable, format!("the node sent nothing for {} s", STALL_TIMEOUT.as_secs()))
 }
 
@@ -121,14 +121,15 @@ impl<'d> Download<'d> {
             headers.extend(etag.as_deref().map(|etag| ("if-range", etag)));
         }
 
-        let response =
-            timeout(STALL_TIMEOUT, client.send(Method::GET, path, &headers, full(""))).await.map_err(stalled)??;
+        let response = timeout(STALL_TIMEOUT, client.send(Method::GET, path, &headers, full_body("")))
+            .await
+            .map_err(stall_failure)??;
         let status = response.head.status;
         if status == StatusCode::BAD_GATEWAY {
             return Err(Failure::new(Exit::Unavailable, "the proxy cannot reach the node"));
         }
         if ![StatusCode::OK, StatusCode::PARTIAL_CONTENT, StatusCode::RANGE_NOT_SATISFIABLE].contains(&status) {
-            timeout(STALL_TIMEOUT, response.bytes()).await.map_err(stalled)??;
+            timeout(STALL_TIMEOUT, response.bytes()).await.map_err(stall_failure)??;
             return Err(Failure::new(Exit::BadData, format!("the node answered {status}")));
         }
 
@@ -151,7 +152,7 @@ impl<'d> Download<'d> {
         let is_stdout = user_file::is_stdout(self.file);
         let as_retryable = |failure| Failure { exit: Exit::Unavailable, ..failure };
         while let Some(chunk) =
-            timeout(STALL_TIMEOUT, response.piece()).await.map_err(stalled)?.map_err(as_retryable)?
+            timeout(STALL_TIMEOUT, response.piece()).await.map_err(stall_failure)?.map_err(as_retryable)?
         {
             // `output::raw` escapes control characters if standard output is a terminal.
             let written = if is_stdout { output::raw(&chunk) } else { self.destination.write_all(&chunk) };

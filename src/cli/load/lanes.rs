@@ -18,7 +18,7 @@ use crate::load::timer::Timer;
 use crate::output::Failure;
 use ringfort_base::limits::LOAD_ANSWER_TIMEOUT;
 use ringfort_base::time;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// Before a lane without a connection tries again: a node that restarts is met soon and not hammered.
 const RECONNECT_AFTER: Duration = Duration::from_millis(100);
@@ -52,7 +52,7 @@ impl Work {
         let bearer = self.fleet.as_ref().map(|fleet| fleet.bearer(device)).transpose()?;
         let headers: Vec<_> =
             headers.iter().copied().chain(bearer.as_deref().map(|bearer| ("authorization", bearer))).collect();
-        connection.send(method, &format!("{}{device}{query}", self.path), &headers, full(body)).await
+        connection.send(method, &format!("{}{device}{query}", self.path), &headers, full_body(body)).await
     }
 
     fn value(&self, draw: u64) -> Bytes {

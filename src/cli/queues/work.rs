@@ -19,25 +19,25 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{parse_jobs, path};
+use super::{parse_jobs, queue_api_path};
 use crate::alone::is_temporary;
 use crate::client::Client;
 use crate::output::{self, Done, Failure};
-use ringfort_api::queues::{JobDone, JobExtension, JobFailure, JobRelease};
+use ringfort_api::queues::{JobDone, JobFailure, JobRelease, LeaseExtension};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::BootTime;
 use ringfort_base::units;
 use ringfort_features::queues::view::JobView;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 
 /// How long one dequeue request waits for a job. This is below the timeouts of common proxies.
-const WAIT_MS: u64 = 30_000;
+const LONG_POLL_MS: u64 = 30_000;
 /// The delay between two attempts to send a report. The other short waits are derived from it.
-const PAUSE: Duration = Duration::from_millis(250);
+const BASE_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args, Debug)]
-pub struct Work {
+pub struct WorkArguments {
     /// The queue
     queue: String,
     /// Take only the jobs of this group
@@ -60,7 +60,7 @@ pub struct Work {
 struct Worker<'w> {
     /// Creates a client. It is called for each request, because at boot this service may start before Ringfort.
     connect: &'w dyn Fn() -> Result<Client, Failure>,
-    options: &'w Work,
+    options: &'w WorkArguments,
     last_message: RefCell<String>,
 }
 
@@ -104,7 +104,7 @@ impl StopSignals {
     }
 }
 
-pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &Work) -> Done {
+pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &WorkArguments) -> Done {
     let mut stop_signals = StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
     let worker = Worker { connect, options, last_message: RefCell::default() };
     check_program(&options.command)?;
@@ -115,18 +115,18 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
         let sent = BootTime::now();
         let taken = tokio::select! {
             biased;
-            taken = worker.take() => taken,
+            taken = worker.take_job() => taken,
             () = stop_signals.wait_for(1) => break,
         };
 
         failures = if taken.is_ok() { 0 } else { failures + 1 };
         match taken {
-            Ok(Some(job)) => Box::pin(worker.work(&job, sent, &mut stop_signals)).await?,
+            Ok(Some(job)) => Box::pin(worker.process_job(&job, sent, &mut stop_signals)).await?,
             result if options.until_empty && (result.is_ok() || failures > 5) => return result.map(drop),
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
-                worker.log_once(failure.identity(), &format!("waiting: {}", failure.message));
-                sleep(4 * PAUSE).await;
+                worker.log_unless_repeated(failure.identity(), &format!("waiting: {}", failure.message));
+                sleep(4 * BASE_DELAY).await;
             }
             Err(failure) => return Err(failure),
         }
@@ -183,7 +183,7 @@ async fn wait_for_exit(child: &mut Child, input: Vec<u8>, stderr_tail: &mut Vec<
         tokio::select! {
             _ = &mut pipes => child.wait().await,
             // A process that the command has left behind may keep the pipes open.
-            status = child.wait() => timeout(PAUSE, pipes).map(|_| status).await,
+            status = child.wait() => timeout(BASE_DELAY, pipes).map(|_| status).await,
         }
     };
 
@@ -196,11 +196,11 @@ async fn wait_for_exit(child: &mut Child, input: Vec<u8>, stderr_tail: &mut Vec<
 
 impl Worker<'_> {
     fn log(&self, message: &str) {
-        self.log_once(message, message);
+        self.log_unless_repeated(message, message);
     }
 
     /// Prints a message unless the last one had the same `identity`.
-    fn log_once(&self, identity: &str, message: &str) {
+    fn log_unless_repeated(&self, identity: &str, message: &str) {
         if self.last_message.replace(identity.to_owned()) != identity {
             output::note(format_args!("ringfort queue work: {message}"));
         }
@@ -210,21 +210,25 @@ impl Worker<'_> {
         Duration::from_millis(self.options.lease)
     }
 
-    async fn take(&self) -> Result<Option<JobView>, Failure> {
-        let Work { queue, group, lease, until_empty, .. } = self.options;
-        let [lease, wait] = [*lease, if *until_empty { 0 } else { WAIT_MS }].map(|ms| format!("{ms}ms"));
-        let path = path(queue, "/take", &[("group", group.as_deref()), ("lease", Some(&lease)), ("wait", Some(&wait))]);
+    async fn take_job(&self) -> Result<Option<JobView>, Failure> {
+        let WorkArguments { queue, group, lease, until_empty, .. } = self.options;
+        let [lease, wait] = [*lease, if *until_empty { 0 } else { LONG_POLL_MS }].map(|ms| format!("{ms}ms"));
+        let path = queue_api_path(
+            queue,
+            "/take",
+            &[("group", group.as_deref()), ("lease", Some(&lease)), ("wait", Some(&wait))],
+        );
 
         let take = async {
-            let response = (self.connect)()?.send(Method::POST, &path, &[], full("")).await?;
+            let response = (self.connect)()?.send(Method::POST, &path, &[], full_body("")).await?;
             let must_back_off = response.header("retry-after").is_some();
             let job = parse_jobs(response).await?.jobs.pop();
             if must_back_off && job.is_none() {
-                sleep(4 * PAUSE).await;
+                sleep(4 * BASE_DELAY).await;
             }
             Ok(job)
         };
-        timeout(Duration::from_millis(WAIT_MS) + 2 * OPERATION_BUDGET, Box::pin(take))
+        timeout(Duration::from_millis(LONG_POLL_MS) + 2 * OPERATION_BUDGET, Box::pin(take))
             .await
             .unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
@@ -232,11 +236,12 @@ impl Worker<'_> {
     /// Posts a job update to the endpoint `suffix`, and retries temporary failures until `deadline`. Returns the start
     /// time of the successful attempt.
     async fn report(&self, suffix: &str, document: &Value, deadline: Instant) -> Result<Instant, Failure> {
-        let path = path(&self.options.queue, suffix, &[]);
+        let path = queue_api_path(&self.options.queue, suffix, &[]);
         loop {
             let began = Instant::now();
             let send = async {
-                let response = (self.connect)()?.send(Method::POST, &path, &[], full(document.to_string())).await?;
+                let response =
+                    (self.connect)()?.send(Method::POST, &path, &[], full_body(document.to_string())).await?;
                 let is_accepted = response.head.status == StatusCode::NO_CONTENT;
                 response.bytes().await.and_then(|_| if is_accepted { Ok(began) } else { Err(no_response_error()) })
             };
@@ -244,7 +249,9 @@ impl Worker<'_> {
                 .await
                 .unwrap_or_else(|_elapsed| Err(no_response_error()))
             {
-                Err(failure) if is_temporary(&failure) && Instant::now() + PAUSE < deadline => sleep(PAUSE).await,
+                Err(failure) if is_temporary(&failure) && Instant::now() + BASE_DELAY < deadline => {
+                    sleep(BASE_DELAY).await
+                }
                 result => return result,
             }
         }
@@ -252,7 +259,7 @@ impl Worker<'_> {
 
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
     async fn keep_lease(&self, receipt: &str) -> Failure {
-        let extension = json!(JobExtension { receipt: receipt.to_owned(), lease: None });
+        let extension = json!(LeaseExtension { receipt: receipt.to_owned(), lease: None });
         let mut extended = Instant::now();
         loop {
             tokio::time::sleep_until(extended + self.lease() / 4).await;
@@ -263,7 +270,7 @@ impl Worker<'_> {
         }
     }
 
-    fn start(&self, job: &JobView) -> io::Result<Child> {
+    fn spawn_command(&self, job: &JobView) -> io::Result<Child> {
         let (program, arguments) = self.options.command.split_first().ok_or(io::ErrorKind::NotFound)?;
         Command::new(program)
             .args(arguments)
@@ -335,13 +342,13 @@ impl Worker<'_> {
 
     /// Runs the command for one job, and reports the outcome. `sent_ms` is when the job was requested, by the boot
     /// clock.
-    async fn work(&self, job: &JobView, sent: BootTime, stop_signals: &mut StopSignals) -> Done {
+    async fn process_job(&self, job: &JobView, sent: BootTime, stop_signals: &mut StopSignals) -> Done {
         let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
         let is_in_time =
             job.start_within_ms.is_none_or(|within_ms| BootTime::now() < sent + Duration::from_millis(within_ms));
-        let child = is_in_time.then(|| self.start(job)).transpose();
+        let child = is_in_time.then(|| self.spawn_command(job)).transpose();
         let mut child =
             child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
         let outcome = match &mut child {
@@ -352,7 +359,7 @@ impl Worker<'_> {
 
         let reported = tokio::select! {
             reported = self.report_outcome(job, receipt, outcome) => reported,
-            () = stop_signals.wait_for(2).then(|()| sleep(4 * PAUSE)) => Err(no_response_error()),
+            () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
         if let Err(failure) = reported {
             self.log(&format!("job {} may run again, because its report failed: {}", job.id, failure.message));

@@ -20,7 +20,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::rng;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::sinks::view::{BatchView, SinkView};
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::log::pace::{Load, Pace};
 
 /// Longer than any wait that a request asks for.
@@ -143,7 +143,7 @@ impl Consumer<'_> {
                 |_elapsed| Failure::new(Exit::Unavailable, format!("{} does not answer", self.client.target()));
             let once = async {
                 let headers = [("content-type", "application/json")];
-                let sent = self.client.send(method.clone(), &path, &headers, full(body.to_owned()));
+                let sent = self.client.send(method.clone(), &path, &headers, full_body(body.to_owned()));
                 let mut answer = timeout(ANSWER_TIMEOUT, sent).await.map_err(silent)??;
                 status = Some(answer.head.status);
                 if !answer.head.status.is_success() {

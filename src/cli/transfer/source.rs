@@ -49,7 +49,7 @@ impl ImportFile {
         let mut sample = Vec::new();
         let read = source.reader.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample);
         read.map_err(|error| Failure::io(path.display(), &error))?;
-        let format = Format::by_content(&sample).map(FileFormat::from);
+        let format = Format::from_content(&sample).map(FileFormat::from);
         let format = format.map_err(|error| Failure::new(Exit::BadData, format!("{}: {error}", path.display())))?;
         if compressed::inner_extension(path).is_some() && !user_file::is_stream(path) && !sample.starts_with(ZIP_MAGIC)
         {

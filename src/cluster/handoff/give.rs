@@ -16,7 +16,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::message::{Response, Sealed, Why, WireKey};
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::peer_error::{PeerError, respond};
+use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::open::DiskStore;
 
@@ -35,7 +35,7 @@ struct ScanRange {
 impl Handoff {
     /// Whether this node may be a source of a partition: it is synced itself, and has durably adopted the partition's
     /// epoch.
-    pub(crate) fn may_give(&self, view: &View, partition: PartitionId) -> bool {
+    pub(crate) fn may_be_source(&self, view: &View, partition: PartitionId) -> bool {
         let adopted = self.cluster.marks.read(|marks| marks.adopted);
         view.assignment(partition).may_give(self.cluster.who.node, adopted)
     }
@@ -44,14 +44,14 @@ impl Handoff {
     /// a partial refill. That is safe, because a request that assumes the node is synced carries a stale epoch.
     fn may_send_pages(&self, view: &View, partition: PartitionId) -> bool {
         if self.cluster.is_serving() {
-            self.may_give(view, partition)
+            self.may_be_source(view, partition)
         } else {
             self.durability.is_refilling() && view.state.layout.is_lost(self.cluster.who.node)
         }
     }
 
     /// A page of the objects that `receiver` should have, or of their digests if `with_objects` is false.
-    pub async fn page(
+    pub async fn handle_page(
         self: &Arc<Self>,
         view: &View,
         receiver: NodeId,
@@ -63,7 +63,7 @@ impl Handoff {
             return Response::Refused(Why::NotYet);
         }
         let after = match after.as_ref().map(WireKey::get) {
-            Some(None) => return respond(view, Err(PeerError::MalformedKey)),
+            Some(None) => return into_peer_response(view, Err(PeerError::MalformedKey)),
             Some(Some(after)) => Some(after),
             None => None,
         };
@@ -76,12 +76,12 @@ impl Handoff {
         let this = self.clone();
         let page = worker::block("reading a page of a partition", move || {
             this.keys.wait_for_whole_index()?;
-            if with_objects { this.objects(&range) } else { this.digests(&range) }
+            if with_objects { this.read_object_page(&range) } else { this.read_digest_page(&range) }
         });
-        respond(view, page.await)
+        into_peer_response(view, page.await)
     }
 
-    fn objects(&self, range: &ScanRange) -> Result<Response, NodeError> {
+    fn read_object_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let more = range.visit(&self.store, &mut |key, object| {
@@ -97,7 +97,7 @@ impl Handoff {
         Ok(Response::Objects { objects, more })
     }
 
-    fn digests(&self, range: &ScanRange) -> Result<Response, NodeError> {
+    fn read_digest_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
         let mut digests = Vec::new();
         let mut bytes = 0;
         let more = range.visit(&self.store, &mut |key, object| {
@@ -112,20 +112,25 @@ impl Handoff {
     }
 
     /// The objects of these keys, up to one page.
-    pub async fn these(self: &Arc<Self>, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+    pub async fn handle_objects_by_key(
+        self: &Arc<Self>,
+        view: &View,
+        partition: PartitionId,
+        keys: Vec<WireKey>,
+    ) -> Response {
         if keys.len() > HANDOFF_PAGE_OBJECTS {
-            return respond(view, Err(PeerError::TooLarge));
+            return into_peer_response(view, Err(PeerError::TooLarge));
         }
         if !self.may_send_pages(view, partition) {
             return Response::Refused(Why::NotYet);
         }
 
         let this = Arc::clone(self);
-        let page = worker::block("reading a page of a partition", move || Ok(this.objects_of(&keys)));
-        respond(view, page.await)
+        let page = worker::block("reading a page of a partition", move || Ok(this.read_objects_by_key(&keys)));
+        into_peer_response(view, page.await)
     }
 
-    fn objects_of(&self, keys: &[WireKey]) -> Response {
+    fn read_objects_by_key(&self, keys: &[WireKey]) -> Response {
         let mut objects = Vec::new();
         let mut bytes = 0;
         let mut more = false;

@@ -126,7 +126,7 @@ impl Handoff {
     }
 
     async fn keep_removing_buckets(self: &Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut finished = None;
 
         loop {

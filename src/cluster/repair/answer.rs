@@ -15,7 +15,7 @@ use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::View;
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::peer_error::{PeerError, respond};
+use ringfort_runtime::peer_error::{PeerError, into_peer_response};
 use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
@@ -25,7 +25,7 @@ const VISITED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
 
 /// A range of a partition's keys to scan, limited to the buckets and Merkle leaves in `scope`.
-pub(super) struct Search {
+pub(super) struct DigestScan {
     pub partition: PartitionId,
     pub scope: Scope,
     pub after: Option<IndexKey>,
@@ -33,7 +33,7 @@ pub(super) struct Search {
     pub until: Option<IndexKey>,
 }
 
-/// The first page of results of a [`Search`].
+/// The first page of results of a [`DigestScan`].
 #[derive(Clone, Default)]
 pub(super) struct Page {
     pub digests: Vec<(IndexKey, u64)>,
@@ -42,7 +42,7 @@ pub(super) struct Page {
 }
 
 impl Page {
-    pub fn sum(&self) -> u64 {
+    pub fn checksum(&self) -> u64 {
         self.digests.iter().fold(0, |sum, (key, digest)| sum.wrapping_add(merkle::entry(key.as_bytes(), *digest)))
     }
 
@@ -59,7 +59,7 @@ impl Repair {
     /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no root is available.
     pub async fn handle_roots(&self, view: &View, peer: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS {
-            return respond(view, Err(PeerError::TooLarge));
+            return into_peer_response(view, Err(PeerError::TooLarge));
         }
         if self.catch_up().await.is_none() {
             return Response::Refused(Why::NotYet);
@@ -85,9 +85,9 @@ impl Repair {
         range: RangeSum,
     ) -> Response {
         match self.page_for_peer(view, peer, partition, range.scope, [range.after, range.until]).await {
-            Ok(page) if page.cursor.is_none() && page.sum() == range.sum => Response::Received,
+            Ok(page) if page.cursor.is_none() && page.checksum() == range.sum => Response::Received,
             Ok(page) => page.into_response(),
-            Err(error) => respond(view, Err(error)),
+            Err(error) => into_peer_response(view, Err(error)),
         }
     }
 
@@ -108,14 +108,14 @@ impl Repair {
         leaves: Leaves,
         after: Option<WireKey>,
     ) -> Response {
-        let page = self.page_for_peer(view, peer, partition, in_all_buckets(view, leaves), [after, None]).await;
-        respond(view, page.map(Page::into_response))
+        let page = self.page_for_peer(view, peer, partition, all_buckets_scope(view, leaves), [after, None]).await;
+        into_peer_response(view, page.map(Page::into_response))
     }
 
     /// The fingerprints of the newest versions of these keys. Reporting a version that is not durable yet is safe: at
     /// worst it delays the comparison.
-    pub async fn handle_digests_of(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
-        respond(view, self.read_digests(view, partition, keys).await)
+    pub async fn handle_digests_by_key(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
+        into_peer_response(view, self.read_digests(view, partition, keys).await)
     }
 
     async fn read_digests(
@@ -127,7 +127,7 @@ impl Repair {
         if keys.len() > HANDOFF_PAGE_OBJECTS {
             return Err(PeerError::TooLarge);
         }
-        if !self.handoff.may_give(view, partition) {
+        if !self.handoff.may_be_source(view, partition) {
             return Err(PeerError::NotReady);
         }
         let parsed = keys.iter().map(WireKey::get).collect::<Option<_>>().ok_or(PeerError::MalformedKey)?;
@@ -181,7 +181,7 @@ impl Repair {
     ) -> Result<Page, PeerError> {
         let [after, until] = bounds.map(|bound| bound.map(|key| key.get().ok_or(PeerError::MalformedKey)).transpose());
         let scope = self.shared_scope(view, peer, partition, scope).ok_or(PeerError::NotReady)?;
-        let search = Search { partition, scope, after: after?, until: until? };
+        let search = DigestScan { partition, scope, after: after?, until: until? };
 
         self.catch_up().await.ok_or(PeerError::NotReady)?;
         let this = Arc::clone(self);
@@ -192,7 +192,7 @@ impl Repair {
     }
 
     /// Scans one page of digests from the store. Blocks on disk reads.
-    pub(super) fn read_page(&self, search: &Search) -> Result<Page, NodeError> {
+    pub(super) fn read_page(&self, search: &DigestScan) -> Result<Page, NodeError> {
         let began = time::mono();
         let until = search.until.as_ref().map(IndexKey::as_bytes);
         let mut page = Page::default();
@@ -231,6 +231,6 @@ impl Repair {
 }
 
 /// The scope of these leaves in every bucket, because releases before 0.5.0 have one tree for all buckets.
-pub(super) fn in_all_buckets(view: &View, leaves: Leaves) -> Scope {
+pub(super) fn all_buckets_scope(view: &View, leaves: Leaves) -> Scope {
     Scope { buckets: view.state.buckets.values().map(|bucket| bucket.id).collect(), leaves }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
 use crate::handoff::pull::Transfer;
-use crate::repair::answer::{Page, Search, in_all_buckets};
+use crate::repair::answer::{DigestScan, Page, all_buckets_scope};
 use crate::repair::{Repair, count, note};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
@@ -125,11 +125,11 @@ impl Comparing {
     ) -> Option<(Vec<(IndexKey, u64)>, Vec<(IndexKey, u64)>, Option<IndexKey>)> {
         let partition = self.partition;
         let leaves = scope.leaves;
-        let scope = if self.has_bucket_trees() { scope } else { in_all_buckets(&self.view, leaves) };
+        let scope = if self.has_bucket_trees() { scope } else { all_buckets_scope(&self.view, leaves) };
         let scope = self.repair.shared_scope(&self.view, self.other, partition, scope)?;
         self.repair.ledger.lock().searching(self.other, partition, SteadyTime::now().as_millis());
 
-        let search = Search { partition, scope: scope.clone(), after: after.clone(), until: None };
+        let search = DigestScan { partition, scope: scope.clone(), after: after.clone(), until: None };
         let repair = Arc::clone(&self.repair);
         let read = move || repair.keys.wait_for_whole_index().and_then(|()| repair.read_page(&search));
         let mut mine = self.repair.budget.run(Priority::Urgent, "searching for differing keys", read).await.ok()?;
@@ -137,7 +137,7 @@ impl Comparing {
         let from = after.as_ref().map(WireKey::from);
         let request = if self.has_bucket_trees() {
             let until = mine.cursor.as_ref().map(|(key, _)| WireKey::from(key));
-            Request::Range { partition, range: Box::new(RangeSum { scope, after: from, until, sum: mine.sum() }) }
+            Request::Range { partition, range: Box::new(RangeSum { scope, after: from, until, sum: mine.checksum() }) }
         } else {
             Request::PageOfLeaves { partition, leaves, after: from }
         };

@@ -24,7 +24,7 @@ use ringfort_proto::message::{Request, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::cluster::view::{Lane, View, Waiting};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::peer_error::respond;
+use ringfort_runtime::peer_error::into_peer_response;
 use ringfort_store::partition::skip_damaged;
 
 const PURGE_TICK: Duration = Duration::from_secs(1);
@@ -384,7 +384,7 @@ impl Repair {
         });
         let (agreed, highest) = match looked.await {
             Ok(checked) => checked,
-            Err(error) => return respond(view, Err(error)),
+            Err(error) => return into_peer_response(view, Err(error)),
         };
         if self.agree(partition, floor, highest).await {
             Response::Agreed(agreed)

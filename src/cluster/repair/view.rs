@@ -120,7 +120,7 @@ impl Repair {
     }
 
     fn is_complete(&self, view: &View, partition: PartitionId) -> bool {
-        self.cluster.is_serving() && self.handoff.may_give(view, partition)
+        self.cluster.is_serving() && self.handoff.may_be_source(view, partition)
     }
 
     /// Bytes that this node owns. `None` until all its partitions have a summary. The size of the index is no substitute,

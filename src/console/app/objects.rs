@@ -11,11 +11,11 @@ use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use ringfort_apps::objects::CALL_BYTES_MAX;
-use ringfort_apps::objects::alarms::Raised;
+use ringfort_apps::objects::alarms::RaisedAlarm;
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_proto::app::row::{Json, STUCK};
+use ringfort_proto::app::row::{Json, STUCK_ALARM};
 use ringfort_proto::app::turn::Trigger;
 use ringfort_runtime::error::NodeError;
 
@@ -28,7 +28,7 @@ struct ObjectsPage {
     form: Form,
     classes: Vec<String>,
     object: Option<ObjectView>,
-    raised: Option<Vec<Raised>>,
+    raised: Option<Vec<RaisedAlarm>>,
     result: Option<String>,
     wrong: String,
 }
@@ -54,7 +54,7 @@ async fn render(node: &Node, visit: &Visit, form: Form, called: Result<Option<St
     };
 
     let found = match shown.form.text("id") {
-        "" => node.objects.raised().await.map(|raised| shown.raised = Some(raised)),
+        "" => node.objects.raised_alarms().await.map(|raised| shown.raised = Some(raised)),
         id => node.objects.view(&visit.caller, shown.form.text("class"), id).await.map(|it| shown.object = Some(it)),
     };
 
@@ -78,11 +78,11 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 pub async fn call(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, CALL_BYTES_MAX).await?;
     let [class, id] = ["class", "id"].map(|name| form.text(name).to_owned());
-    let called = async { node.objects.call(&visit.caller, class, id, trigger_of(&form)?).await }.await;
+    let called = async { node.objects.call(&visit.caller, class, id, parse_trigger(&form)?).await }.await;
     render(&node, &visit, form, called.map(Some)).await
 }
 
-fn trigger_of(form: &Form) -> Result<Trigger, NodeError> {
+fn parse_trigger(form: &Form) -> Result<Trigger, NodeError> {
     if form.text("do") == "wake" {
         return Ok(Trigger::Wake);
     }

@@ -70,7 +70,7 @@ struct About {
 pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, _no_body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    let id = node.control.bucket_view(&bucket).await?.id;
+    let id = node.control.find_bucket(&bucket).await?.id;
     let largest = if PartitionBy::of(id).is_key() { None } else { node.skew.largest_partition(id).await };
     let done = page::done(&parts.uri, &[("changed", "The bucket is changed.")])?;
     draw(
@@ -126,7 +126,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     // A change must not create a bucket that somebody has just removed.
-    node.control.bucket_view(&bucket).await?;
+    node.control.find_bucket(&bucket).await?;
     let changed = async {
         let Change { n, r, w, ttl } = FIELDS.document(&form)?;
         let ttl_ms = Some(ttl.map(|ttl| query::ttl_ms("ttl", &ttl)).transpose()?);

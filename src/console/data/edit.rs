@@ -204,8 +204,8 @@ pub async fn blank(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
     let url = data::bucket_url(&bucket);
     if register::is_one(&node, &bucket).await?
-        || data::files::is_one(&node, &bucket).await?
-        || data::queue::is_one(&node, &bucket).await?
+        || data::files::is_file_bucket(&node, &bucket).await?
+        || data::queue::is_queue(&node, &bucket).await?
         || Flow::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&url));
@@ -316,7 +316,7 @@ pub(super) async fn delete_unchanged(
     key: &Key,
     state: String,
 ) -> Result<(), NodeError> {
-    node.control.recheck(&visit.caller)?;
+    node.control.recheck_access(&visit.caller)?;
     let now = Base::of(node.keys.get(bucket, key, ReadOptions::default()).await?.as_ref());
     if now.state.is_empty() {
         return Ok(());

@@ -65,7 +65,7 @@ struct FileRow {
 }
 
 impl FileRow {
-    fn of(key: &[u8], version: &Version) -> Self {
+    fn new(key: &[u8], version: &Version) -> Self {
         Self {
             name: data::shown_short(key),
             escaped: data::escape(key),
@@ -78,8 +78,8 @@ impl FileRow {
 }
 
 /// Whether the bucket is a file bucket.
-pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::File)
+pub async fn is_file_bucket(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::File)
 }
 
 /// `GET /data/{bucket}` of a file bucket.
@@ -108,7 +108,7 @@ impl FilesPage {
         let mut rows = Vec::new();
         let mut bytes = 0;
         for (file, version) in &found.files {
-            let row = FileRow::of(file.key().as_bytes(), version);
+            let row = FileRow::new(file.key().as_bytes(), version);
             bytes += ROW_MARKUP_BYTES + 2 * (row.escaped.len() + row.name.len());
             rows.push(row);
             if bytes > ROWS_BYTES_MAX && rows.len() < found.files.len() {

@@ -41,7 +41,7 @@ impl Column {
 
 /// Those of the bucket's imports, or else of its first values, and those with an index.
 pub async fn columns(node: &Node, bucket: &str) -> Result<Vec<Column>, NodeError> {
-    let Bucket { id, columns: names, .. } = node.control.bucket_view(bucket).await?;
+    let Bucket { id, columns: names, .. } = node.control.find_bucket(bucket).await?;
     let mut all: Vec<_> = names.into_iter().take(COLUMNS_MAX).map(|name| Column::of(&[name])).collect();
     if all.is_empty() {
         let range = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };

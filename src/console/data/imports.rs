@@ -23,7 +23,7 @@ use ringfort_runtime::worker;
 use ringfort_transfer::export::table;
 use ringfort_transfer::import::{Import, ImportProgress, ImportReport, RowError};
 
-const IMPORT_PARAM: Param = Param::at("/data/{bucket}/import/{id}");
+const IMPORT_PARAM: Param = Param::from_pattern("/data/{bucket}/import/{id}");
 
 /// Imports that are remembered.
 const KEPT: usize = 8;
@@ -135,7 +135,7 @@ impl Imports {
 
     fn find(&self, uri: &Uri) -> Result<Arc<Job>, Problem> {
         let bucket = data::bucket_of(uri)?;
-        let id = IMPORT_PARAM.of(uri)?;
+        let id = IMPORT_PARAM.extract(uri)?;
         let jobs = self.0.lock();
         let found = jobs.iter().find(|job| job.bucket == bucket && job.id.to_string() == id);
         found.cloned().ok_or_else(|| {
@@ -174,7 +174,7 @@ pub async fn errors(Extension(imports): Extension<Arc<Imports>>, uri: Uri) -> An
     let mut lines = "\u{feff}line,column,reason,row\r\n".to_owned();
     for (RowError { line, column, reason }, row) in &job.state.lock().rejected {
         let reason = reason.replace('"', "\"\"");
-        let row = table::cell(row.trim_end());
+        let row = table::quote_cell(row.trim_end());
         lines.push_str(&format!("{line},{column},\"{reason}\",{row}\r\n"));
     }
     let headers = [

@@ -94,7 +94,7 @@ pub async fn changes(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let bucket = data::bucket_of(&uri)?;
-    let Bucket { id, definition, .. } = node.control.bucket_view(&bucket).await?;
+    let Bucket { id, definition, .. } = node.control.find_bucket(&bucket).await?;
     match definition.kind {
         Kind::File => return Box::pin(data::files::list(&node, &visit, &uri, bucket)).await,
         Kind::Queue => return Box::pin(data::queue::show(&node, &visit, &uri, bucket)).await,

@@ -9,7 +9,7 @@ use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
-use ringfort_features::queues::view::{JobView, QueueView, type_of};
+use ringfort_features::queues::view::{JobView, QueueView, guess_content_type};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::{Query, duration_ms};
 use ringfort_node::Node;
@@ -18,13 +18,13 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::queue::JOB_BYTES_MAX;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::options::JobOptions;
-use ringfort_proto::queue::step::Order;
+use ringfort_proto::queue::step::JobCommand;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::edits::ManualChange;
 use ringfort_runtime::error::NodeError;
 
 pub const PUT: &str = "/data/{bucket}/put-job";
-pub const ORDER: &str = "/data/{bucket}/jobs";
+pub const CHANGE_JOBS: &str = "/data/{bucket}/jobs";
 
 /// The target number of dead jobs per page. A page lists whole groups, so it requests fewer groups until it fits.
 const PAGE_JOBS_TARGET: usize = 40;
@@ -60,8 +60,8 @@ pub(crate) struct QueuePage {
 }
 
 /// Whether the bucket is a queue.
-pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Queue)
+pub async fn is_queue(node: &Node, bucket: &str) -> Result<bool, NodeError> {
+    Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::Queue)
 }
 
 /// `GET /data/{bucket}` of a queue.
@@ -81,14 +81,14 @@ impl QueuePage {
         after: Option<&str>,
     ) -> Result<Self, NodeError> {
         let url = data::bucket_url(&bucket);
-        let queue = node.queues.named(&bucket).await?;
+        let queue = node.queues.by_name(&bucket).await?;
 
         let mut groups = PAGE_JOBS_TARGET;
         let found = loop {
             if !group.is_empty() {
-                break node.queues.jobs_of(&queue, group).await?;
+                break node.queues.list_group_jobs(&queue, group).await?;
             }
-            match node.queues.dead(&queue, after, groups).await? {
+            match node.queues.list_dead_jobs(&queue, after, groups).await? {
                 found if found.jobs.len() <= PAGE_JOBS_TARGET || groups == 1 => break found,
                 found => groups = (groups * PAGE_JOBS_TARGET / found.jobs.len()).max(1),
             }
@@ -111,17 +111,17 @@ impl QueuePage {
     }
 
     /// A short preview of the job's body.
-    pub(crate) fn start_of(job: &JobView) -> String {
+    pub(crate) fn body_preview(job: &JobView) -> String {
         data::shown_short(&job.body().unwrap_or_default())
     }
 
     /// The job's last error on a single line, because a command's error output can have hundreds of lines.
-    pub(crate) fn error_of(job: &JobView) -> String {
+    pub(crate) fn error_line(job: &JobView) -> String {
         let words: Vec<_> = job.error.as_deref().unwrap_or("None").split_whitespace().collect();
         words.join(" ").replace(char::is_control, "")
     }
 
-    pub(crate) fn state_of(job: &JobView) -> &'static str {
+    pub(crate) fn state_label(job: &JobView) -> &'static str {
         match job.cause.as_deref().or(job.state.as_deref()) {
             Some("ready") => "Ready",
             Some("running") => "Running",
@@ -176,7 +176,7 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
             .put(
                 &bucket,
                 &options,
-                (type_of(value.as_bytes()).to_owned(), value.as_bytes()),
+                (guess_content_type(value.as_bytes()).to_owned(), value.as_bytes()),
                 once.as_deref().map(str::as_bytes),
                 None,
             )
@@ -193,19 +193,19 @@ pub async fn put(State(node): State<Node>, visit: Visit, request: Request) -> An
 
 /// Retries, drops or cancels jobs. The name of the pressed button selects the action, and its value is a job id or
 /// `all`.
-pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+pub async fn change_jobs(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
 
-    let orders = [("retry", Order::Retry), ("drop", Order::Drop), ("cancel", Order::Cancel)];
+    let orders = [("retry", JobCommand::Retry), ("drop", JobCommand::Drop), ("cancel", JobCommand::Cancel)];
     let pressed = orders.into_iter().find(|(name, _)| !form.text(name).is_empty());
     let refusal = |why| Problem::unprocessable("unsuitable", why);
     let (name, order) = pressed.ok_or_else(|| refusal("choose a job first"))?;
     let id = Some(form.text(name).to_owned()).filter(|id| id != "all");
     let selection = JobSelection { all: id.is_none(), id, group: None };
 
-    let outcome = match Box::pin(node.queues.order(&visit.caller, &bucket, order, selection)).await {
+    let outcome = match Box::pin(node.queues.apply_command(&visit.caller, &bucket, order, selection)).await {
         Ok(JobsChanged { left: 1.., .. }) => Err(refusal("some jobs stay dead, because their group is full")),
         Ok(JobsChanged { jobs: 0, .. }) => {
             Err(refusal("the job has changed since this page was loaded; nothing was done"))

@@ -155,7 +155,7 @@ impl Record {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let (bucket, key, query) = subject(&uri)?;
-    if node.control.bucket_view(&bucket).await?.definition.kind != Kind::Map
+    if node.control.find_bucket(&bucket).await?.definition.kind != Kind::Map
         || Flow::of(&node, &bucket).mirror.is_some()
     {
         return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));

@@ -28,7 +28,7 @@ use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::kv::object::coding;
 use ringfort_runtime::error::NodeError;
 
-const ACTION_PARAM: Param = Param::at("/data/{bucket}/{action}");
+const ACTION_PARAM: Param = Param::from_pattern("/data/{bucket}/{action}");
 
 pub const RESTORE: &str = "/data/{bucket}/restore";
 pub const FREE: &str = "/data/{bucket}/free";
@@ -92,7 +92,7 @@ struct OneId {
 }
 
 pub async fn is_one(node: &Node, bucket: &str) -> Result<bool, NodeError> {
-    Ok(node.control.bucket_view(bucket).await?.definition.kind == Kind::Register)
+    Ok(node.control.find_bucket(bucket).await?.definition.kind == Kind::Register)
 }
 
 fn bytes_of(id: Option<&str>, base64: Option<&str>) -> Vec<u8> {
@@ -196,7 +196,7 @@ pub async fn one(node: &Node, visit: &Visit, uri: &Uri, bucket: String) -> Answe
 pub async fn act(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    let action = ACTION_PARAM.of(&parts.uri)?;
+    let action = ACTION_PARAM.extract(&parts.uri)?;
     let id = data::key_of(&Query::parse(&parts.uri, &["k"])?)?;
     let form = Form::read(&node, &parts.headers, body, SMALL_BYTES_MAX).await?;
     let registers = &node.registers;

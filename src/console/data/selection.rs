@@ -66,7 +66,7 @@ pub async fn delete(State(node): State<Node>, visit: Visit, request: Request) ->
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
     let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
-    node.control.bucket_view(&bucket).await?;
+    node.control.find_bucket(&bucket).await?;
     node.control.view().check_writable(&bucket)?;
     let selected = form.all("k").map(bytes_of).collect::<Result<BTreeSet<_>, _>>()?;
     let confirmed = form.all("seen").map(key_and_state).collect::<Result<BTreeMap<_, _>, _>>()?;

@@ -20,7 +20,7 @@ use ringfort_http::{body, host};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
 use ringfort_transfer::import::ImportOptions;
-use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::Encoding;
 
 pub async fn import(
@@ -31,7 +31,7 @@ pub async fn import(
 ) -> Answer {
     let (parts, body) = request.into_parts();
     let bucket = data::bucket_of(&parts.uri)?;
-    node.control.bucket_view(&bucket).await?;
+    node.control.find_bucket(&bucket).await?;
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     let fields = upload.fields().await?;
     match begin(&node, &imports, &visit, &bucket, &fields, upload).await {
@@ -108,7 +108,7 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
     if fields.file_name.is_empty() {
         return Err("Choose a file first. Nothing was changed.");
     }
-    let format = match (fields.text("format"), Format::by_name(Path::new(&fields.file_name))) {
+    let format = match (fields.text("format"), Format::from_extension(Path::new(&fields.file_name))) {
         ("csv", _) => Format::Csv,
         ("ndjson", _) => Format::Ndjson,
         ("", Some(format)) => format,
@@ -118,10 +118,10 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
     let Ok(skip_lines) = given("skip_lines").map(str::parse).transpose() else {
         return Err("The lines above the header must be a number, such as 2. Nothing was changed.");
     };
-    let shape = Shape {
+    let shape = ParseOptions {
         format,
         key: given("key").map(str::to_owned),
-        encoding: Encoding::named(fields.text("encoding")),
+        encoding: Encoding::from_name(fields.text("encoding")),
         separator: None,
         sheet: given("sheet").map(str::to_owned),
         skip_lines,

@@ -27,7 +27,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
-const FLEET_PARAM: Param = Param::at("/fleets/{name}");
+const FLEET_PARAM: Param = Param::from_pattern("/fleets/{name}");
 
 /// Values, jobs or departures of one part. A link leads to all.
 const ROWS_MAX: usize = 10;
@@ -79,7 +79,7 @@ struct Seen {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let name = FLEET_PARAM.of(&uri)?;
+    let name = FLEET_PARAM.extract(&uri)?;
     let query = Query::parse(&uri, &["id", "done"])?;
     let mut device = node.fleets.device(&name, query.text("id")?.unwrap_or_default()).await?;
     // What the device reports comes before what it is told.
@@ -152,11 +152,11 @@ async fn values(node: &Node, part: &PatternView, part_count: usize) -> Result<Co
 
 /// The keys of a queue are its groups.
 async fn jobs(node: &Node, part: &PatternView) -> Result<Content, NodeError> {
-    let queue = node.queues.named(&part.bucket).await?;
+    let queue = node.queues.by_name(&part.bucket).await?;
     let mut jobs = Vec::new();
     let mut count = 0;
     for group in &part.keys {
-        let found = node.queues.jobs_of(&queue, &group.key).await?.jobs;
+        let found = node.queues.list_group_jobs(&queue, &group.key).await?.jobs;
         count += found.len() as u64;
         jobs.extend(found);
         jobs.truncate(ROWS_MAX);

@@ -81,7 +81,7 @@ fn said(line: &ringfort_diagnostics::logs::merged::LineView) -> LogRow {
     let mut words = text::body(&line.record);
     text::cut(&mut words, LINE_BYTES_MAX);
     let level = line.record.level;
-    LogRow { at: line.at.clone(), kind: crate::logs::kind(&level), level: level.name(), text: words }
+    LogRow { at: line.at.clone(), kind: crate::logs::level_style(&level), level: level.name(), text: words }
 }
 
 /// None where it was 0 all the time.

@@ -23,7 +23,7 @@ use ringfort_node::Node;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
 
-const MEMBER_PARAM: Param = Param::at("/members/{id}");
+const MEMBER_PARAM: Param = Param::from_pattern("/members/{id}");
 
 /// The tree of what runs.
 pub const RUNTIME: &str = "/runtime";
@@ -150,7 +150,7 @@ pub async fn runtime(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer
 }
 
 pub async fn within(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let which = MEMBER_PARAM.of(&uri)?;
+    let which = MEMBER_PARAM.extract(&uri)?;
     let gone = || Problem::from(NodeError::NotFound { what: "node", name: which.clone() });
     let id = which.parse().map(NodeId).map_err(|_no_number| gone())?;
     let mut view = look(&node, id).await?;

@@ -25,7 +25,7 @@ use ringfort_proto::cluster::member::view::MayReturn;
 use ringfort_proto::control::members::MemberState;
 use ringfort_runtime::error::NodeError;
 
-const MEMBER_PARAM: Param = Param::at(ONE);
+const MEMBER_PARAM: Param = Param::from_pattern(ONE);
 
 /// One machine's page, as axum matches it.
 pub const ONE: &str = "/members/{id}";
@@ -236,7 +236,7 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
-    let member = find(&node, &MEMBER_PARAM.of(&uri)?)?;
+    let member = find(&node, &MEMBER_PARAM.extract(&uri)?)?;
     std::future::ready(page::render(&One { done, ..draw(&node, &visit, member) })).await
 }
 
@@ -248,7 +248,7 @@ struct FormRequest {
 
 async fn read_form(node: &Node, request: Request) -> Result<FormRequest, Problem> {
     let (Parts { uri, headers, .. }, body) = request.into_parts();
-    let member = find(node, &MEMBER_PARAM.of(&uri)?)?;
+    let member = find(node, &MEMBER_PARAM.extract(&uri)?)?;
     Ok(FormRequest { member, form: Form::read(node, &headers, body, form::SMALL_BYTES_MAX).await? })
 }
 
@@ -308,7 +308,8 @@ pub async fn undrain(State(node): State<Node>, visit: Visit, request: Request) -
 
 pub async fn restart(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
     let FormRequest { member, .. } = read_form(&node, request).await?;
-    let changed = node.restarts.order(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
+    let changed =
+        node.restarts.restart_node(&visit.caller, member.id).await.map(|()| "restarts").map_err(Problem::from);
     answer(&node, &visit, member, ActionResult { what: "restart", changed })
 }
 

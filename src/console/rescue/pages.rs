@@ -24,7 +24,7 @@ use ringfort_observe::crash::Report;
 use ringfort_observe::logline::text;
 use ringfort_proto::access::scope::Need;
 
-const REPORT_PARAM: Param = Param::at("/crashes/{id}");
+const REPORT_PARAM: Param = Param::from_pattern("/crashes/{id}");
 
 #[derive(Template)]
 #[template(path = "rescue/overview.html")]
@@ -94,7 +94,7 @@ struct CrashPage {
 }
 
 pub async fn crash(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
-    let report = rescue.crash(&REPORT_PARAM.of(&uri)?).await?;
+    let report = rescue.crash(&REPORT_PARAM.extract(&uri)?).await?;
     let page = Frame::new(&rescue, &visit, crashes::LIST, "Crash report");
     let parts = crashes::parts(&report);
     page::render(&CrashPage { page, report, parts })
@@ -113,8 +113,8 @@ struct LogsPage {
 }
 
 pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answer {
-    let query = Query::parse(&uri, &logs::parameters())?;
-    let given = FilterForm::of(&query)?;
+    let query = Query::parse(&uri, &logs::parameter_names())?;
+    let given = FilterForm::from_query(&query)?;
     let is_newest = query.text("before")?.is_none_or(str::is_empty);
     let empty = LogPage { lines: Vec::new(), next: None, newest: None, silent: Vec::new(), damaged: 0 };
     let (found, refused) = match lines(&rescue, &query, Some(LOG_ROWS_MAX)).await {
@@ -132,9 +132,9 @@ pub async fn logs(State(rescue): State<Rescue>, visit: Visit, uri: Uri) -> Answe
 }
 
 pub async fn download(State(rescue): State<Rescue>, uri: Uri) -> Answer {
-    logs::check_name(&uri)?;
-    let query = Query::parse(&uri, &[&logs::parameters()[..], &["limit"]].concat())?;
-    Ok(logs::as_file(&lines(&rescue, &query, None).await?))
+    logs::check_download_name(&uri)?;
+    let query = Query::parse(&uri, &[&logs::parameter_names()[..], &["limit"]].concat())?;
+    Ok(logs::download_response(&lines(&rescue, &query, None).await?))
 }
 
 /// Lines of this machine, whichever is named: there is no other here.

@@ -9,7 +9,7 @@ use crate::page::{Answer, Page, Section, Visit};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_proto::access::audit::{Chain, EntryDocument, Via};
+use ringfort_proto::access::audit::{AuditEntryView, Chain, Via};
 
 /// Entries on one page: a screen or two.
 const ENTRIES: usize = 50;
@@ -19,7 +19,7 @@ const ENTRIES: usize = 50;
 struct Audit {
     page: Page,
     chain: Chain,
-    entries: Vec<EntryDocument>,
+    entries: Vec<AuditEntryView>,
     holds: bool,
     /// The page of older entries ends before this one; none where this is the last page.
     older: Option<u64>,
@@ -63,7 +63,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let after = end.saturating_sub(1).saturating_sub(ENTRIES as u64);
     let found = node.access.audit(chain, after, ENTRIES);
     let kept_from = found.anchor.seq.saturating_add(1);
-    let entries: Vec<EntryDocument> = found.entries.into_iter().filter(|entry| entry.seq < end).rev().collect();
+    let entries: Vec<AuditEntryView> = found.entries.into_iter().filter(|entry| entry.seq < end).rev().collect();
     let older = entries.last().map(|oldest| oldest.seq).filter(|oldest| *oldest > kept_from);
     let holds = node.access.audit_holds(chain);
     let page = Page::new(&node, &visit, Section::Access, "Audit");

@@ -48,7 +48,7 @@ struct Progress {
 impl Backups {
     pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
         // The forms name the machines that do not answer.
-        let ((machines, _), listed) = tokio::join!(node.backups.of_all_machines(), Box::pin(node.s3_backups.list()));
+        let ((machines, _), listed) = tokio::join!(node.backups.cluster_status(), Box::pin(node.s3_backups.list()));
         let (in_s3, s3_failure) = match listed {
             Ok(in_s3) => (in_s3, node.s3_backups.failure()),
             Err(error) => (None, Some(error.to_string())),
@@ -79,7 +79,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 
 pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
     let detached = node.s3_backups.detached_restore();
-    let (machines, _) = node.backups.of_all_machines().await;
+    let (machines, _) = node.backups.cluster_status().await;
     let is_running =
         matches!(detached, Some(DetachedRestore::Running)) || machines.iter().any(|it| !it.running.is_empty());
 
@@ -101,7 +101,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
         bucket: text("bucket"),
         called: text("as"),
         without_app: text("without_app").is_some(),
-        without: RestoreOptions::names_in(fields.text("without")),
+        without: RestoreOptions::parse_bucket_names(fields.text("without")),
         hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
     };
@@ -112,7 +112,7 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
             Err(error) => Err(error),
         },
         None => match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
-            Ok(restore) => Box::pin(restore.finish()).await,
+            Ok(restore) => Box::pin(restore.run_quietly()).await,
             Err(error) => Err(error),
         },
     };

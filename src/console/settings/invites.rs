@@ -10,7 +10,7 @@ use ringfort_cluster::invites::InviteView;
 use ringfort_http::path::Param;
 use ringfort_node::Node;
 
-const INVITE_PARAM: Param = Param::at("/settings/invites/{id}");
+const INVITE_PARAM: Param = Param::from_pattern("/settings/invites/{id}");
 
 #[derive(Template)]
 #[template(path = "settings/invites.html")]
@@ -27,6 +27,6 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn remove(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    node.joins.invites().remove(&visit.caller, &INVITE_PARAM.of(&uri)?).await?;
+    node.joins.invites().remove(&visit.caller, &INVITE_PARAM.extract(&uri)?).await?;
     Ok(page::see_other("/settings/invites?done=removed"))
 }

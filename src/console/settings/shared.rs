@@ -23,7 +23,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::secrets;
 use ringfort_runtime::settings::shared::SettingView;
 
-const GROUP_PARAM: Param = Param::at(CHANGE);
+const GROUP_PARAM: Param = Param::from_pattern(CHANGE);
 
 pub const CHANGE: &str = "/settings/shared/{group}";
 /// The longest value with every byte escaped, and the short ones beside it.
@@ -114,7 +114,7 @@ async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem:
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.
 pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: HeaderMap, body: Body) -> Answer {
-    let name = GROUP_PARAM.of(&uri)?;
+    let name = GROUP_PARAM.extract(&uri)?;
     let group = labels::GROUPS
         .iter()
         .find(|group| group.name == name)

@@ -20,7 +20,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_http::path::Param;
 use ringfort_proto::access::scope::{Need, Scope};
 
-const TOKEN_PARAM: Param = Param::at(ONE);
+const TOKEN_PARAM: Param = Param::from_pattern(ONE);
 
 /// One token's page, as axum matches it.
 pub const ONE: &str = "/settings/tokens/{id}";
@@ -153,7 +153,7 @@ fn first_use(node: &Node, rights: &Rights) -> String {
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
-    let id = TOKEN_PARAM.of(uri)?;
+    let id = TOKEN_PARAM.extract(uri)?;
     let found = node.access.tokens().into_iter().find(|token| token.id.to_string() == id);
     found.ok_or_else(|| NodeError::NotFound { what: "token", name: id }.into())
 }

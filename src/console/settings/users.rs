@@ -16,7 +16,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Scope;
 use ringfort_runtime::error::NodeError;
 
-const USER_PARAM: Param = Param::at(ONE);
+const USER_PARAM: Param = Param::from_pattern(ONE);
 
 /// One user's page, as axum matches it.
 pub const ONE: &str = "/settings/users/{name}";
@@ -92,7 +92,7 @@ async fn try_add(node: &Node, visit: &Visit, form: &Form) -> Result<(), Problem>
 }
 
 fn one(node: &Node, uri: &Uri) -> Result<UserView, Problem> {
-    let name = USER_PARAM.of(uri)?;
+    let name = USER_PARAM.extract(uri)?;
     let found = node.access.users().into_iter().find(|user| user.name == name);
     found.ok_or_else(|| NodeError::NotFound { what: "user", name }.into())
 }

@@ -93,7 +93,12 @@ fn put(name: impl Into<String>) -> Command {
 }
 
 fn begin() -> Command {
-    Command::Begin(control::Birth { cluster: ClusterId(5), node: NodeId(1), at_ms: 0, context_secret: [1; 32] })
+    Command::Begin(control::ClusterIdentity {
+        cluster: ClusterId(5),
+        node: NodeId(1),
+        at_ms: 0,
+        context_secret: [1; 32],
+    })
 }
 
 /// Waits for a value.

@@ -22,14 +22,14 @@ const LINE_BYTES_MAX: u64 = 4096;
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Forwards a release's standard error, and keeps its last lines.
-pub struct Output {
+pub struct StderrTail {
     lines: Arc<Mutex<VecDeque<String>>>,
     ended: oneshot::Receiver<()>,
 }
 
-impl Output {
+impl StderrTail {
     /// Captures the command's standard error. If no pipe or thread can be created, the command is left unchanged.
-    pub fn of(command: &mut Command) -> Self {
+    pub fn capture(command: &mut Command) -> Self {
         let lines = Arc::default();
         let (end, ended) = oneshot::channel();
         let kept = Arc::clone(&lines);
@@ -47,12 +47,12 @@ impl Output {
     }
 
     /// Waits for the rest of the output.
-    pub async fn end(&mut self) {
+    pub async fn wait_for_eof(&mut self) {
         let _still_open = tokio::time::timeout(EOF_TIMEOUT, &mut self.ended).await;
     }
 
     /// Stores a crash report with the output, and returns the report's reason.
-    pub fn report(&self, data: &Path, release: &str, status: ExitStatus, uptime: Duration) -> String {
+    pub fn report_crash(&self, data: &Path, release: &str, status: ExitStatus, uptime: Duration) -> String {
         whole_program::report(data, release, status, uptime, self.lines.lock().iter().cloned().collect())
     }
 }

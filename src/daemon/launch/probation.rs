@@ -22,12 +22,12 @@ const START_TIMEOUT: Duration = Duration::from_secs(180);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_secs(1);
 /// How many consecutive checks may fail transiently, for example because another machine is briefly unreachable.
-const NOT_READY_MAX: u32 = 5;
+const TRANSIENT_FAILURES_MAX: u32 = 5;
 /// Fewer errors than this are not significant. Beyond that, one request in [`REQUESTS_PER_ERROR`] may fail.
 const ERRORS_MIN: u64 = 10;
 const REQUESTS_PER_ERROR: u64 = 50;
 /// Memory that a release may use beyond twice that of the previous one.
-const MEMORY_SPARE: u64 = 512 * 1024 * 1024;
+const MEMORY_MARGIN_BYTES: u64 = 512 * 1024 * 1024;
 /// The environment variable that sets the probation's length in seconds. Only debug builds honour it.
 const PROBATION_SECONDS_ENV: &str = "RINGFORT_TEST_PROBATION";
 
@@ -36,7 +36,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
     let Some(trial) = trial else { return Ok(()) };
     let (lasts, start_timeout) = durations();
     let begun = time::mono();
-    while let Err(reason) = is_ready(client).await {
+    while let Err(reason) = check_ready(client).await {
         if begun.elapsed() > start_timeout {
             return Err(format!("it was not ready {} s after its start: {reason}", start_timeout.as_secs()));
         }
@@ -53,7 +53,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), String> {
         tokio::time::sleep(TICK.min(until.saturating_duration_since(time::mono()))).await;
         match check_health(client, worker, trial, before).await {
             Ok(()) => not_ready = 0,
-            Err(CheckError::Transient(_)) if not_ready < NOT_READY_MAX => not_ready += 1,
+            Err(CheckError::Transient(_)) if not_ready < TRANSIENT_FAILURES_MAX => not_ready += 1,
             Err(CheckError::Transient(reason) | CheckError::Fatal(reason)) => return Err(reason),
         }
     }
@@ -74,7 +74,7 @@ enum CheckError {
 }
 
 async fn check_health(client: &Client, worker: u32, trial: &Trial, before: (u64, u64)) -> Result<(), CheckError> {
-    is_ready(client).await.map_err(|reason| CheckError::Transient(format!("it is not ready any more: {reason}")))?;
+    check_ready(client).await.map_err(|reason| CheckError::Transient(format!("it is not ready any more: {reason}")))?;
     let current_worker = worker_pid(client).await.map_err(CheckError::Transient)?;
     if current_worker != worker {
         return Err(CheckError::Fatal(
@@ -83,7 +83,7 @@ async fn check_health(client: &Client, worker: u32, trial: &Trial, before: (u64,
     }
 
     let memory = procfs::memory(worker, None).resident.unwrap_or_default();
-    if memory > 2 * trial.memory + MEMORY_SPARE {
+    if memory > 2 * trial.memory + MEMORY_MARGIN_BYTES {
         let mib = memory >> 20;
         let before = trial.memory >> 20;
         return Err(CheckError::Fatal(format!(
@@ -106,7 +106,8 @@ async fn get_text(client: &Client, path: &str) -> Result<String, String> {
 }
 
 async fn get(client: &Client, path: &str) -> Result<String, Failure> {
-    let request = async { client.send(Method::GET, path, &[], ringfort_net::client::full("")).await?.bytes().await };
+    let request =
+        async { client.send(Method::GET, path, &[], ringfort_net::client::full_body("")).await?.bytes().await };
     let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
     let response = response.map_err(|_late| {
         Failure::new(Exit::Unavailable, format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))
@@ -114,13 +115,13 @@ async fn get(client: &Client, path: &str) -> Result<String, Failure> {
     response.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
-async fn document(client: &Client, path: &str) -> Result<Value, String> {
+async fn get_json(client: &Client, path: &str) -> Result<Value, String> {
     serde_json::from_str(&get_text(client, path).await?)
         .map_err(|error| format!("{path} responds with invalid JSON: {error}"))
 }
 
 /// A node that an operator has drained counts as ready.
-async fn is_ready(client: &Client) -> Result<(), String> {
+async fn check_ready(client: &Client) -> Result<(), String> {
     match get(client, "/readyz").await {
         Err(failure) if !failure.has_code("draining") => Err(failure.message),
         Ok(_) | Err(_) => Ok(()),
@@ -128,7 +129,7 @@ async fn is_ready(client: &Client) -> Result<(), String> {
 }
 
 async fn worker_pid(client: &Client) -> Result<u32, String> {
-    let status = document(client, "/v1/status").await?;
+    let status = get_json(client, "/v1/status").await?;
     let pid = status.get("worker_pid").and_then(Value::as_u64).and_then(|pid| u32::try_from(pid).ok());
     pid.ok_or_else(|| "its status names no worker".to_owned())
 }
@@ -136,13 +137,13 @@ async fn worker_pid(client: &Client) -> Result<u32, String> {
 /// Reads the first key of the first bucket, if there is one.
 async fn read_first_key(client: &Client) -> Result<(), String> {
     let text = |document: &Value, at: &str| document.pointer(at).and_then(Value::as_str).map(str::to_owned);
-    let Some(bucket) = text(&document(client, "/v1/buckets").await?, "/buckets/0/name") else { return Ok(()) };
-    let Some(key) = text(&document(client, &format!("/v1/kv/{bucket}?limit=1")).await?, "/keys/0/key") else {
+    let Some(bucket) = text(&get_json(client, "/v1/buckets").await?, "/buckets/0/name") else { return Ok(()) };
+    let Some(key) = text(&get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?, "/keys/0/key") else {
         return Ok(());
     };
 
     let path = format!("/v1/kv/{bucket}/{}", escape(key.as_bytes()));
-    let request = client.send(Method::GET, &path, &[], ringfort_net::client::full(""));
+    let request = client.send(Method::GET, &path, &[], ringfort_net::client::full_body(""));
     let response =
         tokio::time::timeout(REQUEST_TIMEOUT, request).await.map_err(|_late| "reading a key takes too long")?;
     let status = response.map_err(|failure| failure.message)?.head.status;

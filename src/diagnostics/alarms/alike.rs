@@ -63,7 +63,7 @@ impl Alarms {
             it.node.is_some() && it.follows_from.is_none() && Code::named(&it.code).is_some_and(Code::is_shared)
         };
         let covers = |one: &ReportedAlarm, other: &ReportedAlarm| {
-            resource::covers(&one.alarm.facts().resources, &other.alarm.facts().resources)
+            resource::contains_all(&one.alarm.facts().resources, &other.alarm.facts().resources)
         };
 
         for mut reported in std::mem::take(&mut all.alarms) {

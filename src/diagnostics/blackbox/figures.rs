@@ -191,7 +191,7 @@ fn write(log: Option<LogFile>, dir: PathBuf, node: NodeId, look: Look) -> io::Re
     let read = [
         (Figure::Memory, memory.resident),
         (Figure::MachineFree, memory.machine_free),
-        (Figure::OpenFiles, procfs::open_files(me)),
+        (Figure::OpenFiles, procfs::open_file_count(me)),
     ];
     look.figures.extend(read.into_iter().filter_map(|(figure, value)| Some((figure, value? as f64))));
     let line = look.to_record(node, log.next).encode();

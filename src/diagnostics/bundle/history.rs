@@ -80,7 +80,7 @@ impl Bundles {
     }
 
     async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
-        let noted = tokio::time::timeout(TIMEOUT, self.control.note(caller, action, what.clone())).await;
+        let noted = tokio::time::timeout(TIMEOUT, self.control.record_audit(caller, action, what.clone())).await;
         if matches!(noted, Ok(Ok(_))) {
             return;
         }

@@ -221,12 +221,12 @@ impl Hidden {
 mod tests {
     use super::Names;
     use ringfort_base::id::{ClusterId, NodeId};
-    use ringfort_proto::control::{Birth, Command, NO_PASSWORD, State, User};
+    use ringfort_proto::control::{ClusterIdentity, Command, NO_PASSWORD, State, User};
 
     #[test]
     fn names_and_addresses_are_hidden_and_words_are_not() {
         let mut state = State::default();
-        let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
         state.apply(Command::Begin(birth)).unwrap();
         let user = User { password_hash: NO_PASSWORD.to_owned(), scopes: Vec::new(), made_ms: 1 };
         state.apply(Command::PutUser { name: "anna".to_owned(), user }).unwrap();

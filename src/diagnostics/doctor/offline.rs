@@ -17,7 +17,7 @@ use ringfort_control::group::Group;
 use ringfort_control::lane::Nobody;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::IndexKey;
@@ -309,10 +309,11 @@ async fn end_fences(dir: &DataDir, me: NodeId) -> Result<(), String> {
 /// Records in the audit log why some of its entries may be missing. The control journal must be whole again.
 async fn tell_audit(dir: &DataDir, me: NodeId, given_up: usize) -> Result<(), String> {
     let group = open_group(dir, me).await?;
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
+    let by =
+        Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {given_up} findings");
     // The loss may include changes of access rights.
-    let order = Command::NoteAccess.audited(by, what, AuditAction::Recover.into(), group.state().level());
+    let order = Command::NoteAccess.with_audit(by, what, AuditAction::Recover.into(), group.state().level());
     let told = group.propose(order).await.map(|_noted| ()).map_err(|error| error.to_string());
     group.close();
     told

@@ -72,7 +72,7 @@ impl EventWatcher {
 
     /// Checks the cluster whenever something may have changed, until the node stops.
     pub async fn run(self: Arc<Self>) {
-        let mut control_changes = self.control.moved();
+        let mut control_changes = self.control.watch_index();
         let mut peer_status_changes = self.cluster.peer_status_changes();
         let mut tick = Ticks::every(EVENTS_TICK);
 
@@ -141,7 +141,7 @@ impl EventWatcher {
     fn commands_after(&self, last_seq: &mut u64) -> Vec<Event> {
         let state = self.control.state();
         let chain = state.audit_chain(Chain::All);
-        let entries = chain.after(*last_seq).map(|(_, entry)| entry);
+        let entries = chain.entries_after(*last_seq).map(|(_, entry)| entry);
         let events = entries
             .filter(|entry| Effects::of(entry.record.action).impact != Impact::None)
             .map(Event::ordered)

@@ -256,7 +256,7 @@ impl LogSearch {
         let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
         let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
-        match self.control.note(caller, AuditAction::Inspect, what).await {
+        match self.control.record_audit(caller, AuditAction::Inspect, what).await {
             Ok(_) => {}
             Err(error) if caller.via == Via::Local => {
                 tracing::warn!(%error, part = target, level = level.name(), "a level is changed that the audit does not have");

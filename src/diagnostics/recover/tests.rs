@@ -6,7 +6,7 @@ use super::{PeerAnswer, judge};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_control::recover::Known;
 use ringfort_control::types::{Id, Members};
-use ringfort_proto::control::{Birth, Command, State};
+use ringfort_proto::control::{ClusterIdentity, Command, State};
 
 fn id(index: u64) -> Option<Id> {
     Some(Id { term: 2, node: 1, index })
@@ -15,7 +15,7 @@ fn id(index: u64) -> Option<Id> {
 /// The state of node 1, whose last entry is 5, in a group of these voters.
 fn known(voters: &[u64]) -> Known {
     let mut state = State::default();
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     let members = Members { voters: vec![voters.iter().copied().collect()], learners: [9].into() };
     Known { last: id(5), committed: id(5), members, state }

@@ -23,12 +23,12 @@ fn at(mono_s: u64, telemetry: &Telemetry) -> Counters {
 #[test]
 fn a_sample_is_what_happened_in_between() {
     let telemetry = Telemetry::default();
-    telemetry.answered(Operation::Get, 200, Duration::from_secs(7));
+    telemetry.record_response(Operation::Get, 200, Duration::from_secs(7));
     let from = at(0, &telemetry);
     for us in 1..=1000 {
-        telemetry.answered(Operation::Get, 200, Duration::from_micros(us));
+        telemetry.record_response(Operation::Get, 200, Duration::from_micros(us));
     }
-    telemetry.answered(Operation::Put, 503, Duration::from_millis(40));
+    telemetry.record_response(Operation::Put, 503, Duration::from_millis(40));
     let sample = Sample::between(&from, &at(10, &telemetry));
     let [get, put, delete, ..] = sample.operations;
     assert_eq!((get.count, get.failed, put.count, put.failed), (1000, 0, 1, 1));

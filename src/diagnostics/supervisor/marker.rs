@@ -61,7 +61,7 @@ impl Marker {
         let reported = before.and_then(|before| report(&before, self.alive_ms, data));
         self.of = Some(worker);
         let now = Running {
-            boot: procfs::boot(),
+            boot: procfs::boot_id(),
             supervisor: std::process::id(),
             worker,
             started: WallTime::now().rfc3339(),
@@ -101,7 +101,7 @@ fn report(before: &Running, alive_ms: Option<u64>, data: &Path) -> Option<Report
     // A report without a node would be useless to peers.
     let Identity { node, name, .. } = identity::read(&data.join("identity")).ok().flatten()?;
     let Running { boot, started, oom_kills, .. } = before;
-    let reason = if *boot == procfs::boot() {
+    let reason = if *boot == procfs::boot_id() {
         let memory = if procfs::no_oom_kill_since(*oom_kills) {
             format!(", and {}", classify::NO_OOM_KILL)
         } else {
@@ -200,7 +200,7 @@ mod tests {
         assert!(report.reason.contains("the machine did not restart"), "{}", report.reason);
         assert!(report == made && report.since_ms.is_some_and(|since_ms| since_ms <= report.at_ms), "{report:?}");
         let path = data.join("blackbox/running.json");
-        let marked = std::fs::read_to_string(&path).unwrap().replace(&procfs::boot(), "another");
+        let marked = std::fs::read_to_string(&path).unwrap().replace(&procfs::boot_id(), "another");
         std::fs::write(&path, marked).unwrap();
         let report = Marker::of(data).note_holding(true, 1, data).unwrap();
         assert!(report.reason.contains("machine restarted"), "{}", report.reason);

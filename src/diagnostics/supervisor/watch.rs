@@ -152,8 +152,8 @@ impl WatchedWorker {
         if self.looks.is_multiple_of(VITALS_EVERY) {
             self.note_group();
             self.memory = procfs::memory(pid, self.group.as_ref().map(|(group, _)| group));
-            self.open_files = procfs::open_files(pid);
-            self.address_limit = procfs::address_limit(pid);
+            self.open_files = procfs::open_file_count(pid);
+            self.address_limit = procfs::address_space_limit(pid);
         }
         self.looks = self.looks.wrapping_add(1);
         let deck = self.deck.as_ref().filter(|deck| deck.stage() == Stage::Holds)?;
@@ -162,7 +162,7 @@ impl WatchedWorker {
             return None;
         }
         // What each thread waits for explains a deadlock, and cannot be read after the end.
-        self.threads = procfs::threads(pid);
+        self.threads = procfs::describe_threads(pid);
         self.bitten = Some(time::mono());
         tracing::error!(pid, "the worker lives but its runtime does not turn; it is ended");
         Some(Signal::ABORT)

@@ -156,7 +156,7 @@ async fn connect(SyslogServer { url, authorities, .. }: &SyslogServer) -> Result
     let (scheme, address) = url.split_once("://").unwrap_or_default();
     let endpoint = Endpoint::new(&format!("https://{address}"), &[address.to_owned()])?;
     if scheme == "tcp" {
-        return Ok(Box::new(endpoint.reach().await.map_err(|error| error.to_string())?));
+        return Ok(Box::new(endpoint.connect_tcp().await.map_err(|error| error.to_string())?));
     }
     let given = authorities.clone();
     let loaded =

@@ -24,7 +24,7 @@ pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
     native.set("parseRsaKey", Func::from(parse_rsa_key))?;
     native.set("encrypt", Func::from(encrypt))?;
     native.set("decrypt", Func::from(decrypt))?;
-    native.set("pbkdf2", Func::from(derive))
+    native.set("pbkdf2", Func::from(derive_pbkdf2))
 }
 
 fn random(length: usize) -> Option<Bytes> {
@@ -108,7 +108,7 @@ fn decrypt(key: Bytes, nonce: Bytes, additional: Bytes, mut data: Bytes) -> Opti
     Some(Bytes(key.open_in_place(nonce, aead::Aad::from(additional.0), &mut data.0).ok()?.to_vec()))
 }
 
-fn derive(hash: Text, password: Bytes, salt: Bytes, iterations: u32, length: usize) -> Option<Bytes> {
+fn derive_pbkdf2(hash: Text, password: Bytes, salt: Bytes, iterations: u32, length: usize) -> Option<Bytes> {
     if length > OUTPUT_BYTES_MAX {
         return None;
     }

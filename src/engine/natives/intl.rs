@@ -15,14 +15,14 @@ use super::Text;
 const TABLES: &str = include_str!("../locales.ndjson");
 
 pub(super) fn add_to(native: &Object<'_>) -> Result<()> {
-    native.set("localeTable", Func::from(table))?;
+    native.set("localeTable", Func::from(locale_table))?;
     native.set("canonicalLocale", Func::from(|tag: Text| Some(tag.0.parse::<Locale>().ok()?.to_string())))?;
     native.set("zoneName", Func::from(|name: Text| zone(&name)?.iana_name().map(str::to_owned)))?;
     native.set("zoneOffset", Func::from(zone_offset))?;
     native.set("collator", Func::from(collator))
 }
 
-fn table(Text(name): Text) -> Option<&'static str> {
+fn locale_table(Text(name): Text) -> Option<&'static str> {
     let start = format!("[\"{name}\",");
     TABLES.lines().find(|line| line.starts_with(&start))
 }

@@ -7,7 +7,7 @@ use url::{Url, quirks};
 
 use super::{Bytes, Text};
 
-pub(super) fn all<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
+pub(super) fn create_bindings<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let native = Object::new(ctx.clone())?;
     native.set("encode", Func::from(|text: Bytes| text))?;
     native.set("decode", Func::from(decode))?;
@@ -28,7 +28,7 @@ fn decode(label: Text, bytes: Bytes, is_fatal: bool) -> Option<String> {
 
 fn parse_url(input: Text, base: Option<Text>) -> Option<String> {
     let base = base.map(|base| Url::parse(&base.0)).transpose().ok()?;
-    Some(parts(Url::options().base_url(base.as_ref()).parse(&input.0).ok()?))
+    Some(join_components(Url::options().base_url(base.as_ref()).parse(&input.0).ok()?))
 }
 
 fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
@@ -45,11 +45,11 @@ fn change_url(href: Text, part: Text, Text(value): Text) -> Option<String> {
         "hash" => quirks::set_hash(&mut url, &value),
         _ => return None,
     }
-    Some(parts(url))
+    Some(join_components(url))
 }
 
 /// Joins the URL's components with line feeds, which no component can contain.
-fn parts(mut url: Url) -> String {
+fn join_components(mut url: Url) -> String {
     use quirks::{hash, host, hostname, href, origin, password, pathname, port, protocol, search, username};
 
     // The `url` crate follows an older edition of the URL standard, which did not encode `^` in paths.

@@ -1,7 +1,7 @@
 //! A drop invalidates earlier tickets. It first writes a marker and then deletes the result. A store reads the marker
 //! before and after its write. So in any interleaving, one of them removes the outdated result.
 
-use super::{Basis, Cache, Question};
+use super::{Cache, CacheQuery, ComputationBasis};
 use ringfort_base::codec::Blob;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::cache::{DROPS_BUCKET, LastDrop};
@@ -19,7 +19,7 @@ impl Cache {
         let state = self.control.state();
         if !state.buckets.contains_key(DROPS_BUCKET)
             && state.level() >= Level::TWO
-            && let Err(error) = self.control.order(caller, Command::StartCacheDrops).await
+            && let Err(error) = self.control.submit(caller, Command::StartCacheDrops).await
         {
             tracing::debug!(%error, "a drop does not end the tickets of the cache yet");
         }
@@ -34,13 +34,13 @@ impl Cache {
     }
 
     /// None without markers.
-    pub(super) async fn last_drop(&self, question: &Question) -> Result<Option<LastDrop>, NodeError> {
+    pub(super) async fn last_drop(&self, question: &CacheQuery) -> Result<Option<LastDrop>, NodeError> {
         let Some(markers) = self.markers(&question.bucket) else { return Ok(None) };
         let key = IndexKey::new(markers.id, &Key::new(LastDrop::key_of(&question.key))?);
         Ok(Some(LastDrop::of(self.keys.read_key(&key, None).await?.as_deref())))
     }
 
-    pub(super) async fn was_dropped(&self, question: &Question, basis: Basis) -> Result<bool, NodeError> {
+    pub(super) async fn was_dropped(&self, question: &CacheQuery, basis: ComputationBasis) -> Result<bool, NodeError> {
         if basis.last_drop.is_some() {
             self.learn_of_markers().await;
         }
@@ -52,7 +52,11 @@ impl Cache {
     }
 
     /// After the write of a result: deletes it again unless it is certain that no drop came in between.
-    pub(super) async fn undo_if_dropped(&self, question: &Question, basis: Basis) -> Result<bool, NodeError> {
+    pub(super) async fn undo_if_dropped(
+        &self,
+        question: &CacheQuery,
+        basis: ComputationBasis,
+    ) -> Result<bool, NodeError> {
         let was_dropped = self.was_dropped(question, basis).await;
         if !matches!(was_dropped, Ok(false)) {
             let deleted = self.keys.put(&question.bucket, question.id.clone(), Action::Delete, WriteOptions::default());
@@ -72,7 +76,7 @@ impl Cache {
     pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.learn_of_markers().await;
-        if Box::pin(self.control.try_level(caller, Level::TWO)).await {
+        if Box::pin(self.control.try_raise_level(caller, Level::TWO)).await {
             Box::pin(self.start_drops(caller)).await;
         }
         let view = self.control.view();

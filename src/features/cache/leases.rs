@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{Cache, Lookup, Question};
+use super::{Cache, CacheQuery, Lookup};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::cache::{Ask, Job};
@@ -57,7 +57,7 @@ impl Cache {
     }
 
     /// Asks the first owner that answers. The next one knows nothing of its leases, so a result may be computed twice.
-    pub(super) async fn ask(&self, question: &Question, job: Job, ask: Ask) -> Result<bool, NodeError> {
+    pub(super) async fn ask(&self, question: &CacheQuery, job: Job, ask: Ask) -> Result<bool, NodeError> {
         for owner in self.cluster.live_owners(&question.key) {
             if owner == self.cluster.who.node {
                 return Ok(self.answer(job, ask).await);
@@ -70,12 +70,12 @@ impl Cache {
         Err(NodeError::TooFewOwners { answered: 0, need: 1 })
     }
 
-    pub(super) async fn release(&self, question: &Question, job: Job) {
+    pub(super) async fn release(&self, question: &CacheQuery, job: Job) {
         let _else_it_ends_by_the_clock = self.ask(question, job, Ask::Release).await;
     }
 
     /// Waits for the result of a job, or for the turn to compute it. Returns [`Lookup::Computing`] on timeout.
-    pub async fn wait(&self, question: &Question, mut job: Job, wait: Duration) -> Result<Lookup, NodeError> {
+    pub async fn wait(&self, question: &CacheQuery, mut job: Job, wait: Duration) -> Result<Lookup, NodeError> {
         let until = Instant::now() + wait;
         loop {
             let line = Arc::clone(self.lines.lock().entry(job).or_default());
@@ -98,7 +98,7 @@ impl Cache {
 
     async fn wait_as_first(
         &self,
-        question: &Question,
+        question: &CacheQuery,
         place: &InLine<'_>,
         until: Instant,
     ) -> Result<Lookup, NodeError> {

@@ -64,7 +64,7 @@ impl DocumentService {
         let command = DocumentCommand::Restore { name, version: Box::new(version), sealed_ms };
         // One entry in the audit for each document: a long history would push out all others.
         if previous == 0 {
-            self.control.order(caller, Command::Document(command)).await?;
+            self.control.submit(caller, Command::Document(command)).await?;
         } else {
             ringfort_control::consensus::Consensus::propose(&self.control.group, Command::Document(command)).await?;
         }

@@ -28,7 +28,7 @@ impl DocumentService {
 
     /// The part that never waits for another node.
     async fn keep_served(&self) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut on_disk = *self.served.lock();
         loop {
             let documents = self.all();
@@ -58,7 +58,7 @@ impl DocumentService {
 
     /// Only the leader of the control group does this, to avoid duplicate commands.
     async fn keep_history(&self) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
             let documents = self.all();
             if documents.unsealed().next().is_none() && documents.to_archive().next().is_none() {

@@ -11,7 +11,7 @@ use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{BODY_BYTES_MAX, Content, routes};
 use ringfort_proto::kv::object::check_content_type;
 use ringfort_runtime::error::NodeError;
-use ringfort_transfer::import::text::Text;
+use ringfort_transfer::import::text::TextReader;
 
 const JSON: &str = "application/json";
 
@@ -59,7 +59,7 @@ pub fn check(name: &str, sent_type: &str, sent: &[u8], may_be_empty: bool) -> Re
 /// Editors on Windows add a byte order mark or write UTF-16, and the JSON parsers of devices take neither.
 fn utf8(sent: &[u8]) -> Result<Vec<u8>, NodeError> {
     let mut text = Vec::new();
-    let read = Text::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
+    let read = TextReader::open(sent, None).and_then(|mut decoded| decoded.read_to_end(&mut text));
     read.map_err(|error| invalid(format!("{}; JSON must be UTF-8 text", message::cause(error))))?;
     Ok(text)
 }

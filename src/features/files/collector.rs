@@ -13,7 +13,7 @@ use ringfort_proto::control::format::Level;
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_store::index::chunks::collect::Room;
+use ringfort_store::index::chunks::collect::DiskSpace;
 use ringfort_store::partition::chunks::Collected;
 
 const ACTIVITY: &str = "collecting chunks";
@@ -47,13 +47,13 @@ impl Files {
     }
 
     async fn keep_collecting(&self) {
-        let mut control_changes = self.control.moved();
+        let mut control_changes = self.control.watch_index();
         let mut retries = BTreeMap::<BucketId, Retry>::new();
         let mut is_low_on_space = false;
 
         loop {
-            let chunk_buckets = self.separated_buckets();
-            let mut due = self.due_buckets(chunk_buckets.clone()).await;
+            let chunk_buckets = self.buckets_outside_tree();
+            let mut due = self.register_and_find_due(chunk_buckets.clone()).await;
             due.extend(retries.keys());
             due.retain(|bucket| retries.get(bucket).is_none_or(|retry| retry.at <= time::mono()));
 
@@ -83,7 +83,7 @@ impl Files {
 
             let needs_polling = !chunk_buckets.is_empty() || !retries.is_empty() || self.store.chunk_bytes() > 0;
             let changed = async {
-                while self.separated_buckets() == chunk_buckets {
+                while self.buckets_outside_tree() == chunk_buckets {
                     let _never_closed = control_changes.changed().await;
                 }
             };
@@ -96,7 +96,7 @@ impl Files {
 
     /// The buckets whose chunks are stored outside the LSM tree. There are none while the cluster can still roll back
     /// to a release that expects chunks in the tree.
-    fn separated_buckets(&self) -> BTreeSet<BucketId> {
+    fn buckets_outside_tree(&self) -> BTreeSet<BucketId> {
         if self.control.state().level() < Level::THREE {
             return BTreeSet::new();
         }
@@ -104,7 +104,7 @@ impl Files {
     }
 
     /// Registers the chunk buckets with the store, and returns the buckets that need a collection.
-    async fn due_buckets(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
+    async fn register_and_find_due(&self, chunk_buckets: BTreeSet<BucketId>) -> BTreeSet<BucketId> {
         let store = Arc::clone(&self.store);
         match worker::block(ACTIVITY, move || Ok(store.separate_buckets(&chunk_buckets))).await {
             Ok(due) => due.into_iter().collect(),
@@ -118,13 +118,14 @@ impl Files {
     /// Runs one collection. Returns whether there was enough disk space to complete it.
     async fn collect(&self, bucket: BucketId) -> Result<bool, NodeError> {
         let store = Arc::clone(&self.store);
-        let chunk_buckets = self.separated_buckets();
+        let chunk_buckets = self.buckets_outside_tree();
         let mut collection =
             worker::block(ACTIVITY, move || Ok(store.begin_collection(bucket, &chunk_buckets))).await?;
 
         loop {
             let store = Arc::clone(&self.store);
-            let room = Room { free: self.disk.space().map_or(0, |space| space.free), reserve: self.disk.reserve() };
+            let room =
+                DiskSpace { free: self.disk.space().map_or(0, |space| space.free), reserve: self.disk.reserve() };
             match self.budget.run(Priority::Urgent, ACTIVITY, move || Ok(store.collect_page(collection, room)?)).await?
             {
                 Collected::Page(rest) => collection = rest,

@@ -94,7 +94,7 @@ impl Files {
 impl Download {
     /// Makes the download fall back to `snapshot` for chunks that have since been deleted.
     #[must_use]
-    pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
+    pub fn with_snapshot(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self { snapshot: snapshot.cloned(), ..self }
     }
 
@@ -177,7 +177,7 @@ impl Download {
             match read {
                 Ok(found) => break body_of(found),
                 Err(NodeError::Corrupt { .. }) => break None,
-                Err(error) => retries.after(self.file.with_bucket_name(error)).await?,
+                Err(error) => retries.wait_or_give_up(self.file.with_bucket_name(error)).await?,
             }
         };
 
@@ -188,7 +188,7 @@ impl Download {
         }
         match found {
             Some(chunk) => Ok(chunk),
-            None if self.files.row(&self.file).await?.names(self.version.upload) => Err(self.report_damage()),
+            None if self.files.read_row(&self.file).await?.refers_to(self.version.upload) => Err(self.report_damage()),
             None => Err(NodeError::FileChanged),
         }
     }

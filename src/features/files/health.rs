@@ -71,7 +71,7 @@ impl Files {
         let damaged = self.health.damaged.lock().clone();
         for (file, version) in damaged {
             let is_removed = self.control.view().bucket(file.bucket.rows).is_none();
-            if is_removed || self.current(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
+            if is_removed || self.current_version(&file).await.is_ok_and(|current| current.as_ref() != Some(&version)) {
                 self.health.damaged.lock().retain(|(_, damaged)| *damaged != version);
             }
         }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::{TryStreamExt, stream};
 
-use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, row_of};
+use super::{CONCURRENT_WRITES_MAX, FileBucket, FileRef, Files, decode_stored_row};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::{tick, time};
 use ringfort_proto::files::{Chunk, Edit, Extent};
@@ -26,7 +26,7 @@ use ringfort_runtime::worker;
 
 const TICK: Duration = Duration::from_secs(2);
 const EXPIRE_EVERY_MS: u64 = 60_000;
-const SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
+const ORPHAN_SEARCH_EVERY_MS: u64 = 24 * 3_600_000;
 /// The bytes that a scan reads before it pauses.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 /// After this time, a sweep leaves the orphan search of the remaining partitions to the next sweep.
@@ -57,7 +57,7 @@ struct Scan {
 
 impl Files {
     /// Sweeps until the node stops.
-    pub async fn run(self: Arc<Self>) {
+    pub async fn run_sweeper(self: Arc<Self>) {
         tokio::select! {
             () = self.stopping.begun() => {}
             () = Box::pin(self.keep_sweeping()) => {}
@@ -65,7 +65,7 @@ impl Files {
     }
 
     async fn keep_sweeping(self: &Arc<Self>) {
-        let mut control_changes = self.control.moved();
+        let mut control_changes = self.control.watch_index();
         let mut swept_ms = self.cluster.time_ms();
         let mut searched_ms = 0;
         let mut progress = Progress::default();
@@ -89,7 +89,7 @@ impl Files {
             if self.health.has_orphans.swap(false, Ordering::Relaxed) {
                 searched_ms = 0;
             }
-            if now_ms.abs_diff(searched_ms) >= SEARCH_EVERY_MS {
+            if now_ms.abs_diff(searched_ms) >= ORPHAN_SEARCH_EVERY_MS {
                 searched_ms = now_ms;
                 progress.clean.clear();
                 for bucket in self.all_buckets() {
@@ -126,7 +126,7 @@ impl Files {
                     continue;
                 }
                 if owners.first() == Some(&self.cluster.who.node) {
-                    outcome = outcome.and(self.expire(bucket, partition, progress).await);
+                    outcome = outcome.and(self.expire_uploads(bucket, partition, progress).await);
                 }
 
                 let bucket_partition = (bucket.rows, partition);
@@ -148,7 +148,7 @@ impl Files {
         2 * live > self.control.view().assignment(partition).write_owners(bucket.chunks.numbers).count()
     }
 
-    async fn expire(
+    async fn expire_uploads(
         &self,
         bucket: &Arc<FileBucket>,
         partition: PartitionId,
@@ -164,7 +164,7 @@ impl Files {
 
         // The local replica only selects candidates. The edit reads each row again, and reports it if it is unreadable.
         let now_ms = self.cluster.time_ms();
-        let is_due = move |object: &Object| match row_of(object.live(0).next()) {
+        let is_due = move |object: &Object| match decode_stored_row(object.live(0).next()) {
             Ok(row) => row.keeps_uploads().then(|| row.has_expired(now_ms)),
             Err(_) => Some(true),
         };
@@ -180,7 +180,7 @@ impl Files {
             let expire = |key| async move {
                 let file = bucket.file(key);
                 let (old, new) = self.compare_and_set(&file, &Edit::Expire).await?;
-                self.delete_or_defer(&file, old.dropped_in(&new)).await;
+                self.delete_or_defer(&file, old.uploads_dropped_by(&new)).await;
                 Ok::<_, NodeError>(())
             };
             let keys = stream::iter(keys.into_iter().map(Key::new)).err_into();
@@ -214,8 +214,8 @@ impl Files {
             for (key, mut chunks) in listed {
                 let file = bucket.file(key);
                 // Read the row after listing the chunks. An earlier read could miss an upload that has begun since.
-                let row = self.row(&file).await?;
-                chunks.retain(|chunk| !row.names(chunk.upload));
+                let row = self.read_row(&file).await?;
+                chunks.retain(|chunk| !row.refers_to(chunk.upload));
                 self.delete_chunks(&file, chunks).await?;
             }
         }
@@ -287,7 +287,7 @@ impl Files {
     }
 
     async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
-        let deleted = self.delete_chunks(file, extent.all().collect()).await;
+        let deleted = self.delete_chunks(file, extent.iter_chunks().collect()).await;
         let deleted = deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
         matches!(deleted, Ok(()) | Err(NodeError::NoSuchBucket { .. }))
     }

@@ -16,7 +16,8 @@ use ringfort_base::checksum::Running;
 use ringfort_base::{codec, message, rng, time};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::files::{
-    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, STALLED_MS, UploadId, Version, chunk_count,
+    CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS, UploadId, Version,
+    chunk_count,
 };
 use ringfort_runtime::admission::WaitPlace;
 use ringfort_runtime::caller::Caller;
@@ -27,7 +28,7 @@ use ringfort_runtime::worker;
 /// How long one chunk may take to arrive. This allows for links with a third of the bandwidth of NB-IoT.
 pub const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a running upload renews its entry in the row. Even with the wait for a chunk, this is far below
-/// `STALLED_MS`.
+/// `UPLOAD_STALL_TIMEOUT_MS`.
 const RENEW_EVERY: Duration = Duration::from_secs(120);
 const ABORT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -90,7 +91,7 @@ impl Files {
 
         // Try to raise the format level, or a cluster that uses no other new feature would keep its chunks in the LSM
         // tree for ever.
-        Box::pin(self.control.try_level(caller, Level::THREE)).await;
+        Box::pin(self.control.try_raise_level(caller, Level::THREE)).await;
 
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
         let extent = Extent { upload: id, chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)) };
@@ -132,7 +133,7 @@ impl Files {
             match self.compare_and_set(file, &Edit::Abort(upload)).await {
                 Err(error)
                     if (is_transient(&error) || is_outcome_unknown(&error))
-                        && time::millis(began.elapsed()) < STALLED_MS =>
+                        && time::millis(began.elapsed()) < UPLOAD_STALL_TIMEOUT_MS =>
                 {
                     tokio::time::sleep(ABORT_RETRY_DELAY).await;
                 }
@@ -215,7 +216,7 @@ impl Upload {
         let bytes = timeout(UPLOAD_STALL_TIMEOUT, chunker.next()).await.map_err(|_elapsed| {
             NodeError::UploadBroken(format!("less than 64 KiB arrived in {} s", UPLOAD_STALL_TIMEOUT.as_secs()))
         })??;
-        self.files.control.recheck(&self.caller)?;
+        self.files.control.recheck_access(&self.caller)?;
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -251,7 +252,7 @@ impl Upload {
         let mut retries = Retries::default();
         self.phase = Phase::InDoubt;
         while let Err(error) = self.files.edit(&self.file, commit).await {
-            retries.after(error).await?;
+            retries.wait_or_give_up(error).await?;
         }
         self.phase = Phase::Finished;
         Ok(())
@@ -273,7 +274,7 @@ impl Drop for Upload {
         worker::spawn("file-abort", async move {
             let _permit = permit;
             let aborted = files.abort(&file, extent.upload).await;
-            if is_uncommitted || aborted.is_ok_and(|row| !row.names(extent.upload)) {
+            if is_uncommitted || aborted.is_ok_and(|row| !row.refers_to(extent.upload)) {
                 files.delete_or_defer(&file, vec![extent]).await;
             }
         });

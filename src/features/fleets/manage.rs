@@ -200,7 +200,7 @@ impl Fleets {
             self.control.require_level(caller, Level::TWO).await?;
         }
         let put = FleetCommand::Put { name: name.to_owned(), definition };
-        let applied = self.control.order(caller, Command::Fleet(put)).await?;
+        let applied = self.control.submit(caller, Command::Fleet(put)).await?;
         if let Some(bytes_per_hour) = document.volume {
             set_volume(&self.control, caller, name, bytes_per_hour).await?;
         }
@@ -209,7 +209,7 @@ impl Fleets {
 
     pub async fn remove(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.current(name).await?;
-        self.control.order(caller, Command::Fleet(FleetCommand::Remove { name: name.to_owned() })).await.map(drop)
+        self.control.submit(caller, Command::Fleet(FleetCommand::Remove { name: name.to_owned() })).await.map(drop)
     }
 
     /// Changes all of the ids or none. Fails if one is invalid or the list is full.
@@ -223,7 +223,7 @@ impl Fleets {
         self.current(name).await?;
         let name = name.to_owned();
         let command = if is_blocked { FleetCommand::Block { name, ids } } else { FleetCommand::Unblock { name, ids } };
-        self.control.order(caller, Command::Fleet(command)).await.map(drop)
+        self.control.submit(caller, Command::Fleet(command)).await.map(drop)
     }
 
     /// A page of the blocked ids, and whether more follow.
@@ -298,7 +298,7 @@ async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_ho
         return Ok(());
     }
     let command = FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour };
-    control.order(caller, Command::Fleet(command)).await.map(drop)
+    control.submit(caller, Command::Fleet(command)).await.map(drop)
 }
 
 /// The lines of all fleets for a backup.
@@ -354,8 +354,8 @@ pub fn check_restore(state: &State, saved: &[SavedFleet]) -> Result<(), NodeErro
 pub async fn restore(control: &Control, caller: &Caller, saved: &[SavedFleet]) -> Result<Vec<String>, NodeError> {
     let (commands, kept) = plan_restore(&control.state(), saved)?;
     for command in commands {
-        control.recheck(caller)?;
-        control.order(caller, Command::Fleet(command)).await?;
+        control.recheck_access(caller)?;
+        control.submit(caller, Command::Fleet(command)).await?;
     }
     Ok(kept)
 }

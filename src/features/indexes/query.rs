@@ -214,7 +214,7 @@ impl Run<'_> {
                     Err(Some(ahead)) => drop(
                         self.indexes
                             .control
-                            .reach(ahead, SteadyTime::now() + Duration::from_millis(self.left_ms()))
+                            .wait_for_index(ahead, SteadyTime::now() + Duration::from_millis(self.left_ms()))
                             .await,
                     ),
                     Ok(_) | Err(None) => drop(self.without.insert(*node, Partitions::ALL)),

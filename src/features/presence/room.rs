@@ -49,9 +49,9 @@ impl Presence {
         for bucket in names {
             if used >= most
                 && self.is_unused(caller, &bucket).await?
-                && self.control.try_level(caller, Level::TWO).await
+                && self.control.try_raise_level(caller, Level::TWO).await
             {
-                self.control.order(caller, Command::StopPresence { bucket }).await?;
+                self.control.submit(caller, Command::StopPresence { bucket }).await?;
                 used -= 1;
             }
         }

@@ -30,7 +30,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 impl Presence {
     /// Runs until the bucket or its presence is removed, or the node stops.
     pub(super) async fn keep(self: Arc<Self>, tracked: Arc<Tracked>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let removed = async {
             while self.control.view().bucket(tracked.rows).is_some() {
                 let _never_closed = moved.changed().await;

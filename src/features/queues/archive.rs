@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::try_join_all;
 
-use super::orders::{JobsChanged, row_of};
+use super::orders::{JobsChanged, decode_stored_row};
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::codec::Blob;
 use ringfort_kv::list::Range;
@@ -19,8 +19,8 @@ use ringfort_proto::kv::rows::Way;
 use ringfort_proto::kv::strong::operation::{Operation, etag};
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::{Job, Row};
-use ringfort_proto::queue::step::{Order, Reply, Step, Which};
-use ringfort_proto::queue::{GROUP_JOBS_MAX, NO_GROUP, archive};
+use ringfort_proto::queue::step::{JobCommand, Reply, Step, TargetJobs};
+use ringfort_proto::queue::{GROUP_JOBS_MAX, UNGROUPED_PREFIX, archive};
 use ringfort_runtime::error::NodeError;
 
 /// The most archive rows that are written concurrently.
@@ -34,8 +34,8 @@ pub(super) struct ArchivedJob {
 }
 
 impl ArchivedJob {
-    fn of(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
-        Ok(row_of(value)?.dead.pop().zip(value).map(|(job, value)| Self { key, version: value.dot, job }))
+    fn decode(key: IndexKey, value: Option<&Sibling>) -> Result<Option<Self>, NodeError> {
+        Ok(decode_stored_row(value)?.dead.pop().zip(value).map(|(job, value)| Self { key, version: value.dot, job }))
     }
 }
 
@@ -43,21 +43,21 @@ impl Queues {
     /// Archives the excess dead jobs of a group. If `key` is an archived job, deletes it once its retention has ended.
     pub(super) async fn archive_or_purge(&self, key: &IndexKey) -> Result<(), NodeError> {
         let name = str::from_utf8(key.user_key()).map_err(|_not_utf8| corrupt_row_error())?;
-        if name.starts_with(NO_GROUP) && archive::group_of(name).is_none() {
+        if name.starts_with(UNGROUPED_PREFIX) && archive::group_of(name).is_none() {
             return Ok(());
         }
         let value = self.keys.strong().read(key).await?;
-        let row = row_of(value.as_ref())?;
+        let row = decode_stored_row(value.as_ref())?;
 
         if self.has_outlived_retention(key, &row)
-            && let Some(archived) = ArchivedJob::of(key.clone(), value.as_ref())?
+            && let Some(archived) = ArchivedJob::decode(key.clone(), value.as_ref())?
         {
             self.purged.fetch_add(self.delete_archived(&archived).await?.into(), Ordering::Relaxed);
         }
 
-        for jobs in row.overflow().chunks(CONCURRENT_COPIES_MAX) {
+        for jobs in row.jobs_to_archive().chunks(CONCURRENT_COPIES_MAX) {
             try_join_all(jobs.iter().map(|job| self.copy_to_archive(key, name, job))).await?;
-            self.step(key, Step::Evict(jobs.iter().map(Job::fingerprint).collect())).await?;
+            self.apply_step(key, Step::Evict(jobs.iter().map(Job::fingerprint).collect())).await?;
         }
         Ok(())
     }
@@ -91,13 +91,13 @@ impl Queues {
         }
     }
 
-    pub(super) async fn archived(&self, queue: &Queue, id: &JobId) -> Result<Option<ArchivedJob>, NodeError> {
+    pub(super) async fn read_archived(&self, queue: &Queue, id: &JobId) -> Result<Option<ArchivedJob>, NodeError> {
         if id.group().is_none() {
             return Ok(None);
         }
         let key = queue.key(&archive::key_of(id))?;
         let value = self.keys.strong().read(&key).await?;
-        ArchivedJob::of(key, value.as_ref())
+        ArchivedJob::decode(key, value.as_ref())
     }
 
     /// Visits each archived job whose key starts with `prefix`, together with its group, until `visit` returns false.
@@ -111,7 +111,7 @@ impl Queues {
         let mut outcome = Ok(());
         let visit_row = |key: &[u8], object: &Object| {
             let key = String::from_utf8_lossy(key);
-            match queue.key(&key).and_then(|key| ArchivedJob::of(key, object.live(0).next())) {
+            match queue.key(&key).and_then(|key| ArchivedJob::decode(key, object.live(0).next())) {
                 Ok(found) => archive::group_of(&key).zip(found).is_none_or(|(group, found)| visit(group, found)),
                 Err(error) => {
                     outcome = Err(error);
@@ -135,33 +135,33 @@ impl Queues {
         Ok(groups)
     }
 
-    /// Applies an [`Order`] to the row at `key` and to that group's archived jobs.
-    pub(super) async fn order_with_archive(
+    /// Applies an [`JobCommand`] to the row at `key` and to that group's archived jobs.
+    pub(super) async fn apply_to_row_and_archive(
         &self,
         queue: &Queue,
         key: &str,
-        order: Order,
-        which: Which,
+        order: JobCommand,
+        which: TargetJobs,
     ) -> Result<JobsChanged, NodeError> {
         match (order, which) {
-            (Order::Cancel, _) => self.order_step(queue, key, Step::Order(order, which)).await,
-            (Order::Retry, Which::All) => self.retry_group(queue, key).await,
-            (Order::Drop, Which::All) => {
-                let in_row = self.order_step(queue, key, Step::Order(order, which)).await?;
+            (JobCommand::Cancel, _) => self.apply_command_step(queue, key, Step::Order(order, which)).await,
+            (JobCommand::Retry, TargetJobs::All) => self.retry_group(queue, key).await,
+            (JobCommand::Drop, TargetJobs::All) => {
+                let in_row = self.apply_command_step(queue, key, Step::Order(order, which)).await?;
                 Ok(JobsChanged { jobs: in_row.jobs + self.drop_archived(queue, key).await?, left: 0 })
             }
-            (_, Which::One(job)) => self.order_one(queue, &JobId { job, key: key.to_owned() }, order).await,
+            (_, TargetJobs::One(job)) => self.apply_to_one_job(queue, &JobId { job, key: key.to_owned() }, order).await,
         }
     }
 
     /// Retries or drops one dead job, whether it is in its group's row or in the archive.
-    async fn order_one(&self, queue: &Queue, id: &JobId, order: Order) -> Result<JobsChanged, NodeError> {
+    async fn apply_to_one_job(&self, queue: &Queue, id: &JobId, order: JobCommand) -> Result<JobsChanged, NodeError> {
         // Try the group's row first, so that a job which is archived concurrently is not missed.
-        let mut changed = self.order_step(queue, &id.key, Step::Order(order, Which::One(id.job))).await?;
-        let Some(archived) = self.archived(queue, id).await? else { return Ok(changed) };
+        let mut changed = self.apply_command_step(queue, &id.key, Step::Order(order, TargetJobs::One(id.job))).await?;
+        let Some(archived) = self.read_archived(queue, id).await? else { return Ok(changed) };
 
-        if order == Order::Retry {
-            changed = self.order_step(queue, &id.key, Step::Revive(archived.job.to_json())).await?;
+        if order == JobCommand::Retry {
+            changed = self.apply_command_step(queue, &id.key, Step::Revive(archived.job.to_json())).await?;
         }
         if changed.left == 0 && self.delete_archived(&archived).await? {
             changed.jobs = 1;
@@ -170,8 +170,13 @@ impl Queues {
     }
 
     /// Applies a step (one atomic change) that retries, drops or cancels jobs in the row at `key`.
-    pub(super) async fn order_step(&self, queue: &Queue, key: &str, step: Step) -> Result<JobsChanged, NodeError> {
-        let Reply::Ordered { jobs, left } = self.step(&queue.key(key)?, step).await? else {
+    pub(super) async fn apply_command_step(
+        &self,
+        queue: &Queue,
+        key: &str,
+        step: Step,
+    ) -> Result<JobsChanged, NodeError> {
+        let Reply::Ordered { jobs, left } = self.apply_step(&queue.key(key)?, step).await? else {
             return Err(NodeError::Unknown);
         };
         Ok(JobsChanged { jobs, left })
@@ -217,18 +222,20 @@ impl Queues {
         };
         self.visit_archive(queue, archive::prefix_of(group), Vec::new(), &mut collect).await?;
         if oldest.is_empty() {
-            return self.order_step(queue, group, Step::Order(Order::Retry, Which::All)).await;
+            return self.apply_command_step(queue, group, Step::Order(JobCommand::Retry, TargetJobs::All)).await;
         }
 
-        for job in row_of(self.keys.strong().read(&key).await?.as_ref())?.dead {
+        for job in decode_stored_row(self.keys.strong().read(&key).await?.as_ref())?.dead {
             dead += usize::from(oldest.entry((job.put, job.place, job.id)).or_default().is_none());
         }
 
         let mut jobs = 0;
         for ((.., id), archived) in oldest.into_iter().take(GROUP_JOBS_MAX) {
             let changed = match &archived {
-                Some(archived) => self.order_step(queue, group, Step::Revive(archived.job.to_json())).await?,
-                None => self.order_one(queue, &JobId { job: id, key: group.to_owned() }, Order::Retry).await?,
+                Some(archived) => self.apply_command_step(queue, group, Step::Revive(archived.job.to_json())).await?,
+                None => {
+                    self.apply_to_one_job(queue, &JobId { job: id, key: group.to_owned() }, JobCommand::Retry).await?
+                }
             };
             if changed.left > 0 {
                 break;

@@ -37,15 +37,15 @@ const COUNT_EVERY: Duration = Duration::from_secs(5);
 /// the second to background counts for alarms.
 const CACHE_TTL_FACTORS: [u32; 2] = [5, 100];
 /// An interactive request bypasses the cache if the last scan took no longer than this.
-const FAST_SCAN: Duration = Duration::from_millis(200);
+const FAST_SCAN_THRESHOLD: Duration = Duration::from_millis(200);
 /// A queue that no worker has polled for this long is unattended. This is twice the longest that a worker's poll may
 /// wait.
 const UNATTENDED_MS: u64 = 10 * 60_000;
-/// The most rows that one scan passes to [`Queues::advance`].
+/// The most rows that one scan passes to [`Queues::advance_row`].
 const ROWS_TO_ADVANCE_MAX: usize = 10_000;
 
 /// An unchanged partition is rescanned after this time, to find dead jobs whose retention has ended.
-const UNCHANGED_MS_MAX: u64 = 3_600_000;
+const RESCAN_AFTER_MS: u64 = 3_600_000;
 
 /// The counts of one partition.
 struct PartitionCounts {
@@ -56,7 +56,7 @@ struct PartitionCounts {
 }
 
 /// The cached result of this node's latest scan of a queue.
-pub(super) struct Scan {
+pub(super) struct CachedScan {
     by_partition: BTreeMap<PartitionId, PartitionCounts>,
     partitions: Partitions,
     counts: Counts,
@@ -64,19 +64,23 @@ pub(super) struct Scan {
     took: Duration,
 }
 
-impl Scan {
+impl CachedScan {
     fn is_reusable(&self, partitions: Partitions, is_wanted_now: bool) -> bool {
         let [fresh_for_users, fresh_for_alarms] =
             CACHE_TTL_FACTORS.map(|factor| self.ended.elapsed() < self.took * factor);
         let is_recent = self.ended.elapsed() < COUNT_EVERY / 2;
         self.partitions == partitions
-            && if is_wanted_now { fresh_for_users && self.took > FAST_SCAN } else { fresh_for_alarms || is_recent }
+            && if is_wanted_now {
+                fresh_for_users && self.took > FAST_SCAN_THRESHOLD
+            } else {
+                fresh_for_alarms || is_recent
+            }
     }
 }
 
 impl Queues {
     pub async fn view(self: &Arc<Self>, queue: &Queue) -> Result<QueueView, NodeError> {
-        Ok(QueueView::of(&queue.name, self.count(queue, true).await?))
+        Ok(QueueView::from_counts(&queue.name, self.count_cluster_wide(queue, true).await?))
     }
 
     pub async fn views(self: &Arc<Self>, is_wanted: impl Fn(&str) -> bool) -> QueueList {
@@ -96,14 +100,14 @@ impl Queues {
         loop {
             tick::next(COUNT_EVERY).await;
             for queue in queues {
-                let _failure_keeps_last_count = self.count(queue, false).await;
+                let _failure_keeps_last_count = self.count_cluster_wide(queue, false).await;
             }
         }
     }
 
     /// Sums the job counts of all nodes, and saves the sum for alarms and metrics. `is_wanted_now` marks an interactive
     /// request, which needs fresher counts.
-    async fn count(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
+    async fn count_cluster_wide(self: &Arc<Self>, queue: &Queue, is_wanted_now: bool) -> Result<Counts, NodeError> {
         let view = self.control.view();
         let owners = self.owners(queue);
         let led_by = |node| owners.leads.get(&node).copied().unwrap_or_default();
@@ -160,12 +164,13 @@ impl Queues {
             let began = time::mono();
             let mut by_partition = last.take().map(|scan| scan.by_partition).unwrap_or_default();
             let (counts, to_advance) = this.scan(&queue, partitions, &mut by_partition)?;
-            *last = Some(Scan { by_partition, partitions, counts, ended: time::mono(), took: began.elapsed() });
+            *last = Some(CachedScan { by_partition, partitions, counts, ended: time::mono(), took: began.elapsed() });
             Ok((counts, to_advance))
         })
         .await?;
 
-        let advance_rows = stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance(key));
+        let advance_rows =
+            stream::iter(to_advance).for_each_concurrent(64, move |key| Arc::clone(&self).advance_row(key));
         worker::spawn_for_request("due row", advance_rows);
         Ok(Counts { asked_ms, ..counts })
     }
@@ -212,7 +217,7 @@ impl Queues {
         to_advance: &mut Vec<IndexKey>,
     ) -> Result<PartitionCounts, NodeError> {
         let mut counts = Counts::default();
-        let mut valid_ms = time.now_ms..time.now_ms + UNCHANGED_MS_MAX;
+        let mut valid_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
 
         self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
             match cell::value(&object).and_then(|it| it.live(0)).map(|(_, body)| Row::decode(&body.0)) {
@@ -225,7 +230,7 @@ impl Queues {
                     }
                     row.advance_to(time);
                     counts.add(Counts::of(&row));
-                    valid_ms.end = valid_ms.end.min(row.changes_ms().unwrap_or(u64::MAX));
+                    valid_ms.end = valid_ms.end.min(row.next_change_at_ms().unwrap_or(u64::MAX));
                 }
                 Some(None) => counts.unreadable += 1,
                 None => {}

@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use super::orders::row_of;
+use super::orders::decode_stored_row;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::queue::NO_GROUP;
+use ringfort_proto::queue::UNGROUPED_PREFIX;
 use ringfort_proto::queue::id::{RunningJob, Tag};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::QueueRequest;
@@ -66,7 +66,7 @@ impl JobRun {
         Some(self.progress.lock().clone()).filter(|progress| *progress != self.saved)
     }
 
-    pub fn count_written(&self, bytes: u64) {
+    pub fn add_written_bytes(&self, bytes: u64) {
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -121,16 +121,16 @@ impl Queues {
     /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
     /// the queue is unknown, so this is true of every job that has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {
-        Ok(self.group_of(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
+        Ok(self.read_group_row(job).await?.map_or(job.id.group().is_some(), |row| row.may_refuse_puts()))
     }
 
-    async fn group_of(&self, job: &RunningJob) -> Result<Option<Row>, NodeError> {
+    async fn read_group_row(&self, job: &RunningJob) -> Result<Option<Row>, NodeError> {
         let Some((queue, group)) = job.queue.as_deref().zip(job.id.group()) else { return Ok(None) };
-        self.read_row(&self.named(queue).await?.key(group)?).await.map(Some)
+        self.read_row(&self.by_name(queue).await?.key(group)?).await.map(Some)
     }
 
     async fn read_row(&self, key: &IndexKey) -> Result<Row, NodeError> {
-        row_of(self.keys.strong().read(key).await?.as_ref())
+        decode_stored_row(self.keys.strong().read(key).await?.as_ref())
     }
 
     pub(super) async fn put_from_job(
@@ -153,9 +153,9 @@ impl Queues {
         let mut reserve = Reserve::None;
 
         let reply = loop {
-            match self.step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve)).await {
+            match self.apply_step(&key, Step::PutByJob(job.clone(), run.job.id.job, reserve)).await {
                 Err(NodeError::GroupFull) if reserve == Reserve::None => {
-                    reserve = self.reserve_for(run, &key, group_hash).await?
+                    reserve = self.choose_reserve(run, &key, group_hash).await?
                 }
                 // Return a permanent error. A transient one would refund the try, and the job would retry for ever.
                 Err(NodeError::GroupFull)
@@ -170,7 +170,7 @@ impl Queues {
             }
         };
 
-        if reply.is_a_change() && !group.starts_with(NO_GROUP) {
+        if reply.is_a_change() && !group.starts_with(UNGROUPED_PREFIX) {
             run.target_groups.lock().insert(group_hash);
         }
         if let (Some(request), Reply::Put(id) | Reply::Duplicate(id)) = (request, &reply) {
@@ -181,9 +181,9 @@ impl Queues {
 
     /// Chooses how far a put may overfill the group at `key`. Fails with [`NodeError::GroupFull`] if the job can simply
     /// run later.
-    async fn reserve_for(&self, run: &JobRun, key: &IndexKey, group_hash: Tag) -> Result<Reserve, NodeError> {
-        if let Some(own_group) = self.group_of(&run.job).await?
-            && own_group.fill() >= self.read_row(key).await?.fill()
+    async fn choose_reserve(&self, run: &JobRun, key: &IndexKey, group_hash: Tag) -> Result<Reserve, NodeError> {
+        if let Some(own_group) = self.read_group_row(&run.job).await?
+            && own_group.fill_level() >= self.read_row(key).await?.fill_level()
         {
             return Ok(Reserve::Double);
         }

@@ -18,22 +18,22 @@ use ringfort_proto::kv::index::{self, Index};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::queue::READY;
+use ringfort_proto::queue::READY_FIELD;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::Head;
-use ringfort_proto::queue::window::{AHEAD_MS, Moment, PAGE, Position, Window};
+use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
 /// How long [`Owners`] is cached.
-const OWNERS_KEPT: Duration = Duration::from_millis(250);
+const OWNERS_CACHE_TTL: Duration = Duration::from_millis(250);
 /// If more keys than this have changed, refilling the window from the index is cheaper than reading each key.
 const CHANGES_MAX: usize = 2048;
 /// How long a request waits for the index of a new queue to be built.
-const BUILD_WAIT: Duration = Duration::from_millis(1500);
+const INDEX_BUILD_TIMEOUT: Duration = Duration::from_millis(1500);
 
 #[derive(Default)]
 pub(super) struct Offers {
@@ -52,7 +52,7 @@ pub(super) struct Owners {
 }
 
 /// A row's key and partition, with its head and version if it is stored locally. These are the arguments of
-/// [`Window::note`].
+/// [`Window::update_row`].
 type LocalRow = (Blob, PartitionId, Option<(Head, u64)>);
 
 impl Queues {
@@ -70,20 +70,20 @@ impl Queues {
                     }
                 }
             }
-            *owners = Arc::new(Owners { leads, until: SteadyTime::now() + OWNERS_KEPT });
+            *owners = Arc::new(Owners { leads, until: SteadyTime::now() + OWNERS_CACHE_TTL });
         }
         Arc::clone(&owners)
     }
 
     /// The current times and the partitions for which this node is the first live owner, as input for the window.
-    fn moment(&self, queue: &Queue, now_ms: u64) -> Moment {
+    fn moment(&self, queue: &Queue, now_ms: u64) -> OfferContext {
         let leads = self.owners(queue).leads.get(&self.cluster.who.node).copied().unwrap_or_default();
-        Moment { now_ms, steady_ms: SteadyTime::now().as_millis(), leads }
+        OfferContext { now_ms, steady_ms: SteadyTime::now().as_millis(), leads }
     }
 
     pub(super) async fn offer(self: &Arc<Self>, queue: &Queue, now_ms: u64, limit: usize) -> Result<Offer, NodeError> {
         let mut offers = queue.offers.lock().await;
-        self.catch_up(queue.id, &mut offers, now_ms).await?;
+        self.update_window(queue.id, &mut offers, now_ms).await?;
         Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
     }
 
@@ -93,9 +93,9 @@ impl Queues {
         let began = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
-            let mut changes = self.catch_up(queue.id, &mut offers, from_ms).await?;
+            let mut changes = self.update_window(queue.id, &mut offers, from_ms).await?;
             let waited_ms = time::millis(began.elapsed());
-            let next_in_ms = offers.window.next_in_ms(&self.moment(queue, from_ms + waited_ms));
+            let next_in_ms = offers.window.next_offer_in_ms(&self.moment(queue, from_ms + waited_ms));
             drop(offers);
 
             let left_ms = next_in_ms.min(POLL_WAIT_MS.saturating_sub(waited_ms));
@@ -112,12 +112,13 @@ impl Queues {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
-        let stored = value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::of(it.stamp, it.dot).0)));
+        let stored =
+            value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::from_version(it.stamp, it.dot).0)));
         Ok((Blob(key.to_vec().into()), index_key.partition(), stored))
     }
 
     /// Updates the window with every change that is durable on this node. The returned receiver signals later changes.
-    async fn catch_up(
+    async fn update_window(
         self: &Arc<Self>,
         bucket: BucketId,
         offers: &mut Offers,
@@ -134,49 +135,50 @@ impl Queues {
 
         for key in &changed.keys {
             let (key, partition, stored) = self.read_local_row(bucket, &key.0)?;
-            offers.window.note(key, partition, stored);
+            offers.window.update_row(key, partition, stored);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
         offers.cursor = Some(changed.next);
 
-        while let Some(after) = offers.window.wanted(now_ms).cloned() {
-            if !Box::pin(self.has_whole_index(bucket)).await? {
+        while let Some(after) = offers.window.refill_position(now_ms).cloned() {
+            if !Box::pin(self.wait_for_ready_index(bucket)).await? {
                 offers.layout = None;
             }
             let this = Arc::clone(self);
-            let (end, rows) = worker::block("finding ready jobs", move || this.search(bucket, &after, now_ms)).await?;
+            let (end, rows) =
+                worker::block("finding ready jobs", move || this.read_ready_page(bucket, &after, now_ms)).await?;
             offers.window.extend_to(end);
-            rows.into_iter().for_each(|(key, partition, stored)| offers.window.note(key, partition, stored));
+            rows.into_iter().for_each(|(key, partition, stored)| offers.window.update_row(key, partition, stored));
         }
         Ok(changed.more)
     }
 
     /// Waits until the `ready` index is built. Returns false if damage keeps some partitions from being indexed, which
     /// has its own alarm and must not stop the rest of the queue.
-    async fn has_whole_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
-        let index = Index::new(bucket, &due::index_of(READY));
-        let until = SteadyTime::now() + BUILD_WAIT;
+    async fn wait_for_ready_index(&self, bucket: BucketId) -> Result<bool, NodeError> {
+        let index = Index::new(bucket, &due::time_index(READY_FIELD));
+        let until = SteadyTime::now() + INDEX_BUILD_TIMEOUT;
         loop {
             match self.store.fields().built(&index) {
                 built if built == Partitions::ALL => return Ok(true),
                 built if !built.is_empty() && self.store.fields().failure().is_some() => return Ok(false),
-                _ if SteadyTime::now() >= until => return Err(NodeError::IndexBuilding(READY.to_owned())),
+                _ if SteadyTime::now() >= until => return Err(NodeError::IndexBuilding(READY_FIELD.to_owned())),
                 _ => sleep(Duration::from_millis(10)).await,
             }
         }
     }
 
     /// Reads the next page of the `ready` index. Returns the position reached and the rows. Blocks the thread.
-    fn search(
+    fn read_ready_page(
         &self,
         bucket: BucketId,
         (from_ms, after): &Position,
         now_ms: u64,
     ) -> Result<(Position, Vec<LocalRow>), NodeError> {
         self.keys.wait_for_whole_index()?;
-        let to_ms = now_ms + AHEAD_MS;
-        let mut search = self.due.search_for(bucket, READY, &(*from_ms..=to_ms)).ok_or(NodeError::Busy)?;
-        search.limit = PAGE;
+        let to_ms = now_ms + LOOK_AHEAD_MS;
+        let mut search = self.due.build_search(bucket, READY_FIELD, &(*from_ms..=to_ms)).ok_or(NodeError::Busy)?;
+        search.limit = REFILL_ROWS_MAX;
         search.span.pass(&index::position_of_time(*from_ms, &after.0));
         let found = self.due.candidates(&mut search).ok_or(NodeError::Busy)?;
 

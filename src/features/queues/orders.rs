@@ -16,8 +16,8 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::queue::id::JobId;
 use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{Order, Step, Which};
-use ringfort_proto::queue::{DIED, archive, options};
+use ringfort_proto::queue::step::{JobCommand, Step, TargetJobs};
+use ringfort_proto::queue::{DIED_FIELD, archive, options};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -42,7 +42,7 @@ pub struct JobsChanged {
 }
 
 /// Decodes a row, which holds the jobs of one group. A missing value gives an empty row.
-pub(super) fn row_of(value: Option<&Sibling>) -> Result<Row, NodeError> {
+pub(super) fn decode_stored_row(value: Option<&Sibling>) -> Result<Row, NodeError> {
     value
         .and_then(|it| it.live(0))
         .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0))
@@ -63,59 +63,59 @@ impl JobsChanged {
 impl JobSelection {
     /// Returns the group for the access check, the row's key, and the selected jobs of that row. A key of `None` means
     /// all rows.
-    fn parse(self, order: Order) -> Result<(Option<String>, Option<String>, Which), NodeError> {
+    fn parse(self, order: JobCommand) -> Result<(Option<String>, Option<String>, TargetJobs), NodeError> {
         match (self.id, self.group, self.all) {
             (Some(id), None, false) => {
                 let id = JobId::parse(&id).ok_or_else(|| invalid("id: this is not the id of a job"))?;
-                Ok((id.group().map(str::to_owned), Some(id.key), Which::One(id.job)))
+                Ok((id.group().map(str::to_owned), Some(id.key), TargetJobs::One(id.job)))
             }
             (None, Some(group), false) => {
                 options::check_group(&group)?;
-                Ok((Some(group.clone()), Some(group), Which::All))
+                Ok((Some(group.clone()), Some(group), TargetJobs::All))
             }
-            _ if order == Order::Cancel => {
+            _ if order == JobCommand::Cancel => {
                 Err(invalid("give either `id` or `group`; to cancel all jobs, remove the bucket"))
             }
-            (None, None, true) => Ok((None, None, Which::All)),
+            (None, None, true) => Ok((None, None, TargetJobs::All)),
             _ => Err(invalid("give exactly one of `id`, `group` and `all`")),
         }
     }
 }
 
 impl Queues {
-    pub async fn jobs_of(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
+    pub async fn list_group_jobs(&self, queue: &Queue, group: &str) -> Result<Jobs, NodeError> {
         options::check_group(group)?;
-        let mut row = row_of(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
+        let mut row = decode_stored_row(self.keys.strong().read(&queue.key(group)?).await?.as_ref())?;
         row.advance_to(self.cluster.time_or_own());
 
         let states: Vec<_> = row.states().collect();
         let all = row.jobs.into_iter().chain(row.dead).enumerate();
         Ok(Jobs {
-            jobs: all.map(|(index, job)| JobView::of_stored(group, job, states.get(index).copied())).collect(),
+            jobs: all.map(|(index, job)| JobView::from_stored(group, job, states.get(index).copied())).collect(),
             next: None,
         })
     }
 
     pub async fn is_dead(&self, queue: &Queue, id: &str) -> Result<bool, NodeError> {
         let id = JobId::parse(id).ok_or_else(corrupt_row_error)?;
-        let row = row_of(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
-        Ok(row.dead.iter().any(|job| job.id == id.job) || self.archived(queue, &id).await?.is_some())
+        let row = decode_stored_row(self.keys.strong().read(&queue.key(&id.key)?).await?.as_ref())?;
+        Ok(row.dead.iter().any(|job| job.id == id.job) || self.read_archived(queue, &id).await?.is_some())
     }
 
     /// Lists the dead jobs of up to `limit` rows, the most recent deaths first.
-    pub async fn dead(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
+    pub async fn list_dead_jobs(&self, queue: &Queue, after: Option<&str>, limit: usize) -> Result<Jobs, NodeError> {
         let cursor = |text| codec::from_base64url(text).ok_or_else(|| invalid("after: give the `next` of a page"));
         let after = after.filter(|text| !text.is_empty()).map(cursor).transpose()?;
         let query =
-            Query { index: DIED.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
+            Query { index: DIED_FIELD.to_owned(), after, reverse: true, limit, with_values: true, ..Query::default() };
         let found = self.indexes.query(&queue.name, &query).await?;
 
         let mut jobs = Vec::new();
         for (listed, object) in &found.rows {
-            let dead = row_of(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
+            let dead = decode_stored_row(object.as_ref().and_then(|object| object.live(0).next()))?.dead;
             let key = String::from_utf8_lossy(&listed.key);
             let key = archive::group_of(&key).unwrap_or(&key);
-            jobs.extend(dead.into_iter().rev().map(|job| JobView::of_stored(key, job, None)));
+            jobs.extend(dead.into_iter().rev().map(|job| JobView::from_stored(key, job, None)));
         }
 
         // A job is in two rows while it moves to the archive.
@@ -125,31 +125,31 @@ impl Queues {
     }
 
     /// Retries, drops or cancels the selected jobs, after checking the caller's access.
-    pub async fn order(
+    pub async fn apply_command(
         &self,
         caller: &Caller,
         name: &str,
-        order: Order,
+        order: JobCommand,
         selection: JobSelection,
     ) -> Result<JobsChanged, NodeError> {
         let (group, key, which) = selection.parse(order)?;
         check_access(caller, Need::Data, name, group.as_deref())?;
-        let queue = self.named(name).await?;
+        let queue = self.by_name(name).await?;
 
         // Cancels by programs are not audited, because they can be as frequent as puts. The audit entry omits the
         // group's name, which may be personal data.
-        if order != Order::Cancel && !caller.is_app() || caller.session.is_some() {
+        if order != JobCommand::Cancel && !caller.is_app() || caller.session.is_some() {
             let (action, description) = match order {
-                Order::Retry => (AuditAction::WriteData, "retries dead jobs"),
-                Order::Drop => (AuditAction::DeleteData, "drops dead jobs"),
-                Order::Cancel => (AuditAction::DeleteData, "cancels jobs"),
+                JobCommand::Retry => (AuditAction::WriteData, "retries dead jobs"),
+                JobCommand::Drop => (AuditAction::DeleteData, "drops dead jobs"),
+                JobCommand::Cancel => (AuditAction::DeleteData, "cancels jobs"),
             };
             let scope_text = match which {
-                Which::One(job) => format!("job {}", String::from(job)),
-                Which::All => key.as_ref().map_or("all", |_| "one group").to_owned(),
+                TargetJobs::One(job) => format!("job {}", String::from(job)),
+                TargetJobs::All => key.as_ref().map_or("all", |_| "one group").to_owned(),
             };
             self.control
-                .note(
+                .record_audit(
                     caller,
                     action.on(ResourceKind::Bucket, name),
                     format!("{description} of bucket `{name}`: {scope_text}"),
@@ -158,12 +158,12 @@ impl Queues {
         }
 
         let outcome = match key {
-            Some(key) => Box::pin(self.order_with_archive(&queue, &key, order, which)).await,
-            None => Box::pin(self.order_all(&queue, order)).await,
+            Some(key) => Box::pin(self.apply_to_row_and_archive(&queue, &key, order, which)).await,
+            None => Box::pin(self.apply_to_all_dead_jobs(&queue, order)).await,
         };
         match outcome {
             // A retry or drop takes several steps, so it may have been applied in part.
-            Err(error) if order != Order::Cancel && !matches!(error, NodeError::Corrupt { .. }) => {
+            Err(error) if order != JobCommand::Cancel && !matches!(error, NodeError::Corrupt { .. }) => {
                 Err(NodeError::OutcomeUnknown { acked_by: Vec::new() })
             }
             outcome => outcome,
@@ -171,22 +171,23 @@ impl Queues {
     }
 
     /// Retries or drops all dead jobs of the queue, including archived ones.
-    async fn order_all(&self, queue: &Queue, order: Order) -> Result<JobsChanged, NodeError> {
+    async fn apply_to_all_dead_jobs(&self, queue: &Queue, order: JobCommand) -> Result<JobsChanged, NodeError> {
         let mut changed = JobsChanged::default();
         let archived_groups = self.groups_in_archive(queue).await?;
         for group in &archived_groups {
-            changed.add(&self.order_with_archive(queue, group, order, Which::All).await?);
+            changed.add(&self.apply_to_row_and_archive(queue, group, order, TargetJobs::All).await?);
         }
 
         // Scan from newest to oldest, so that a retried job which dies again is not visited twice.
-        let mut query = Query { index: DIED.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
+        let mut query =
+            Query { index: DIED_FIELD.to_owned(), reverse: true, limit: PAGE_GROUPS_MAX, ..Query::default() };
         loop {
             let found = self.indexes.query(&queue.name, &query).await?;
             let mut keys: Vec<_> =
                 found.rows.iter().map(|(it, _)| String::from_utf8_lossy(&it.key).into_owned()).collect();
             keys.retain(|key| !archived_groups.contains(key) && archive::group_of(key).is_none());
 
-            let steps = keys.iter().map(|key| self.order_step(queue, key, Step::Order(order, Which::All)));
+            let steps = keys.iter().map(|key| self.apply_command_step(queue, key, Step::Order(order, TargetJobs::All)));
             try_join_all(steps).await?.iter().for_each(|other| changed.add(other));
             query.after = found.next;
             if query.after.is_none() {

@@ -32,7 +32,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
 
-pub const LIMIT_MAX: usize = 64;
+pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 /// How long a take keeps searching while it loses every candidate job to another worker or to its TTL.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -76,7 +76,7 @@ impl Drop for WaitingGuard<'_> {
 
 impl Queues {
     /// Leases jobs that are ready now. A long poll without a group gets none if other takes are already waiting, and
-    /// queues up after them in [`Self::wait`].
+    /// queues up after them in [`Self::wait_for_jobs`].
     pub async fn take(self: &Arc<Self>, queue: &Queue, options: &TakeOptions) -> Result<Vec<JobView>, NodeError> {
         options.group.as_deref().map_or(Ok(()), check_group)?;
         check_lease(options.lease_ms)?;
@@ -112,13 +112,13 @@ impl Queues {
             Ok(Some(stored)) if self.cluster.is_serving() && self.keys.owns(&key) => Some(stored),
             _ => None,
         };
-        Ok(self.ready_in(local.as_deref().and_then(cell::value))?.is_zero()
-            || self.ready_in(self.keys.strong().read(&key).await?.as_ref())?.is_zero())
+        Ok(self.time_until_ready(local.as_deref().and_then(cell::value))?.is_zero()
+            || self.time_until_ready(self.keys.strong().read(&key).await?.as_ref())?.is_zero())
     }
 
     /// After an empty [`Self::take`], waits for jobs until `end` completes. `end` never interrupts a write that leases
     /// a job, because that job would stay leased to nobody until the lease expires.
-    pub async fn wait(
+    pub async fn wait_for_jobs(
         self: &Arc<Self>,
         caller: &Caller,
         queue: &Queue,
@@ -150,7 +150,7 @@ impl Queues {
     }
 
     /// The time until the stored row has a job to lease, or `Duration::MAX` if it has none to hand out.
-    fn ready_in(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
+    fn time_until_ready(&self, value: Option<&Sibling>) -> Result<Duration, NodeError> {
         let head = value.and_then(|it| it.live(0)).map(|(_, body)| Head::decode(&body.0).ok_or_else(corrupt_row_error));
         let in_ms = head.transpose()?.and_then(|head| head.ready_in_ms(self.cluster.time_ms()));
         Ok(in_ms.map_or(Duration::MAX, Duration::from_millis))
@@ -161,7 +161,7 @@ impl Queues {
         let mut waiter = self.watches.waiter(caller, &queue.name, &key).await?;
         let mut known = Box::pin(self.keys.get_watched(&queue.name, &key)).await?;
         loop {
-            let remaining = self.ready_in(known.as_ref().and_then(|value| value.object.live(0).next()))?;
+            let remaining = self.time_until_ready(known.as_ref().and_then(|value| value.object.live(0).next()))?;
             if remaining.is_zero() || waiter.has_ended() {
                 return Ok(());
             }
@@ -181,7 +181,7 @@ impl Queues {
                 poller.polled.remove(&node);
             }
 
-            let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed)).min(LIMIT_MAX);
+            let limit = (options.limit - 1 + queue.waiting_takes.load(Ordering::Relaxed)).min(JOBS_PER_TAKE_MAX);
             let mut responded = Vec::from_iter(poller.polled.iter().copied());
             poller.offered = Box::pin(self.candidates(queue, limit, true, &mut responded)).await?;
             if !poller.offered.is_empty() {
@@ -247,7 +247,10 @@ impl Queues {
                 // The replica of the first owner, which normally offers the row, can briefly lag a put. A long poll can
                 // wait for it to catch up; an immediate take uses the other replicas' offers.
                 others.extend(
-                    offer.others.into_iter().filter(|(_, since)| !is_long_poll || due::takes(*since, now_ms, false)),
+                    offer
+                        .others
+                        .into_iter()
+                        .filter(|(_, since)| !is_long_poll || due::should_handle(*since, now_ms, false)),
                 );
                 responded.push(node);
             }
@@ -272,7 +275,7 @@ impl Queues {
     ) -> Result<Vec<JobView>, NodeError> {
         let lease_ms = options.lease_ms;
         let step = &if options.is_for_app { Step::Lease { lease_ms } } else { Step::Take { lease_ms } };
-        let take = |key| async move { self.step(&queue.key(key)?, step.clone()).await };
+        let take = |key| async move { self.apply_step(&queue.key(key)?, step.clone()).await };
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
 
         let now_ms = self.cluster.latest_time_ms();
@@ -300,7 +303,7 @@ impl Queues {
                     start_within_ms,
                     progress,
                     device,
-                    ..JobView::of_taken(&receipt.id, taken)
+                    ..JobView::from_leased(&receipt.id, taken)
                 });
             }
         }
@@ -325,7 +328,7 @@ impl Queues {
         let key = queue.key(&id.key)?;
         let this = Arc::clone(self);
         worker::spawn_for_request("expired job", async move {
-            let _lease_expires_on_failure = this.step(&key, step).await;
+            let _lease_expires_on_failure = this.apply_step(&key, step).await;
         });
         Ok(())
     }

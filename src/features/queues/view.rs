@@ -13,10 +13,11 @@ use ringfort_proto::queue::id::{JobId, Tag};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::Counts;
 use ringfort_proto::queue::row::{Body, Cause, Job, Span, State};
-use ringfort_proto::queue::step::Taken;
+use ringfort_proto::queue::step::LeasedJob;
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct JobPut {
+#[schemars(rename = "JobPut")]
+pub struct PutJobResponse {
     pub id: String,
     /// An earlier put with the same `Idempotency-Key` has made this job.
     pub duplicate: bool,
@@ -109,7 +110,7 @@ pub struct QueueList {
 
 /// The content type for a job that a person has typed or piped in.
 #[must_use]
-pub fn type_of(body: &[u8]) -> &'static str {
+pub fn guess_content_type(body: &[u8]) -> &'static str {
     match (embed::Json::of(body), str::from_utf8(body)) {
         (embed::Json::Invalid, Ok(_)) => "text/plain; charset=utf-8",
         (embed::Json::Invalid, Err(_)) => "application/octet-stream",
@@ -118,7 +119,10 @@ pub fn type_of(body: &[u8]) -> &'static str {
 }
 
 impl QueueView {
-    pub(super) fn of(name: &str, Counts { ready, running, delayed, dead, displaced, oldest_ms, .. }: Counts) -> Self {
+    pub(super) fn from_counts(
+        name: &str,
+        Counts { ready, running, delayed, dead, displaced, oldest_ms, .. }: Counts,
+    ) -> Self {
         Self { name: name.to_owned(), ready, running, delayed, dead, displaced, oldest: oldest_ms.map(time::rfc3339) }
     }
 }
@@ -141,7 +145,7 @@ impl JobView {
         view
     }
 
-    pub(super) fn of_taken(id: &JobId, taken: Taken) -> Self {
+    pub(super) fn from_leased(id: &JobId, taken: LeasedJob) -> Self {
         Self {
             nth_try: taken.nth_try,
             tries: taken.tries,
@@ -152,7 +156,7 @@ impl JobView {
     }
 
     /// The view of a job in a list. `state` is `None` for a dead job.
-    pub(super) fn of_stored(key: &str, job: Job, state: Option<State>) -> Self {
+    pub(super) fn from_stored(key: &str, job: Job, state: Option<State>) -> Self {
         let state_name = match state {
             Some(State::Ready) => "ready",
             Some(State::Running) => "running",

@@ -113,7 +113,7 @@ impl Registers {
         after: &str,
         limit: usize,
     ) -> Result<(Vec<RefusedView>, Option<String>), NodeError> {
-        let view = self.control.view_with(name).await?;
+        let view = self.control.view_with_bucket(name).await?;
         let limit = limit.clamp(1, PAGE_MAX);
         let bucket = view.state.buckets.get(&refused_bucket(register(&view, name)?.id));
         let bucket = bucket.ok_or_else(|| NodeError::NoSuchBucket { name: name.to_owned() })?.id;

@@ -102,7 +102,7 @@ impl Registers {
     /// A page of ids, and where the next one begins. It may be short or empty.
     pub async fn list(&self, name: &str, filter: Filter) -> Result<(Vec<IdView>, Option<Vec<u8>>), NodeError> {
         let Filter { prefix, after, by, limit } = filter;
-        let view = self.control.view_with(name).await?;
+        let view = self.control.view_with_bucket(name).await?;
         let limit = limit.clamp(1, LIST_PAGE_MAX);
         let bucket = register(&view, name)?.id;
         let mut rows = Vec::new();

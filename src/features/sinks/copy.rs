@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 impl SinkService {
     pub(super) async fn keep_copying(&self) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
             moved.mark_unchanged();
             let view = self.control.view();

@@ -173,7 +173,9 @@ impl SinkService {
             Order::Drop => (AuditAction::DeleteData, "drops parked events"),
             Order::Park => (AuditAction::WriteData, "parks waiting events"),
         };
-        self.control.note(caller, action.on(ResourceKind::Sink, name), format!("{verb} of sink `{name}`")).await?;
+        self.control
+            .record_audit(caller, action.on(ResourceKind::Sink, name), format!("{verb} of sink `{name}`"))
+            .await?;
         let feeds = &feeds;
         let number = draw();
         let amend = |(segment, numbers): (Segment, Tally)| async move {

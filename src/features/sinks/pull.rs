@@ -70,7 +70,7 @@ impl SinkService {
         }
         let until = time::mono() + pull.wait;
         loop {
-            self.control.recheck(caller)?;
+            self.control.recheck_access(caller)?;
             let Taken { batch, changes } = self.take(name, pull.limit, Pace::FULL.bytes_max(), pull.lease).await?;
             let left = until.saturating_duration_since(time::mono());
             if batch.is_some() || left.is_zero() || self.cluster.sends_away() {

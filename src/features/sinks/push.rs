@@ -158,7 +158,7 @@ impl SinkService {
     /// Runs one sender for each push sink. A change of its target starts it again, without the pause of earlier failures.
     pub(super) async fn keep_pushing(self: &Arc<Self>) {
         let mut senders = BTreeMap::<String, Running>::new();
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         loop {
             let state = self.control.state();
             let wanted = state.sections.sinks.by_name.iter().filter_map(|(name, sink)| {
@@ -330,7 +330,7 @@ impl Sender {
         let mut response = endpoint.request(stream, Method::POST, &headers, Bytes::from(body)).await?;
         let mut answer = Vec::new();
         while answer.len() <= ANSWER_BYTES_MAX
-            && let Some(piece) = response.piece().await?
+            && let Some(piece) = response.next_chunk().await?
         {
             answer.extend_from_slice(&piece);
         }

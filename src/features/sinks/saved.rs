@@ -176,7 +176,7 @@ impl SinkService {
     pub async fn restore(&self, caller: &Caller, name: String, saved: Document) -> Result<(), NodeError> {
         let command =
             SinkCommand::Put { name, definition: saved.parse()?, buckets: saved.buckets, secret: None, paused: true };
-        self.control.order(caller, Command::Sink(command)).await.map(drop)
+        self.control.submit(caller, Command::Sink(command)).await.map(drop)
     }
 
     /// Adds restored buckets to a sink, and keeps all that an admin has changed meanwhile.
@@ -190,7 +190,7 @@ impl SinkService {
             secret: None,
             paused: true,
         };
-        self.control.order(caller, Command::Sink(command)).await.map(drop)
+        self.control.submit(caller, Command::Sink(command)).await.map(drop)
     }
 
     /// Logs these changes again, under new ids.

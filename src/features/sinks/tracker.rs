@@ -62,7 +62,7 @@ impl SinkService {
     }
 
     async fn until_sinks(&self, exist: bool) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         while self.control.view().logs.is_empty() == exist && moved.changed().await.is_ok() {}
     }
 
@@ -143,7 +143,7 @@ impl SinkService {
     }
 
     async fn keep_arranged(&self, started: SteadyTime) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
         loop {

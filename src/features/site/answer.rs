@@ -116,7 +116,7 @@ impl SiteService {
         let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
         self.require_level_for_maps(&caller, &link.terms, &theirs).await?;
         let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
-        self.control.order(&caller, Command::Site(command)).await.map(|_| Reply::Done)
+        self.control.submit(&caller, Command::Site(command)).await.map(|_| Reply::Done)
     }
 
     async fn answer_linked(&self, link: &Link, call: Call) -> Result<Reply, NodeError> {

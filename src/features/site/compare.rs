@@ -48,7 +48,7 @@ impl SiteService {
             Some(dial) => self.compare_over(&mut Line::new(self, link.other, dial), &link).await?,
             None => self.wish_comparison().await?,
         };
-        self.control.recheck(caller)?;
+        self.control.recheck_access(caller)?;
         Ok(Comparison { equal: all.iter().all(|one| one.differing == 0), buckets: all.into_iter().map(view).collect() })
     }
 

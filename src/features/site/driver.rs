@@ -24,7 +24,7 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 
 impl SiteService {
     pub async fn run(self: Arc<Self>) {
-        let mut moved = self.control.moved();
+        let mut moved = self.control.watch_index();
         while !self.stopping.has_begun() {
             moved.mark_unchanged();
             let link = self.driven_link();

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
-use ringfort_net::call::session::{Answer, Session};
+use ringfort_net::call::session::{BufferedResponse, Session};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
@@ -133,7 +133,7 @@ impl<'s> Line<'s> {
                         "the other site cannot say what its buckets hold; update it to release 0.4.0 or newer",
                     ));
                 }
-                Ok(Some(Answer { status, body, retry_after })) => {
+                Ok(Some(BufferedResponse { status, body, retry_after })) => {
                     self.refused = Some(status);
                     self.retry_after = retry_after.unwrap_or_default();
                     refused = Some(refusal(status, &body));
@@ -162,7 +162,7 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
     }
 
     /// Over the open connection, or else to the next address. None if `may_call` does not allow that one.
-    async fn post(&mut self, body: Bytes, patience: Duration) -> Result<Option<Answer>, String> {
+    async fn post(&mut self, body: Bytes, patience: Duration) -> Result<Option<BufferedResponse>, String> {
         let mut session = if let Some(session) = self.session.take() {
             session
         } else {
@@ -186,7 +186,7 @@ pub async fn connect(calls: &Calls, dial: &Dial, endpoint: &mut Endpoint) -> Res
     let Some(authority) = &dial.authority else { return calls.connect(endpoint).await };
     calls.route(endpoint);
     let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
-    Box::pin(endpoint.connect_to(OWN_NAME, only)).await.map_err(|why| {
+    Box::pin(endpoint.connect_with_tls_name(OWN_NAME, only)).await.map_err(|why| {
         let advice = "a proxy must not inspect this connection; if that site has replaced its authority, link again";
         if matches!(why, ConnectError::UnknownIssuer { .. }) { format!("{why}; {advice}") } else { why.to_string() }
     })

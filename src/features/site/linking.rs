@@ -77,7 +77,7 @@ impl SiteService {
         let der = CertificateDer::from_pem_slice(authority.pem.as_bytes()).ok().filter(|_| is_own);
         let secret = codec::base64url(&random_secret()?);
         let open = Invite { hash: invite::hash(&secret), expires_ms, terms: terms.clone() };
-        self.control.order(caller, Command::Site(SiteCommand::Invite(open))).await?;
+        self.control.submit(caller, Command::Site(SiteCommand::Invite(open))).await?;
         let dial = Dial { addresses, authority: der.map(|der| Blob(der.to_vec().into())), secret: Secret::new(secret) };
         let line = Code { cluster: self.cluster.who.cluster, dial }.line(&terms);
         Ok(Invited { line, expires: time::rfc3339(expires_ms) })
@@ -124,7 +124,7 @@ impl SiteService {
             accepted = line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await;
         }
         accepted?;
-        self.control.order(caller, command).await.map(drop)
+        self.control.submit(caller, command).await.map(drop)
     }
 
     pub(super) async fn require_level_for_maps(
@@ -235,7 +235,7 @@ impl SiteService {
                 return Err(Reason::Conflict.because(why).into());
             }
         }
-        self.control.order(caller, Command::Site(SiteCommand::Remove)).await.map(drop)
+        self.control.submit(caller, Command::Site(SiteCommand::Remove)).await.map(drop)
     }
 
     /// Sends all keys of the linked buckets again. Fails with 409 on a site that only receives.
@@ -246,7 +246,7 @@ impl SiteService {
         }
         let command = Command::Sink(sink::SinkCommand::Copy { name: SITE.to_owned() });
         self.control
-            .order_with_text(caller, "copies the linked buckets to the second site".to_owned(), command)
+            .submit_with_text(caller, "copies the linked buckets to the second site".to_owned(), command)
             .await
             .map(drop)
     }

@@ -133,7 +133,7 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
             Failure::new(Trouble::Denied, format!("the server answers {}, but {why}", response.head.status))
         };
         url = call::location(&url, &response).ok_or_else(|| refused("names no valid address"))?;
-        let next = endpoint.redirected(&url, &settings.may_call).map_err(|why| refused(&why))?;
+        let next = endpoint.redirect_target(&url, &settings.may_call).map_err(|why| refused(&why))?;
         secret = secret.filter(|_| next.has_origin_of(&endpoint));
         endpoint = next;
     }
@@ -144,7 +144,7 @@ async fn request(source: &Source, etag: Option<&str>, settings: &Settings) -> Re
 pub fn charset(content_type: &str) -> Option<Encoding> {
     let mut parameters = content_type.split(';').filter_map(|parameter| parameter.split_once('='));
     let (_, name) = parameters.find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))?;
-    Encoding::named(name.trim().trim_matches('"'))
+    Encoding::from_name(name.trim().trim_matches('"'))
 }
 
 async fn get(
@@ -201,7 +201,7 @@ async fn download(
     let etag = text(header::ETAG).filter(|etag| etag.len() <= ETAG_BYTES_MAX).map(str::to_owned);
     let mut facts = Facts { etag, charset: text(header::CONTENT_TYPE).and_then(charset), ..Facts::default() };
     loop {
-        let piece = timeout(STALL_TIMEOUT, response.piece()).await.unwrap_or_else(|_late| Err(stalled()));
+        let piece = timeout(STALL_TIMEOUT, response.next_chunk()).await.unwrap_or_else(|_late| Err(stalled()));
         let cut = |reason| Failure::new(Trouble::CutOff, format!("after {} bytes: {reason}", facts.bytes));
         let Some(piece) = piece.map_err(cut)? else { return Ok(Some(facts)) };
         facts.add(&piece)?;

@@ -18,7 +18,7 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::worker;
 use ringfort_transfer::import::rows::Entry;
-use ringfort_transfer::import::storing::{Progress, Storing};
+use ringfort_transfer::import::storing::{ImportWriter, Progress};
 use ringfort_transfer::import::{FileKeys, ImportReport, Imports};
 
 /// Walks the keys that a file lacks.
@@ -67,11 +67,11 @@ pub(super) async fn remove(
     let (to, mut told) = mpsc::channel(1);
     let progress = Progress::new(to, keys.len() as u64);
     let report = ImportReport::default();
-    let mut storing =
-        Storing::new(imports.keys.clone(), bucket.clone(), ExistingRow::Replace, report, progress).under(Some(lease));
+    let mut storing = ImportWriter::new(imports.keys.clone(), bucket.clone(), ExistingRow::Replace, report, progress)
+        .with_lease(Some(lease));
     let removed = worker::block("removing vanished rows", move || {
         for key in keys {
-            storing.entry(0, Entry { key, values: vec![Action::Delete] }, &String::new)?;
+            storing.import_entry(0, Entry { key, values: vec![Action::Delete] }, &String::new)?;
         }
         storing.finish()
     });

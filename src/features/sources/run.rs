@@ -24,9 +24,9 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::outcomes;
-use ringfort_transfer::import::rows::{Format, Shape};
+use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
-use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, Surveyed};
+use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile};
 
 /// The control state keeps one with each run.
 const DETAIL_BYTES_MAX: usize = 500;
@@ -205,13 +205,13 @@ impl Attempt<'_> {
         Ok((comparison, last_page))
     }
 
-    async fn store(&mut self, surveyed: Surveyed) -> Result<Bucket, Failure> {
+    async fn store(&mut self, surveyed: SurveyedFile) -> Result<Bucket, Failure> {
         let imports = &self.sources.imports;
         let name = &self.source.definition.bucket;
         let caller = Caller { name: format!("source {}", self.name).into(), ..Caller::local() };
         let import = imports.prepare(&caller, name, surveyed, Some(self.watch.clone())).await?;
         let bucket = self.sources.control.local_bucket(name)?;
-        let report = import.finish().await.map_err(Failure::interrupted)?;
+        let report = import.run_without_progress().await.map_err(Failure::interrupted)?;
         self.columns = report.columns;
         let changed = report.changed;
         let unchanged = report.unchanged;
@@ -244,24 +244,24 @@ async fn needs_no_encoding(file: &File) -> Result<bool, NodeError> {
     const DOING: &str = "reading the file of a source";
     let failed = |source| NodeError::Io { doing: DOING, source };
     let file = file.try_clone().map_err(failed)?;
-    ringfort_runtime::worker::block(DOING, move || ringfort_transfer::import::needs_no_encoding(&file).map_err(failed))
+    ringfort_runtime::worker::block(DOING, move || ringfort_transfer::import::is_unicode_text(&file).map_err(failed))
         .await
 }
 
-fn shape(definition: &Definition, head: &[u8]) -> Result<Shape, Failure> {
+fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> {
     if compressed::gunzipped(head).and_then(compressed::head).is_ok_and(|plain| is_web_page(&plain)) {
         return Err(Failure::new(Trouble::WebPage, "it may be a login page; check the URL and the secret"));
     }
-    let format = match (definition.format, Format::by_name(Path::new(definition.public_from()))) {
+    let format = match (definition.format, Format::from_extension(Path::new(definition.public_from()))) {
         (Some(FileFormat::Csv), _) => Format::Csv,
         (Some(FileFormat::Ndjson), _) => Format::Ndjson,
         (None, Some(format)) => format,
-        (None, None) => Format::by_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?,
+        (None, None) => Format::from_content(head).map_err(|error| Failure::new(Trouble::Unreadable, error))?,
     };
-    Ok(Shape {
+    Ok(ParseOptions {
         format,
         key: definition.key.clone(),
-        encoding: definition.encoding.as_deref().and_then(Encoding::named),
+        encoding: definition.encoding.as_deref().and_then(Encoding::from_name),
         separator: definition.separator,
         sheet: definition.sheet.clone(),
         skip_lines: definition.skip_lines,

@@ -41,7 +41,7 @@ struct Driver {
 
 /// Runs until nobody watches the bucket, or it is gone.
 pub(super) async fn run(watches: Arc<Watches>, watched: Arc<Watched>) {
-    let mut moved = watches.control.moved();
+    let mut moved = watches.control.watch_index();
     let view = watches.control.view();
     let Some(known) = view.bucket(watched.bucket) else {
         watches.try_to_end(&watched, true);

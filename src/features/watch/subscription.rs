@@ -131,7 +131,7 @@ impl Subscription {
                 (self.joined, self.seen) = (None, None);
                 return Event::Reset;
             }
-            let mut moved = self.watches.control.moved();
+            let mut moved = self.watches.control.watch_index();
             let bucket = self.watches.control.view().named(&self.bucket).map(|bucket| bucket.id);
             if self.watches.stopping.has_begun() || bucket.and_then(|bucket| self.join(bucket)).is_err() {
                 // The control state does not signal when the limit on watched buckets clears, so also poll.

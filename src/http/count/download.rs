@@ -5,19 +5,19 @@ use axum::http::header;
 use axum::response::Response;
 use http_body_util::BodyExt;
 
-use super::add;
+use super::record_outcome;
 use crate::activity::DOWNLOADS;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{OK, Series};
 use ringfort_runtime::outcomes::Outcome;
 
-pub(super) struct Download {
+pub(super) struct DownloadTracker {
     node: Node,
     series: Series,
     bytes_left: usize,
 }
 
-impl Download {
+impl DownloadTracker {
     /// Wraps the response body, so that the download is counted as complete or unfinished when the body is dropped.
     pub(super) fn track(node: &Node, series: Series, response: &mut Response) {
         let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
@@ -35,10 +35,10 @@ impl Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for DownloadTracker {
     fn drop(&mut self) {
         let result = if self.bytes_left == 0 { OK } else { "unfinished" };
         let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
-        add(&self.node, &Outcome { token: &self.series.token, ..outcome });
+        record_outcome(&self.node, &Outcome { token: &self.series.token, ..outcome });
     }
 }

@@ -7,7 +7,7 @@ use super::RequestSummary;
 use crate::path;
 use crate::problem::{Problem, ProblemNote};
 use crate::route::is_for_devices;
-use ringfort_admin::access::refusals::table::Shown;
+use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_node::Node;
 use ringfort_observe::alarm::judge::TokenRefusal;
 use ringfort_observe::alarm::rejections::{Fault, Rejection};
@@ -24,17 +24,17 @@ pub(super) fn count(
     let Some(ProblemNote { code, detail, reason }) = response.extensions().get() else { return };
     let names_bucket =
         matches!(route.path.split('/').nth(3), Some("{bucket}" | "{queue}")) || route.path.starts_with("/v1/buckets/");
-    let bucket = if names_bucket { path::RESOURCE.of(uri).ok() } else { None };
+    let bucket = if names_bucket { path::RESOURCE.extract(uri).ok() } else { None };
 
     if let Some(why) = token_refusal(code, credential) {
-        node.refusals.note_token(why, *from);
+        node.refusals.record_refused_token(why, *from);
     }
     if !is_auth_failure(status) {
         if !is_for_devices(route.need) {
             return;
         }
         let Some(fault) = fault_of(status, code) else { return };
-        node.refusals.note_rejection(Rejection {
+        node.refusals.record_rejection(Rejection {
             code,
             fault,
             text: detail,
@@ -45,24 +45,29 @@ pub(super) fn count(
     }
 
     let last = Last { from: *from, route: Some((route.method, route.path)), reason: reason.clone() };
-    node.refusals.count(code, credential, bucket.as_deref(), last);
+    node.refusals.record_refusal(code, credential, bucket.as_deref(), last);
 }
 
 /// Counts an operation that was refused inside a request that succeeded.
-pub(super) fn count_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
+pub(super) fn count_refused_operation(node: &Node, caller: &Caller, bucket: &str, problem: &Problem) {
     if !is_ordinary(problem.status, problem.code) {
         let last = Last { from: caller.from, route: Some(("POST", "/v1/batch")), reason: problem.reason.clone() };
-        node.refusals.count(problem.code, &Shown::of(Some(caller), || None), Some(bucket), last);
+        node.refusals.record_refusal(
+            problem.code,
+            &PresentedCredential::from_request(Some(caller), || None),
+            Some(bucket),
+            last,
+        );
     }
 }
 
 /// Classifies a refusal for the alarm about refused tokens. `device_blocked` is left out, because blocking is
 /// deliberate.
-fn token_refusal(code: &str, credential: &Shown) -> Option<TokenRefusal> {
+fn token_refusal(code: &str, credential: &PresentedCredential) -> Option<TokenRefusal> {
     match (code, credential) {
-        ("unauthorized", Shown::Nothing { .. }) => Some(TokenRefusal::Missing),
-        ("unauthorized", Shown::Invalid(..)) => Some(TokenRefusal::Unknown),
-        ("forbidden", Shown::Token(_)) => Some(TokenRefusal::NotEnough),
+        ("unauthorized", PresentedCredential::Nothing { .. }) => Some(TokenRefusal::Missing),
+        ("unauthorized", PresentedCredential::Invalid(..)) => Some(TokenRefusal::Unknown),
+        ("forbidden", PresentedCredential::Token(_)) => Some(TokenRefusal::NotEnough),
         _ => None,
     }
 }

@@ -53,7 +53,7 @@ struct Message {
 
 impl Batch {
     async fn run(mut self, mut turn: Turn) {
-        let mut moved = self.kv.0.control.moved();
+        let mut moved = self.kv.0.control.watch_index();
         let mut timer = Timer::default();
         let mut events = Vec::new();
         self.perform();
@@ -97,7 +97,7 @@ impl Batch {
                 Step::Reach { view, until } => {
                     let kv = self.kv.clone();
                     self.waits.push(Box::pin(async move {
-                        kv.0.control.reach(view, until).await;
+                        kv.0.control.wait_for_index(view, until).await;
                         Vec::new()
                     }));
                 }

@@ -30,7 +30,7 @@ impl Keys {
             let view = self.view();
             match self.forward_by(&view, wanted).await? {
                 Round::Over(result) => return result,
-                Round::Behind(index) if self.0.control.reach(index, wanted.deadline).await => {}
+                Round::Behind(index) if self.0.control.wait_for_index(index, wanted.deadline).await => {}
                 Round::Behind(_) => return Err(NodeError::TooFewOwners { answered: 0, need: 1 }),
             }
         }

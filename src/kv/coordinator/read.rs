@@ -52,7 +52,7 @@ impl Keys {
             }
             match told.await.map_err(|_batch_is_gone| NodeError::NotSettled)? {
                 Ending::Answer(answer) => break answer,
-                Ending::Stale { view } => _ = Box::pin(self.0.control.reach(view, deadline)).await,
+                Ending::Stale { view } => _ = Box::pin(self.0.control.wait_for_index(view, deadline)).await,
             }
         };
         match answer {

@@ -180,7 +180,7 @@ impl Walk {
             }
             if let Some(ahead) = ahead {
                 stale += 1;
-                self.kv.0.control.reach(ahead, until).await;
+                self.kv.0.control.wait_for_index(ahead, until).await;
             }
         }
         Err(NodeError::TooSlow { budget: OPERATION_BUDGET })

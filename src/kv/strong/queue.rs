@@ -152,7 +152,9 @@ impl Queue {
             } else if self.is_due {
                 if self.ahead > 0 {
                     Box::pin(
-                        self.strong.control.reach(std::mem::take(&mut self.ahead), SteadyTime::now() + CHECK_EVERY),
+                        self.strong
+                            .control
+                            .wait_for_index(std::mem::take(&mut self.ahead), SteadyTime::now() + CHECK_EVERY),
                     )
                     .await;
                 }

@@ -12,7 +12,7 @@ use crate::client::{self, Connection, Stream};
 /// The slowest upload that does not count as a stall.
 const BYTES_PER_S_MIN: u64 = 4096;
 
-pub struct Answer {
+pub struct BufferedResponse {
     pub status: StatusCode,
     pub body: Vec<u8>,
     pub retry_after: Option<Duration>,
@@ -36,7 +36,7 @@ impl Session {
         body: Bytes,
         bytes_max: usize,
         idle_timeout: Duration,
-    ) -> Result<Answer, String> {
+    ) -> Result<BufferedResponse, String> {
         let Self { endpoint, connection } = self;
         let upload_s = body.len() as u64 / BYTES_PER_S_MIN;
         let failed = |error: &dyn std::fmt::Display| format!("{}:{}: {error}", endpoint.host, endpoint.port);
@@ -45,20 +45,24 @@ impl Session {
             .header(header::HOST, endpoint.uri.authority().map_or("", |authority| authority.as_str()))
             .header(header::AUTHORIZATION, format!("Bearer {bearer}"))
             .header(header::CONTENT_TYPE, "application/octet-stream");
-        let request = request.body(client::full(body)).map_err(|error| failed(&error))?;
+        let request = request.body(client::full_body(body)).map_err(|error| failed(&error))?;
         let response = timeout(idle_timeout + Duration::from_secs(upload_s), connection.send(request)).await;
         let mut response = response.map_err(|_elapsed| failed(&"no answer"))?.map_err(|error| failed(&error))?;
 
         let mut received = Vec::new();
         let stalled = |_elapsed| failed(&"the response stalled");
         while let Some(chunk) =
-            timeout(idle_timeout, response.piece()).await.map_err(stalled)?.map_err(|error| failed(&error))?
+            timeout(idle_timeout, response.next_chunk()).await.map_err(stalled)?.map_err(|error| failed(&error))?
         {
             received.extend_from_slice(&chunk);
             if received.len() > bytes_max {
                 return Err(failed(&"the response is too large"));
             }
         }
-        Ok(Answer { status: response.head.status, body: received, retry_after: retry_after(&response.head.headers) })
+        Ok(BufferedResponse {
+            status: response.head.status,
+            body: received,
+            retry_after: retry_after(&response.head.headers),
+        })
     }
 }

@@ -16,7 +16,7 @@ use ringfort_store::identity::Identity;
 const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 
 /// Proposes the cluster's first commands, unless that is done. A new cluster starts at its release's format level.
-pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
+pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::ClusterIdentity, NodeOpenError> {
     let birth = birth(group, identity).await?;
     if let Some(format) = Level::of(release::own()).format().filter(|_| !identity.born && !identity.joined) {
         // Refused only if an older release began this first start; the first new feature raises the level then.
@@ -28,7 +28,7 @@ pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control:
     Ok(birth)
 }
 
-async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, NodeOpenError> {
+async fn birth(group: &Group, identity: &Identity) -> Result<control::ClusterIdentity, NodeOpenError> {
     if let Some(birth) = group.state().birth.clone() {
         return Ok(birth);
     }
@@ -36,7 +36,7 @@ async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, Nod
         return Ok(first_state(group).await);
     }
     let context_secret = rng::array().map_err(|source| NodeOpenError::Io { doing: "asking for randomness", source })?;
-    let birth = control::Birth {
+    let birth = control::ClusterIdentity {
         cluster: identity.cluster,
         node: identity.node,
         at_ms: WallTime::now().as_millis(),
@@ -47,7 +47,7 @@ async fn birth(group: &Group, identity: &Identity) -> Result<control::Birth, Nod
 }
 
 /// Waits for the cluster's state on a joining node. It arrives as soon as a leader can reach this node.
-async fn first_state(group: &Group) -> control::Birth {
+async fn first_state(group: &Group) -> control::ClusterIdentity {
     let mut views = group.watch();
     loop {
         let come = views.wait_for(|view| view.state.birth.is_some());

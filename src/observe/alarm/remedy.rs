@@ -122,8 +122,8 @@ impl Remedy {
     #[must_use]
     pub fn of(code: Code, node: Option<NodeId>, facts: &AlarmFacts) -> Self {
         let (page, kind, advice) = page_and_advice(code);
-        let subject = kind.and_then(|kind| facts.first_of(kind));
-        let is_about = |kind| facts.first_of(kind).is_some();
+        let subject = kind.and_then(|kind| facts.first_resource_name(kind));
+        let is_about = |kind| facts.first_resource_name(kind).is_some();
 
         let ((path, place), subpage) = match &facts.limiting_fleet {
             // A removed fleet has no page.

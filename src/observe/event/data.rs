@@ -42,7 +42,10 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
             let at = time::rfc3339(run.tick_ms);
             let bucket = &source.definition.bucket;
             let text = format!("source `{name}` {verb} bucket `{bucket}` in its run of {at}: {}", run.counts);
-            changes.push((action.on(ResourceKind::Source, name).using([ResourceKind::Bucket.named(bucket)]), text));
+            changes.push((
+                action.on(ResourceKind::Source, name).with_resources([ResourceKind::Bucket.named(bucket)]),
+                text,
+            ));
         }
     }
 

@@ -46,7 +46,7 @@ pub enum Via {
 
 /// The author and time of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct By {
+pub struct Attribution {
     /// The name of a token or user.
     pub name: String,
     pub via: Via,
@@ -71,7 +71,7 @@ pub enum Outcome {
 pub struct Entry {
     /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
-    pub by: By,
+    pub by: Attribution,
     /// The description of the action. It never contains a secret.
     pub what: String,
     pub outcome: Outcome,
@@ -88,7 +88,7 @@ pub struct Entry {
 
 impl Entry {
     /// An entry that has no hash yet.
-    fn new(seq: u64, by: By, what: String, record: Option<AuditRecord>, outcome: Outcome) -> Self {
+    fn new(seq: u64, by: Attribution, what: String, record: Option<AuditRecord>, outcome: Outcome) -> Self {
         let is_legacy = record.is_none();
         let record = record.unwrap_or_else(|| legacy::audit::record(&what));
         Self { seq, by, what, outcome, hash: [0; 32], record, is_legacy }
@@ -150,20 +150,20 @@ const CHUNK_ENTRIES: u64 = 64;
 
 /// The latest entries. A clone is cheap, because it shares the chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
+#[serde(from = "StoredLog", into = "StoredLog")]
 pub struct Log {
     anchor: Anchor,
     chunks: Vec<Arc<Vec<Entry>>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredLog {
     anchor: Anchor,
     entries: Vec<Entry>,
 }
 
-impl From<Stored> for Log {
-    fn from(stored: Stored) -> Self {
+impl From<StoredLog> for Log {
+    fn from(stored: StoredLog) -> Self {
         let mut log = Self { anchor: stored.anchor, chunks: Vec::new() };
         for Entry { seq, by, what, outcome, hash, .. } in stored.entries {
             log.append(Entry { hash, ..Entry::new(seq, by, what, None, outcome) });
@@ -172,7 +172,7 @@ impl From<Stored> for Log {
     }
 }
 
-impl From<Log> for Stored {
+impl From<Log> for StoredLog {
     fn from(log: Log) -> Self {
         Self { anchor: log.anchor, entries: log.entries().cloned().collect() }
     }
@@ -196,7 +196,7 @@ impl Log {
     }
 
     /// Adds an entry. Drops the oldest chunk once the rest holds [`AUDIT_ENTRIES_MAX`] entries.
-    pub fn push(&mut self, by: By, what: String, record: Option<AuditRecord>, outcome: Outcome) {
+    pub fn push(&mut self, by: Attribution, what: String, record: Option<AuditRecord>, outcome: Outcome) {
         let previous = self.head();
         let mut entry = Entry::new(previous.seq.saturating_add(1), by, what, record, outcome);
         entry.hash = entry.expected_hash(&previous.hash);
@@ -217,7 +217,7 @@ impl Log {
     }
 
     /// Puts the result of [`Self::records`] back into a decoded log.
-    pub(crate) fn attach(&mut self, mut records: BTreeMap<u64, AuditRecord>) {
+    pub(crate) fn attach_records(&mut self, mut records: BTreeMap<u64, AuditRecord>) {
         for entry in self.chunks.iter_mut().flat_map(Arc::make_mut) {
             if let Some(record) = records.remove(&entry.seq) {
                 entry.record = record;
@@ -236,7 +236,7 @@ impl Log {
     }
 
     /// The entries after this number, oldest first, each with the previous hash.
-    pub fn after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
+    pub fn entries_after(&self, seq: u64) -> impl Iterator<Item = (&[u8; 32], &Entry)> {
         let previous = std::iter::once(&self.anchor.hash).chain(self.entries().map(|entry| &entry.hash));
         previous.zip(self.entries()).skip_while(move |(_, entry)| entry.seq <= seq)
     }
@@ -256,7 +256,8 @@ impl Log {
 
 /// An entry in the API, with all inputs of its hash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct EntryDocument {
+#[schemars(rename = "EntryDocument")]
+pub struct AuditEntryView {
     /// The sequence number, which starts at 1 and has no gaps.
     pub seq: u64,
     /// The time of the entry, in RFC 3339.
@@ -276,7 +277,7 @@ pub struct EntryDocument {
     pub hash: String,
 }
 
-impl EntryDocument {
+impl AuditEntryView {
     #[must_use]
     pub fn new(previous: &[u8; 32], entry: &Entry) -> Self {
         let Entry { seq, by, what, outcome, hash, .. } = entry.clone();
@@ -298,7 +299,7 @@ impl EntryDocument {
     #[must_use]
     pub fn follows(&self, seq: u64, hash: &str) -> bool {
         let Some(previous) = codec::from_hex::<32>(&self.prev) else { return false };
-        let by = By { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };
+        let by = Attribution { name: self.by.clone(), via: self.via, from: self.from, at_ms: self.at_ms };
         let entry = Entry::new(self.seq, by, self.what.clone(), None, self.outcome);
         let is_intact =
             self.at == time::rfc3339(self.at_ms) && self.hash == codec::hex(&entry.expected_hash(&previous));

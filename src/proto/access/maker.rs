@@ -14,14 +14,14 @@ use ringfort_base::{checksum, codec};
 
 /// The admin who made an invite or a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Maker {
+pub struct IssuingAdmin {
     pub name: String,
     pub via: Via,
     /// Distinguishes this token or password from a later one under the same name. Older releases did not record it.
     stamp: Option<String>,
 }
 
-impl Maker {
+impl IssuingAdmin {
     /// The admin who has this name now, if there is one.
     #[must_use]
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
@@ -32,7 +32,7 @@ impl Maker {
     /// The maker of an invite; `None` if the audit log no longer has its entry.
     #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
-        let wanted = reference(invite);
+        let wanted = invite_reference(invite);
         let entries = || state.access_audit.entries().rev();
         let stamped = entries().find_map(|entry| match &entry.record.detail {
             Some(Detail::Invite { reference, stamp }) if *reference == wanted => Some((entry, Some(stamp.clone()))),
@@ -45,11 +45,12 @@ impl Maker {
         Some(Self { name: entry.by.name.clone(), via: entry.by.via, stamp })
     }
 
-    /// The audit record for a new invite, which [`Maker::of_invite`] reads.
+    /// The audit record for a new invite, which [`IssuingAdmin::of_invite`] reads.
     #[must_use]
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
         let stamp = self.stamp.clone().unwrap_or_default();
-        AuditRecord::from(AuditAction::InviteNode).with(Detail::Invite { reference: reference(invite), stamp })
+        AuditRecord::from(AuditAction::InviteNode)
+            .with_detail(Detail::Invite { reference: invite_reference(invite), stamp })
     }
 
     /// Whether an invite or link that this admin created at `made_ms` is still valid.
@@ -65,7 +66,8 @@ impl Maker {
 #[must_use]
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
-        && !Maker::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, invite.made_ms, now_ms))
+        && !IssuingAdmin::of_invite(state, invite)
+            .is_some_and(|maker| maker.still_authorizes(state, invite.made_ms, now_ms))
 }
 
 /// The credential stamp and the creation time of this token or user. `None` unless it is a valid admin.
@@ -87,7 +89,7 @@ fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(Stri
 }
 
 /// Identifies an invite without revealing the hash of its secret.
-fn reference(invite: &Invite) -> String {
+fn invite_reference(invite: &Invite) -> String {
     digest(&[&invite.hash])
 }
 
@@ -98,7 +100,7 @@ fn digest(parts: &[&[u8]]) -> String {
 #[cfg(test)]
 mod tests {
     use super::is_revoked;
-    use crate::access::audit::{By, Outcome, Via};
+    use crate::access::audit::{Attribution, Outcome, Via};
     use crate::access::scope::Scope;
     use crate::control::members::Invite;
     use crate::control::{State, Token};
@@ -109,7 +111,7 @@ mod tests {
         let mut state = State::default();
         let rights = vec![Scope::Admin].into();
         state.tokens.insert(id, Token { name: "ci".to_owned(), hash: [1; 32], rights, made_ms, expires_ms: Some(50) });
-        let by = By { name: "ci".to_owned(), via: Via::Token, from: None, at_ms: 10 };
+        let by = Attribution { name: "ci".to_owned(), via: Via::Token, from: None, at_ms: 10 };
         state.access_audit.push(by, audited.to_owned(), None, Outcome::Made);
         state
     }

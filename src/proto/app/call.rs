@@ -16,7 +16,7 @@ pub struct ObjectCall {
 
 /// The result of a successful call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Called {
+pub struct CallOutput {
     /// The method's return value as JSON.
     pub result: String,
     /// The bytes of the row and its puts, which are charged to the device's write quota.
@@ -43,4 +43,4 @@ pub enum ObjectError {
     LogFull,
 }
 
-pub type ObjectResponse = Result<Called, ObjectError>;
+pub type ObjectResponse = Result<CallOutput, ObjectError>;

@@ -12,26 +12,26 @@ use crate::queue::options::JobOptions;
 /// The index that finds objects by their alarms.
 pub const ALARMS_INDEX: &str = "alarms";
 /// The alarm of an object whose timer keeps failing. Alarm names in a manifest cannot start with an underscore.
-pub const STUCK: &str = "_stuck";
+pub const STUCK_ALARM: &str = "_stuck";
 const STUCK_AFTER_TRIES: u32 = 4;
 /// To detect repeats, an object remembers at least this many calls with an idempotency key (`once`). It keeps more if
-/// they are younger than [`DONE_RECENT_MS`] and fit into [`DONE_BYTES`].
-const DONE_MIN: usize = 16;
-const DONE_RECENT_MS: u64 = 10 * 60_000;
+/// they are younger than [`DEDUP_WINDOW_MS`] and fit into [`DEDUP_BYTES_MAX`].
+const DEDUP_ENTRIES_MIN: usize = 16;
+const DEDUP_WINDOW_MS: u64 = 10 * 60_000;
 /// When the age of a remembered call is computed, each gap between two calls counts as at most this long. Otherwise an
 /// outage, a restore or a clock jump would make an object forget the very calls that are about to be retried.
-const DONE_GAP_MS_MAX: u64 = 2 * 60_000;
-const DONE_BYTES: usize = 64 << 10;
-const DONE_OVERHEAD_BYTES: usize = 40;
+const DEDUP_GAP_MS_MAX: u64 = 2 * 60_000;
+const DEDUP_BYTES_MAX: usize = 64 << 10;
+const DEDUP_OVERHEAD_BYTES: usize = 40;
 /// How long a removed object remembers its calls.
-const DONE_KEPT_MS: u64 = 24 * 3_600_000;
+const DEDUP_AFTER_REMOVAL_MS: u64 = 24 * 3_600_000;
 /// How long the node that has committed puts has to deliver them, before the row becomes due and a timer retries.
-const DELIVERY_MS: u64 = 5_000;
-const FIRST_PAUSE_MS: u64 = 1_000;
-const PAUSE_MS_MAX: u64 = 10 * 60_000;
+const DELIVERY_GRACE_MS: u64 = 5_000;
+const FIRST_BACKOFF_MS: u64 = 1_000;
+const BACKOFF_MS_MAX: u64 = 10 * 60_000;
 /// The longest back-off after a failed delivery. It is short, because an object is not notified when a full job group
 /// has room again.
-const DELIVERY_PAUSE_MS_MAX: u64 = 30_000;
+const DELIVERY_BACKOFF_MS_MAX: u64 = 30_000;
 
 pub type Json = Box<RawValue>;
 
@@ -60,7 +60,7 @@ pub struct Row {
     pub out: Vec<Put>,
     /// The last calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub done: Vec<Done>,
+    pub done: Vec<CompletedCall>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<TimerFailure>,
 }
@@ -89,15 +89,15 @@ pub enum Value {
 /// A completed call with a `once` key. A repeat of the call returns the stored result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Done {
+pub struct CompletedCall {
     pub once: String,
     pub at: u64,
     pub result: Json,
 }
 
-impl Done {
+impl CompletedCall {
     fn bytes(&self) -> usize {
-        DONE_OVERHEAD_BYTES + self.once.len() + self.result.get().len()
+        DEDUP_OVERHEAD_BYTES + self.once.len() + self.result.get().len()
     }
 }
 
@@ -127,10 +127,10 @@ impl Put {
 }
 
 impl Row {
-    /// The size of the remembered `once` calls, capped at `DONE_BYTES`.
+    /// The size of the remembered `once` calls, capped at `DEDUP_BYTES_MAX`.
     #[must_use]
-    pub fn done_bytes(&self) -> usize {
-        self.done.iter().map(Done::bytes).sum::<usize>().min(DONE_BYTES)
+    pub fn dedup_bytes(&self) -> usize {
+        self.done.iter().map(CompletedCall::bytes).sum::<usize>().min(DEDUP_BYTES_MAX)
     }
 
     #[must_use]
@@ -151,29 +151,33 @@ impl Row {
     /// Whether a clock that ran ahead has scheduled a delivery or a retry too far in the future.
     pub(super) fn is_due_too_late(&self, now_ms: u64) -> bool {
         let waits = !self.out.is_empty() || self.wake_at.is_some_and(|at| at <= now_ms);
-        waits && self.due.is_some_and(|due| due > now_ms + 2 * PAUSE_MS_MAX)
+        waits && self.due.is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
-    /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK`] alarm.
-    pub(super) fn settle(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
-        self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DONE_KEPT_MS) > now_ms);
+    /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
+    pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
+        self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DEDUP_AFTER_REMOVAL_MS) > now_ms);
         let mut bytes = 0;
         let mut age_ms = 0;
         let mut later_ms = now_ms;
         let kept = self.done.iter().rev().take_while(|done| {
             bytes += done.bytes();
-            age_ms += std::mem::replace(&mut later_ms, done.at).saturating_sub(done.at).min(DONE_GAP_MS_MAX);
-            bytes <= DONE_BYTES && age_ms < DONE_RECENT_MS
+            age_ms += std::mem::replace(&mut later_ms, done.at).saturating_sub(done.at).min(DEDUP_GAP_MS_MAX);
+            bytes <= DEDUP_BYTES_MAX && age_ms < DEDUP_WINDOW_MS
         });
-        self.done.drain(..self.done.len().saturating_sub(kept.count().max(DONE_MIN)));
+        self.done.drain(..self.done.len().saturating_sub(kept.count().max(DEDUP_ENTRIES_MIN)));
 
-        let forget = self.done.last().filter(|_| self.state.is_none()).map(|last| last.at.saturating_add(DONE_KEPT_MS));
-        let delivery_ms = delivery_pause_ms.unwrap_or(0).clamp(DELIVERY_MS, PAUSE_MS_MAX);
+        let forget = self
+            .done
+            .last()
+            .filter(|_| self.state.is_none())
+            .map(|last| last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS));
+        let delivery_ms = delivery_pause_ms.unwrap_or(0).clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
         let deliver = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);
-        let pause_ms_max = if has_due_timer { PAUSE_MS_MAX } else { DELIVERY_PAUSE_MS_MAX };
+        let pause_ms_max = if has_due_timer { BACKOFF_MS_MAX } else { DELIVERY_BACKOFF_MS_MAX };
         let retry = self.failure.as_ref().map_or(0, |failure| {
-            failure.at.min(now_ms) + (FIRST_PAUSE_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
+            failure.at.min(now_ms) + (FIRST_BACKOFF_MS << failure.tries.saturating_sub(1).min(10)).min(pause_ms_max)
         });
 
         let due = [self.wake_at, deliver, forget].into_iter().flatten().min().map(|due| due.max(retry));
@@ -182,9 +186,9 @@ impl Row {
         // `due` is never set in the past, where only a full sweep would find the row.
         self.due = due.into_iter().chain(untried).min().map(|due| due.max(now_ms));
 
-        self.alarms.remove(STUCK);
+        self.alarms.remove(STUCK_ALARM);
         if self.failure.as_ref().is_some_and(|failure| failure.tries >= STUCK_AFTER_TRIES) {
-            self.alarms.insert(STUCK.to_owned());
+            self.alarms.insert(STUCK_ALARM.to_owned());
         }
     }
 }

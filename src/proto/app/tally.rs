@@ -74,7 +74,7 @@ impl Tally {
 
     /// Returns the reason if this version fails and is worse than the previous one, whose counts are `before`.
     #[must_use]
-    pub fn verdict(&self, before: &Self) -> Option<String> {
+    pub fn failure_reason(&self, before: &Self) -> Option<String> {
         let Self { calls, failures, deaths, .. } = *self;
         // Ignore the failures of a single device. It could otherwise force a rollback, even of the update that locks it
         // out.

@@ -1,7 +1,7 @@
 //! The rules of deployments, rollbacks and alarms, and their stored bytes.
 
 use super::tally::Tally;
-use super::{App, AppCommand, Deployed, Rollback, Secret, Server, Switch, TRIAL_MS, VERSIONS_MAX};
+use super::{App, AppAlarmState, AppCommand, DeployedVersion, Rollback, Secret, Server, TRIAL_MS, VERSIONS_MAX};
 use crate::control::format::Level;
 use crate::control::{Applied, Command, Refused, State};
 use crate::tasks::definition::Document;
@@ -10,7 +10,7 @@ use ringfort_base::codec;
 
 fn activate(revision: u64, number: u8, names: &[&str]) -> AppCommand {
     let names = || names.iter().map(ToString::to_string).collect();
-    let version = Deployed {
+    let version = DeployedVersion {
         name: "a".into(),
         version: number.to_string(),
         package: [number; 32],
@@ -27,7 +27,7 @@ fn roll_back(revision: u64) -> AppCommand {
 }
 
 fn raise(name: &str) -> AppCommand {
-    AppCommand::SetAlarms([(name.to_owned(), Switch { is_on: true, at_ms: 9 })].into())
+    AppCommand::SetAlarms([(name.to_owned(), AppAlarmState { is_on: true, at_ms: 9 })].into())
 }
 
 fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
@@ -76,8 +76,9 @@ fn a_rollback_resumes_only_the_tasks_that_the_deployment_paused() {
 #[test]
 fn the_latest_word_about_an_alarm_wins_unless_its_clock_was_ahead() {
     let overrules = |known_ms, own_ms| {
-        let app = App { alarms: [("a".into(), Switch { is_on: true, at_ms: known_ms })].into(), ..App::default() };
-        app.is_overruled("a", Switch { is_on: false, at_ms: own_ms }, 100)
+        let app =
+            App { alarms: [("a".into(), AppAlarmState { is_on: true, at_ms: known_ms })].into(), ..App::default() };
+        app.should_publish_alarm("a", AppAlarmState { is_on: false, at_ms: own_ms }, 100)
     };
     assert_eq!(
         [overrules(1, 2), overrules(2, 1), overrules(1 << 40, 1), overrules(1, 1 << 40)],
@@ -93,19 +94,19 @@ fn a_version_fails_only_if_it_is_clearly_worse_and_not_for_one_device_alone() {
         tally
     };
     let fails = |failures, calls, before| {
-        tally(failures, calls, |call| call).verdict(&tally(before, 100, |call| call)).is_some()
+        tally(failures, calls, |call| call).failure_reason(&tally(before, 100, |call| call)).is_some()
     };
     assert!(fails(10, 499, 0) && fails(21, 100, 10));
     assert!(!fails(9, 9, 0) && !fails(10, 500, 0) && !fails(20, 100, 10));
     assert!(fails(100, 100, 60) && !fails(70, 100, 60) && !fails(100, 100, 100));
-    assert!(tally(10, 10, |call| call).verdict(&tally(1, 1, |_| 1)).is_some());
+    assert!(tally(10, 10, |call| call).failure_reason(&tally(1, 1, |_| 1)).is_some());
     for (elsewhere, fails) in [(tally(0, 1, |_| 2), false), (tally(1, 1, |_| 2), true), (Tally::default(), true)] {
         let mut here = tally(10, 10, |_| 1);
         here.add_senders_of(&elsewhere);
-        assert_eq!(here.verdict(&Tally::default()).is_some(), fails);
+        assert_eq!(here.failure_reason(&Tally::default()).is_some(), fails);
     }
-    assert!(tally(10, 10, |_| 1).verdict(&Tally::default()).is_some());
-    assert!(tally(10, 11, |call| call / 10).verdict(&Tally::default()).is_none());
+    assert!(tally(10, 10, |_| 1).failure_reason(&Tally::default()).is_some());
+    assert!(tally(10, 11, |call| call / 10).failure_reason(&Tally::default()).is_none());
 }
 
 #[test]

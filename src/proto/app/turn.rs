@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::row::{Done, Json, Put, Row, TimerFailure};
+use super::row::{CompletedCall, Json, Put, Row, TimerFailure};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
 use crate::queue::id::{RunningJob, Tag};
@@ -108,7 +108,7 @@ pub struct Turn {
     job: Option<RunningJob>,
     /// Why the puts of earlier turns are still in the row.
     blocked: Option<String>,
-    /// See [`Turn::wait_for_restore`].
+    /// See [`Turn::set_restore_delay`].
     restore_pause_ms: Option<u64>,
     has_new_puts: bool,
     phase: Phase,
@@ -122,7 +122,7 @@ impl Trigger {
     }
 
     /// The key that identifies repeats of this call: its method and its idempotency key, if it has one.
-    fn once(&self) -> Option<String> {
+    fn dedup_key(&self) -> Option<String> {
         if let Self::Call { method, once: Some(once), .. } = self { Some(format!("{method}/{once}")) } else { None }
     }
 }
@@ -149,7 +149,7 @@ impl Turn {
     /// Sets the job that makes this call. A job from a full group may add to the object's undelivered puts, because
     /// those may be waiting for that job to finish.
     #[must_use]
-    pub fn within(self, job: Option<RunningJob>) -> Self {
+    pub fn with_calling_job(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
     }
 
@@ -159,12 +159,12 @@ impl Turn {
     }
 
     /// Takes the response for the caller, once it is ready. The driver calls this before each step.
-    pub fn take_answer(&mut self) -> Option<Result<Json, Refusal>> {
+    pub fn take_response(&mut self) -> Option<Result<Json, Refusal>> {
         self.answer.take()
     }
 
     /// Handles the result of [`Step::Read`]: the stored value with its ETag, if the key exists.
-    pub fn read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
+    pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
         self.is_dirty = false;
         self.blocked = None;
@@ -183,7 +183,7 @@ impl Turn {
             }
             self.is_dirty = true;
         }
-        if self.row.out.is_empty() { self.begin(now_ms) } else { Step::Deliver }
+        if self.row.out.is_empty() { self.run_or_finish(now_ms) } else { Step::Deliver }
     }
 
     /// Whether the response is decided. Any further write only records deliveries or a failure.
@@ -192,22 +192,22 @@ impl Turn {
         matches!(self.phase, Phase::Answered)
     }
 
-    /// Removes the delivered puts at these indexes. Call this before [`Self::delivered`], so that a partial failure
+    /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so that a partial failure
     /// does not deliver them again, which could run a job twice.
-    pub fn delivered_some(&mut self, indexes: &BTreeSet<usize>) {
+    pub fn remove_delivered(&mut self, indexes: &BTreeSet<usize>) {
         let puts = std::mem::take(&mut self.row.out).into_iter().enumerate();
         self.row.out = puts.filter(|(index, _)| !indexes.contains(index)).map(|(_, put)| put).collect();
         self.is_dirty |= !indexes.is_empty();
     }
 
     /// Sets the retry delay if all remaining puts are for buckets that a restore keeps closed. Call this before
-    /// [`Self::delivered`]. Such a wait is not a failure of the object, and further puts may be queued meanwhile.
-    pub fn wait_for_restore(&mut self, pause_ms: Option<u64>) {
+    /// [`Self::on_delivered`]. Such a wait is not a failure of the object, and further puts may be queued meanwhile.
+    pub fn set_restore_delay(&mut self, pause_ms: Option<u64>) {
         self.restore_pause_ms = pause_ms;
     }
 
     /// Handles the result of [`Step::Deliver`].
-    pub fn delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
+    pub fn on_delivered(&mut self, outcome: Result<(), String>, now_ms: u64) -> Step {
         if outcome.is_ok() || Mutant::ClearPutsEarly.is_on() {
             self.row.out.clear();
             self.row.failure.take_if(|_| self.blocked.take().is_some());
@@ -227,13 +227,13 @@ impl Turn {
             }
             Err(why) => self.blocked = Some(why),
         }
-        self.begin(now_ms)
+        self.run_or_finish(now_ms)
     }
 
     /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or the method cannot
     /// run.
-    fn begin(&mut self, now_ms: u64) -> Step {
-        let once = if Mutant::ForgetAOnceKey.is_on() { None } else { self.trigger.once() };
+    fn run_or_finish(&mut self, now_ms: u64) -> Step {
+        let once = if Mutant::ForgetAOnceKey.is_on() { None } else { self.trigger.dedup_key() };
         if let Some(done) = self.row.done.iter().find(|done| Some(&done.once) == once.as_ref()) {
             return self.finish(Ok(done.result.clone()), now_ms);
         }
@@ -249,7 +249,7 @@ impl Turn {
     }
 
     /// Handles the result of [`Step::Run`]: the method's change, or the error that it threw.
-    pub fn ran(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
+    pub fn on_method_result(&mut self, outcome: Result<Change, String>, now_ms: u64) -> Step {
         let Change { state, mut wake_at, mut alarms, mut out, result, seed, doubt_ms } = match outcome {
             Ok(change) => change,
             Err(error) => return self.fail(Refusal::Threw(error), now_ms),
@@ -265,11 +265,11 @@ impl Turn {
         if self.restore_pause_ms.is_none()
             && let Some(why) = self.blocked.clone()
         {
-            self.note_failure(&Refusal::Undelivered(why), now_ms);
+            self.record_timer_failure(&Refusal::Undelivered(why), now_ms);
         }
 
         let old = &mut self.row;
-        let once = self.trigger.once();
+        let once = self.trigger.dedup_key();
         let is_call = matches!(self.trigger, Trigger::Call { .. });
         let is_same = state.as_ref().map(|it| (it.get(), self.format))
             == old.state.as_ref().map(|it| (it.get(), old.format))
@@ -279,14 +279,18 @@ impl Turn {
         }
 
         let mut done = std::mem::take(&mut old.done);
-        done.extend(once.map(|once| Done { once, at: now_ms.saturating_add(doubt_ms), result: result.clone() }));
+        done.extend(once.map(|once| CompletedCall {
+            once,
+            at: now_ms.saturating_add(doubt_ms),
+            result: result.clone(),
+        }));
 
         let keeps_timer = is_call && wake_at == old.wake_at;
         let failure = old.failure.take().filter(|_| keeps_timer || self.blocked.is_some());
         let seed = match old.seed.zip(old.wake_at) {
             Some((old_seed, _)) if keeps_timer => Some(old_seed),
             Some((old_seed, at)) if self.trigger == Trigger::Timer => {
-                name_jobs(&mut out, &format!("{} {at}", old_seed.0));
+                derive_job_keys(&mut out, &format!("{} {at}", old_seed.0));
                 Some(Tag(checksum::sha256_u64(&[&old_seed.0.to_le_bytes()])))
             }
             _ => seed,
@@ -332,7 +336,7 @@ impl Turn {
     }
 
     /// Handles a successful [`Step::Write`].
-    pub fn written(&mut self, etag: String, now_ms: u64) -> Step {
+    pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         let Phase::Committing(result) = &mut self.phase else { return Step::End };
         if self.has_new_puts {
@@ -343,7 +347,7 @@ impl Turn {
     }
 
     /// Handles a [`Step::Write`] whose condition failed. The turn restarts, unless its response is already decided.
-    pub fn conflicted(&mut self) -> Step {
+    pub fn on_conflict(&mut self) -> Step {
         if self.is_answered() {
             return Step::End;
         }
@@ -352,11 +356,11 @@ impl Turn {
     }
 
     fn fail(&mut self, refusal: Refusal, now_ms: u64) -> Step {
-        self.note_failure(&refusal, now_ms);
+        self.record_timer_failure(&refusal, now_ms);
         self.finish(Err(refusal), now_ms)
     }
 
-    fn note_failure(&mut self, refusal: &Refusal, now_ms: u64) {
+    fn record_timer_failure(&mut self, refusal: &Refusal, now_ms: u64) {
         if self.trigger == Trigger::Timer {
             let tries = self.row.failure.as_ref().map_or(1, |last| last.tries.saturating_add(1));
             self.row.failure = Some(TimerFailure { at: now_ms, tries, error: refusal.to_string() });
@@ -373,7 +377,7 @@ impl Turn {
     fn write(&mut self, now_ms: u64) -> Step {
         self.is_dirty = false;
         let due_before = self.row.due;
-        self.row.settle(now_ms, self.restore_pause_ms);
+        self.row.prune_and_reschedule(now_ms, self.restore_pause_ms);
         // A steady stream of calls must not postpone the timer that raises the alarm about a backlog.
         if let Some(due) = due_before
             && self.blocked.is_some()
@@ -398,7 +402,7 @@ impl Turn {
 
 /// Derives each job's idempotency key from a unique `origin`, so that the jobs keep their ids if a restore repeats the
 /// turn. The content is hashed too, because a worker would drop a different job that has a known id.
-pub fn name_jobs(puts: &mut [Put], origin: &str) {
+pub fn derive_job_keys(puts: &mut [Put], origin: &str) {
     for (index, put) in puts.iter_mut().enumerate().filter(|(_, put)| put.job.is_some()) {
         let head = format!("{origin} {index} {}\n", put.bucket);
         put.key = codec::hex(&checksum::sha256_16(&[head.as_bytes(), put.text().as_bytes()]));

@@ -1,6 +1,6 @@
 //! Applies the commands that deploy an app and roll it back.
 
-use crate::app::{App, AppCommand, BUCKET, CONSUMER, Deployed, SERVERS_MAX, Server, VERSIONS_MAX};
+use crate::app::{App, AppCommand, BUCKET, DeployedVersion, SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX};
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
@@ -71,11 +71,11 @@ impl State {
         self.sections.app_site.is_held || self.awaits_first_buckets()
     }
 
-    pub fn current_app(&self) -> Result<&Deployed, Refused> {
+    pub fn current_app(&self) -> Result<&DeployedVersion, Refused> {
         self.sections.app.current().ok_or_else(|| Reason::NotFound.because("this cluster has no app"))
     }
 
-    pub fn previous_app(&self) -> Result<&Deployed, Refused> {
+    pub fn previous_app(&self) -> Result<&DeployedVersion, Refused> {
         self.current_app()?;
         let why = "no earlier version of the app is kept; apply another package, or stop it with `ringfort app remove`";
         self.sections.app.previous().ok_or_else(|| Reason::Conflict.because(why))
@@ -113,7 +113,7 @@ impl State {
 
     /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.
     fn is_job_paused(&self, job: &str) -> Option<bool> {
-        match job.strip_prefix(CONSUMER) {
+        match job.strip_prefix(SINK_JOB_PREFIX) {
             Some(sink) => {
                 self.sink(sink).ok().filter(|sink| sink.definition.export().is_some()).map(|sink| sink.paused)
             }
@@ -122,8 +122,8 @@ impl State {
     }
 
     /// Pauses or resumes a job. Returns whether that succeeded.
-    fn pause_job(&mut self, job: &str, paused: bool, at_ms: u64) -> bool {
-        match job.strip_prefix(CONSUMER) {
+    fn set_job_paused(&mut self, job: &str, paused: bool, at_ms: u64) -> bool {
+        match job.strip_prefix(SINK_JOB_PREFIX) {
             Some(sink) => self.apply_to_sinks(SinkCommand::Pause { name: sink.to_owned(), paused }).is_ok(),
             None => self.tasks.apply(if paused { Change::Pause } else { Change::Resume { at_ms } }.of(job)).is_ok(),
         }
@@ -151,11 +151,11 @@ impl State {
         let (jobs, alarms) = app.current().map(|new| (new.jobs.clone(), new.alarms.clone())).unwrap_or_default();
         app.paused.retain(|name| self.is_job_paused(name) == Some(true));
         for name in old_jobs.difference(&jobs) {
-            if self.is_job_paused(name) == Some(false) && self.pause_job(name, true, at_ms) {
+            if self.is_job_paused(name) == Some(false) && self.set_job_paused(name, true, at_ms) {
                 app.paused.insert(name.clone());
             }
         }
-        app.paused.retain(|name| !(jobs.contains(name) && self.pause_job(name, false, at_ms)));
+        app.paused.retain(|name| !(jobs.contains(name) && self.set_job_paused(name, false, at_ms)));
 
         app.alarms.retain(|name, _| alarms.contains(name));
         app.revision = expected_revision + 1;

@@ -9,7 +9,7 @@ use super::schemas::SchemaCommand;
 use super::trust::TrustCommand;
 use super::update::UpdateCommand;
 use super::{Command, State};
-use crate::access::audit::By;
+use crate::access::audit::Attribution;
 use crate::access::audit::record::{AuditAction as Action, AuditRecord};
 use crate::app::AppCommand;
 use crate::documents::DocumentCommand;
@@ -25,7 +25,7 @@ use crate::tasks::state::{self as tasks, TaskCommand};
 impl Command {
     /// Wraps this command so that it leaves an audit entry, in the form that a cluster at `level` can store.
     #[must_use]
-    pub fn audited(self, by: By, what: String, record: AuditRecord, level: Level) -> Self {
+    pub fn with_audit(self, by: Attribution, what: String, record: AuditRecord, level: Level) -> Self {
         if level >= Level::THREE {
             Self::Audited { by, what, record: Box::new(record), command: Box::new(self) }
         } else {
@@ -35,9 +35,9 @@ impl Command {
 
     /// The audit record that describes what this command would do to `state`.
     #[must_use]
-    pub fn record(&self, state: &State) -> AuditRecord {
+    pub fn audit_record(&self, state: &State) -> AuditRecord {
         match self {
-            Self::PutBucket { name, definition } => put_bucket(state, name, definition),
+            Self::PutBucket { name, definition } => put_bucket_record(state, name, definition),
             Self::RemoveBucket { name } => Action::Remove.on(Bucket, name),
             Self::RaiseFences { register, .. } => Action::WriteData.on(Bucket, register),
             Self::SetColumns { bucket, .. }
@@ -46,9 +46,8 @@ impl Command {
             | Self::RaiseStamps { bucket, .. } => Action::Internal.on(Bucket, bucket),
 
             Self::AddToken(token) => Action::Grant.on(Token, &token.name),
-            Self::RemoveToken { id } => {
-                AuditRecord::from(Action::Remove).using(state.tokens.get(id).map(|token| Token.named(&token.name)))
-            }
+            Self::RemoveToken { id } => AuditRecord::from(Action::Remove)
+                .with_resources(state.tokens.get(id).map(|token| Token.named(&token.name))),
             Self::PutUser { name, user: super::User { scopes, .. } } | Self::SetScopes { name, scopes } => {
                 let changes_rights = state.users.get(name).is_some_and(|old| old.scopes != *scopes);
                 let action = if changes_rights { Action::ChangeRights } else { Action::Grant };
@@ -74,17 +73,17 @@ impl Command {
             | Self::StartCacheDrops
             | Self::UpdateRestore { .. } => Action::Internal.into(),
 
-            Self::Cluster(change) => cluster(change),
-            Self::Update(command) => update(command).into(),
-            Self::Task(command) => task(state, command),
-            Self::Document(command) => document(command),
-            Self::Source(command) => source(state, command),
-            Self::Sink(command) => sink(state, command),
-            Self::Site(command) => AuditRecord::from(site(command)).using([Resource::SITE]),
-            Self::Schema(command) => schema(state, command),
-            Self::Fleet(command) => fleet(state, command),
-            Self::App(command) => AuditRecord::from(app(command)).using([Resource::APP]),
-            Self::Ordered { command, .. } => command.record(state),
+            Self::Cluster(change) => cluster_record(change),
+            Self::Update(command) => update_action(command).into(),
+            Self::Task(command) => task_record(state, command),
+            Self::Document(command) => document_record(command),
+            Self::Source(command) => source_record(state, command),
+            Self::Sink(command) => sink_record(state, command),
+            Self::Site(command) => AuditRecord::from(site_action(command)).with_resources([Resource::SITE]),
+            Self::Schema(command) => schema_record(state, command),
+            Self::Fleet(command) => fleet_record(state, command),
+            Self::App(command) => AuditRecord::from(app_action(command)).with_resources([Resource::APP]),
+            Self::Ordered { command, .. } => command.audit_record(state),
             Self::Audited { record, .. } => AuditRecord::clone(record),
         }
     }
@@ -103,7 +102,7 @@ fn create_or_change(exists: bool) -> Action {
     if exists { Action::Change } else { Action::Create }
 }
 
-fn put_bucket(state: &State, name: &str, new: &Definition) -> AuditRecord {
+fn put_bucket_record(state: &State, name: &str, new: &Definition) -> AuditRecord {
     let action = match state.buckets.get(name) {
         Some(old) if new.ttl_ms.is_some() && new.ttl_ms != old.definition.ttl_ms => Action::ChangeTtl,
         old => create_or_change(old.is_some()),
@@ -111,7 +110,7 @@ fn put_bucket(state: &State, name: &str, new: &Definition) -> AuditRecord {
     action.on(Bucket, name)
 }
 
-fn cluster(change: &Change) -> AuditRecord {
+fn cluster_record(change: &Change) -> AuditRecord {
     match change {
         Change::Invite { .. } => Action::InviteNode.into(),
         Change::RemoveInvite { .. } => Action::Remove.into(),
@@ -135,7 +134,7 @@ fn cluster(change: &Change) -> AuditRecord {
     }
 }
 
-fn update(command: &UpdateCommand) -> Action {
+fn update_action(command: &UpdateCommand) -> Action {
     match command {
         UpdateCommand::Offer { waits: false, .. } => Action::BeginUpdate,
         UpdateCommand::Pause | UpdateCommand::Resume | UpdateCommand::RollBack { .. } | UpdateCommand::Finish => {
@@ -145,7 +144,7 @@ fn update(command: &UpdateCommand) -> Action {
     }
 }
 
-fn task(state: &State, command: &TaskCommand) -> AuditRecord {
+fn task_record(state: &State, command: &TaskCommand) -> AuditRecord {
     match command {
         TaskCommand::Put { name, .. } => create_or_change(state.tasks.all.contains_key(name)).on(Task, name),
         TaskCommand::Remove { name } => Action::Remove.on(Task, name),
@@ -165,7 +164,7 @@ fn task(state: &State, command: &TaskCommand) -> AuditRecord {
     }
 }
 
-fn document(command: &DocumentCommand) -> AuditRecord {
+fn document_record(command: &DocumentCommand) -> AuditRecord {
     match command {
         DocumentCommand::Put { name, draft } => {
             let action = match (&draft.content, draft.from_ms) {
@@ -186,11 +185,11 @@ fn document(command: &DocumentCommand) -> AuditRecord {
     }
 }
 
-fn source(state: &State, command: &SourceCommand) -> AuditRecord {
+fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
     match command {
         SourceCommand::Put { name, put: new } => create_or_change(state.sections.sources.contains_key(name))
             .on(Source, name)
-            .using([Bucket.named(&new.definition.bucket)]),
+            .with_resources([Bucket.named(&new.definition.bucket)]),
         SourceCommand::Remove { name } => Action::Remove.on(Source, name),
         SourceCommand::Run { name, .. } => Action::Run.on(Source, name),
         SourceCommand::Approve { name, .. } => Action::WriteData.on(Source, name),
@@ -198,7 +197,7 @@ fn source(state: &State, command: &SourceCommand) -> AuditRecord {
     }
 }
 
-fn sink(state: &State, command: &SinkCommand) -> AuditRecord {
+fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
         SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. } => {
             create_or_change(state.sections.sinks.by_name.contains_key(name)).on(Sink, name)
@@ -211,7 +210,7 @@ fn sink(state: &State, command: &SinkCommand) -> AuditRecord {
     }
 }
 
-fn site(command: &SiteCommand) -> Action {
+fn site_action(command: &SiteCommand) -> Action {
     match command {
         SiteCommand::Invite(_) => Action::Grant,
         SiteCommand::Link { .. } => Action::Create,
@@ -219,17 +218,21 @@ fn site(command: &SiteCommand) -> Action {
     }
 }
 
-fn schema(state: &State, command: &SchemaCommand) -> AuditRecord {
+fn schema_record(state: &State, command: &SchemaCommand) -> AuditRecord {
     match command {
         SchemaCommand::PutMap { name, definition, .. } | SchemaCommand::PutByPrefix { name, definition, .. } => {
-            put_bucket(state, name, definition)
+            put_bucket_record(state, name, definition)
         }
-        SchemaCommand::PutIndex { bucket, name, .. } => Action::Create.on(Index, name).using([Bucket.named(bucket)]),
-        SchemaCommand::RemoveIndex { bucket, name } => Action::Remove.on(Index, name).using([Bucket.named(bucket)]),
+        SchemaCommand::PutIndex { bucket, name, .. } => {
+            Action::Create.on(Index, name).with_resources([Bucket.named(bucket)])
+        }
+        SchemaCommand::RemoveIndex { bucket, name } => {
+            Action::Remove.on(Index, name).with_resources([Bucket.named(bucket)])
+        }
     }
 }
 
-fn fleet(state: &State, command: &FleetCommand) -> AuditRecord {
+fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
     match command {
         FleetCommand::Put { name, .. } if state.sections.fleets.contains_key(name) => {
             Action::ChangeRights.on(Fleet, name)
@@ -242,7 +245,7 @@ fn fleet(state: &State, command: &FleetCommand) -> AuditRecord {
     }
 }
 
-fn app(command: &AppCommand) -> Action {
+fn app_action(command: &AppCommand) -> Action {
     match command {
         AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => Action::Deploy,
         AppCommand::Remove { .. } | AppCommand::SetServer { server: None, .. } => Action::Remove,
@@ -253,14 +256,14 @@ fn app(command: &AppCommand) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Bucket, By, Command, Level, State};
+    use super::{Action, Attribution, Bucket, Command, Level, State};
     use crate::access::audit::Via;
     use crate::access::audit::record::Detail;
 
     fn note(state: &mut State, what: &str) {
-        let by = By { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
-        let record = Action::EditValue.on(Bucket, "b").with(Detail::Key(9));
-        state.apply(Command::NoteAccess.audited(by, what.to_owned(), record, state.level())).unwrap();
+        let by = Attribution { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+        let record = Action::EditValue.on(Bucket, "b").with_detail(Detail::Key(9));
+        state.apply(Command::NoteAccess.with_audit(by, what.to_owned(), record, state.level())).unwrap();
     }
 
     #[test]

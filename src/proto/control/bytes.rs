@@ -1,7 +1,7 @@
 //! Encodes commands with postcard, for peers and for the log. It bounds their length and nesting, because deep nesting
 //! would overflow the reader's stack.
 
-use crate::access::audit::By;
+use crate::access::audit::Attribution;
 use crate::control::Command;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
@@ -36,7 +36,7 @@ impl Command {
 fn orders(mut bytes: &[u8]) -> usize {
     for orders in 0..=ORDERS_MAX {
         let Ok((ORDERED, rest)) = postcard::take_from_bytes::<u32>(bytes) else { return orders };
-        let Ok((_, rest)) = postcard::take_from_bytes::<(By, String)>(rest) else { return orders };
+        let Ok((_, rest)) = postcard::take_from_bytes::<(Attribution, String)>(rest) else { return orders };
         bytes = rest;
     }
     ORDERS_MAX + 1
@@ -44,13 +44,13 @@ fn orders(mut bytes: &[u8]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use crate::access::audit::{By, Via};
+    use crate::access::audit::{Attribution, Via};
     use crate::control::Command;
     use ringfort_base::codec::DecodeError;
     use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
     fn ordered(command: Command) -> Command {
-        let by = By { name: "ann".into(), via: Via::Local, from: None, at_ms: 1 };
+        let by = Attribution { name: "ann".into(), via: Via::Local, from: None, at_ms: 1 };
         Command::Ordered { by, what: "notes".into(), command: Box::new(command) }
     }
 

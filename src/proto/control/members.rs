@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::ring::layout::{Candidate, Layout};
 use crate::control::access::{check_name, check_node_name};
 use crate::control::part::{Drain, Part, Pause};
-use crate::control::{Applied, Birth, Refused, State};
+use crate::control::{Applied, ClusterIdentity, Refused, State};
 use crate::kv::bucket::OutOfRange;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT_MAX, NODES_MAX, RELEASE_BYTES_MAX};
@@ -204,7 +204,7 @@ pub enum Change {
 }
 
 impl Member {
-    fn first(birth: &Birth) -> Self {
+    fn first(birth: &ClusterIdentity) -> Self {
         Self {
             name: format!("node-{}", birth.node),
             zone: ZONE_DEFAULT.to_owned(),

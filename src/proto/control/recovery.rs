@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 
 use crate::access::audit::record::AuditAction;
-use crate::access::audit::{By, Outcome};
+use crate::access::audit::{Attribution, Outcome};
 use crate::control::format::Level;
 use crate::control::members::MemberState;
-use crate::control::{Birth, Command, Refused, State};
+use crate::control::{ClusterIdentity, Command, Refused, State};
 use ringfort_base::id::NodeId;
 
 /// How far a recovery advances the layout version and the epochs: more than any cluster has changes of layout.
@@ -26,7 +26,7 @@ pub struct Recovery {
     pub generation: u64,
     /// Voters that could have continued without the survivor. They are removed and ignored from then on.
     pub lost: BTreeSet<NodeId>,
-    pub by: By,
+    pub by: Attribution,
 }
 
 impl State {
@@ -58,7 +58,7 @@ impl State {
     /// The state for a single node that has lost all of its own. It reuses no number that the lost state may have
     /// issued.
     #[must_use]
-    pub fn begun_again(birth: Birth) -> Self {
+    pub fn begun_again(birth: ClusterIdentity) -> Self {
         let mut state = Self::default();
         state.leave_out();
         let _made = state.apply(Command::Begin(birth));
@@ -85,14 +85,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::Recovery;
-    use crate::access::audit::{By, Via};
+    use crate::access::audit::{Attribution, Via};
     use crate::control::layout::tests::grown;
     use crate::control::members::MemberState;
     use crate::control::{Refused, State};
     use ringfort_base::id::NodeId;
 
     fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-        let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+        let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
         Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
     }
 

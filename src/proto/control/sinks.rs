@@ -236,13 +236,13 @@ impl SinkCommand {
 mod tests {
     use super::*;
     use crate::control::format::Level;
-    use crate::control::{Birth, Command};
+    use crate::control::{ClusterIdentity, Command};
     use ringfort_base::codec;
     use ringfort_base::id::{ClusterId, NodeId, PartitionId};
 
     fn state() -> State {
         let mut state = State::default();
-        let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
+        let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
         let bucket = Command::PutBucket { name: "b".to_owned(), definition: bucket::Definition::default() };
         for command in [Command::Begin(birth), Command::RaiseLevel(Level::ONE.format().unwrap()), bucket] {
             state.apply(command).unwrap();

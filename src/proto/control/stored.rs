@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
-use crate::app::{App, AppSite};
+use crate::app::{App, AppStateV3};
 use crate::control::State;
 use crate::control::format::Format;
 use crate::control::secret::Secret;
@@ -86,7 +86,7 @@ pub struct Sections {
     /// field.
     pub sink_authorizations: Shared<BTreeMap<String, Secret>>,
     pub trust: Shared<Trust>,
-    pub app_site: Shared<AppSite>,
+    pub app_site: Shared<AppStateV3>,
     /// See [`State::stamp_floor`].
     pub stamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
 }
@@ -136,7 +136,7 @@ impl Sections {
             (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
             (!sink_authorizations.is_empty()).then(|| (SINK_AUTHORIZATIONS, postcard::to_stdvec(sink_authorizations))),
             (**trust != Trust::default()).then(|| (TRUST, postcard::to_stdvec(trust))),
-            (**app_site != AppSite::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
+            (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
             (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_stdvec(stamp_floors))),
             records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_stdvec(&records))),
         ];
@@ -169,8 +169,8 @@ impl Sections {
                 STAMP_FLOORS => sections.stamp_floors = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
-                    state.audit.attach(all);
-                    state.access_audit.attach(access);
+                    state.audit.attach_records(all);
+                    state.access_audit.attach_records(access);
                 }
                 _ => return None,
             }
@@ -187,15 +187,15 @@ fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 }
 
 /// Encodes and decodes only the fields that release 0.1.0 had, with the code that serde derives for [`State`].
-struct Head<S>(S);
+struct BaseFields<S>(S);
 
-impl Serialize for Head<&State> {
+impl Serialize for BaseFields<&State> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         State::serialize(self.0, serializer)
     }
 }
 
-impl<'de> Deserialize<'de> for Head<State> {
+impl<'de> Deserialize<'de> for BaseFields<State> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         State::deserialize(deserializer).map(Self)
     }
@@ -208,13 +208,13 @@ impl Serialize for State {
         let tasks = if self.tasks.is_used() { &*self.tasks } else { &unused };
 
         if !sections.is_empty() {
-            (Head(self), &self.update, tasks, sections).serialize(serializer)
+            (BaseFields(self), &self.update, tasks, sections).serialize(serializer)
         } else if tasks.is_used() {
-            (Head(self), &self.update, tasks).serialize(serializer)
+            (BaseFields(self), &self.update, tasks).serialize(serializer)
         } else if self.update != Update::default() {
-            (Head(self), &self.update).serialize(serializer)
+            (BaseFields(self), &self.update).serialize(serializer)
         } else {
-            Head(self).serialize(serializer)
+            BaseFields(self).serialize(serializer)
         }
     }
 }
@@ -236,7 +236,7 @@ impl<'de> Visitor<'de> for StateVisitor {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<State, A::Error> {
-        let Head(state) = parts.next_element()?.ok_or_else(|| A::Error::custom("no state"))?;
+        let BaseFields(state) = parts.next_element()?.ok_or_else(|| A::Error::custom("no state"))?;
         // Read the rest as raw bytes, which fails only at the end of the input. Decoding the parts from those bytes
         // then distinguishes a missing part from a corrupt one.
         let tail: Vec<u8> = std::iter::from_fn(|| parts.next_element().ok().flatten()).collect();

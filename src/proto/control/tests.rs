@@ -1,15 +1,15 @@
 //! The control state machine's rules.
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, By, Chain, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, Chain, Outcome, Via};
 use crate::access::scope::Scope;
 use crate::control::access::USER_SESSIONS_MAX;
-use crate::control::{Applied, Birth, Command, Refused, Session, State, Token, User};
+use crate::control::{Applied, ClusterIdentity, Command, Refused, Session, State, Token, User};
 use crate::kv::bucket::{Definition, Kind};
 use ringfort_base::id::{BucketId, ClusterId, NodeId};
 
 fn begun() -> State {
     let mut state = State::default();
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     assert_eq!(state.apply(Command::Begin(birth.clone())), Ok(Applied::Made));
     assert_eq!(state.apply(Command::Begin(birth)), Err(Refused::Begun));
     state
@@ -70,7 +70,7 @@ fn session(user: &str, key: u8, made_ms: u64) -> Command {
 }
 
 fn ordered(via: Via, command: Command) -> Command {
-    let by = By { name: "ann".into(), via, from: None, at_ms: 5 };
+    let by = Attribution { name: "ann".into(), via, from: None, at_ms: 5 };
     Command::Ordered { by, what: command.in_words(), command: Box::new(command) }
 }
 

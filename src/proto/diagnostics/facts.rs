@@ -32,14 +32,14 @@ pub struct AlarmFacts {
 impl AlarmFacts {
     /// Facts that hold only the digest of this cause text.
     #[must_use]
-    pub fn of_cause(cause: &str) -> Self {
+    pub fn from_cause(cause: &str) -> Self {
         let letters: String = cause.matches(char::is_alphabetic).collect();
         let [a, b, c, d, ..] = checksum::sha256_16(&[letters.as_bytes()]);
         Self { digest: Some(u32::from_le_bytes([a, b, c, d])), ..Self::default() }
     }
 
     #[must_use]
-    pub fn first_of(&self, kind: ResourceKind) -> Option<&str> {
+    pub fn first_resource_name(&self, kind: ResourceKind) -> Option<&str> {
         self.resources.iter().find(|resource| resource.kind == kind).map(|resource| resource.name.as_str())
     }
 }
@@ -77,6 +77,6 @@ pub enum CrashCause {
 }
 
 /// Deserializes facts as `None` if a later release has added a variant, so that their alarm or entry is still shown.
-pub fn if_known<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
+pub fn deserialize_or_none<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<Option<T>, D::Error> {
     Ok(serde_json::from_value(serde_json::Value::deserialize(from)?).ok())
 }

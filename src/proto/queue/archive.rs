@@ -8,7 +8,7 @@
 
 use super::id::{JobId, Tag};
 use super::row::{Job, Row};
-use super::{DEAD_MAX, GROUP_BYTES_MAX};
+use super::{GROUP_BYTES_MAX, GROUP_DEAD_JOBS_MAX};
 
 pub const PREFIX: &str = "~dead/";
 /// How long an archived job is kept, counted from its death.
@@ -59,9 +59,9 @@ impl Job {
 impl Row {
     /// The oldest dead jobs, which must move to the archive.
     #[must_use]
-    pub fn overflow(&self) -> &[Job] {
+    pub fn jobs_to_archive(&self) -> &[Job] {
         let mut bytes = 0;
-        let staying = self.dead.iter().rev().take(DEAD_MAX).take_while(|job| {
+        let staying = self.dead.iter().rev().take(GROUP_DEAD_JOBS_MAX).take_while(|job| {
             bytes += job.bytes();
             bytes <= GROUP_BYTES_MAX
         });

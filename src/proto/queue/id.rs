@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::{GROUP_NAME_BYTES_MAX, NO_GROUP};
+use super::{GROUP_NAME_BYTES_MAX, UNGROUPED_PREFIX};
 use crate::kv::causal::Dot;
 use crate::kv::object::Stamp;
 use ringfort_base::codec;
@@ -18,7 +18,7 @@ pub struct Tag(pub u64);
 
 impl Tag {
     #[must_use]
-    pub fn of(stamp: Stamp, Dot { actor, counter }: Dot) -> Self {
+    pub fn from_version(stamp: Stamp, Dot { actor, counter }: Dot) -> Self {
         let parts = [stamp.0, actor.node.0, actor.incarnation.0, counter].map(u64::to_le_bytes);
         Self(xxhash_rust::xxh3::xxh3_64(parts.as_flattened()))
     }
@@ -80,7 +80,7 @@ impl JobId {
 
     #[must_use]
     pub fn group(&self) -> Option<&str> {
-        (!self.key.starts_with(NO_GROUP)).then_some(&self.key)
+        (!self.key.starts_with(UNGROUPED_PREFIX)).then_some(&self.key)
     }
 }
 

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::id::Tag;
 use super::row::Body;
 use super::step::NewJob;
-use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, NO_GROUP};
+use super::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX, UNGROUPED_PREFIX};
 
 pub const TRIES_MAX: u32 = 1000;
 const DEFAULT_TRIES: u32 = 5;
 const DEFAULT_BACKOFF_MS: u64 = 1000;
-const TIME_MS_MAX: u64 = 366 * 86_400_000;
+const DURATION_MS_MAX: u64 = 366 * 86_400_000;
 
 /// Times are in milliseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -32,38 +32,38 @@ pub struct JobOptions {
 /// A validation error: the invalid option, and the rule that it breaks.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {rule}")]
-pub struct Unfit {
+pub struct InvalidJobOption {
     pub field: &'static str,
     pub rule: &'static str,
 }
 
-fn check(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), Unfit> {
-    if is_valid { Ok(()) } else { Err(Unfit { field, rule }) }
+fn check(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), InvalidJobOption> {
+    if is_valid { Ok(()) } else { Err(InvalidJobOption { field, rule }) }
 }
 
-pub fn check_group(group: &str) -> Result<(), Unfit> {
+pub fn check_group(group: &str) -> Result<(), InvalidJobOption> {
     let is_valid = (1..=GROUP_NAME_BYTES_MAX).contains(&group.len())
-        && !group.starts_with(NO_GROUP)
+        && !group.starts_with(UNGROUPED_PREFIX)
         && !group.contains(char::is_control);
     check(is_valid, "group", "it has 1 to 256 bytes, no control character, and does not begin with `~`")
 }
 
-pub fn check_time(field: &'static str, ms: Option<u64>) -> Result<(), Unfit> {
-    check(ms <= Some(TIME_MS_MAX), field, "it is at most 366d")
+pub fn check_duration(field: &'static str, ms: Option<u64>) -> Result<(), InvalidJobOption> {
+    check(ms <= Some(DURATION_MS_MAX), field, "it is at most 366d")
 }
 
-pub fn check_lease(lease_ms: u64) -> Result<(), Unfit> {
+pub fn check_lease(lease_ms: u64) -> Result<(), InvalidJobOption> {
     check((1000..=12 * 3_600_000).contains(&lease_ms), "lease", "it is between 1s and 12h")
 }
 
 impl JobOptions {
     /// Validates the options and the body, and fills in the defaults.
-    pub fn job(&self, content_type: String, body: &[u8]) -> Result<NewJob, Unfit> {
+    pub fn build_job(&self, content_type: String, body: &[u8]) -> Result<NewJob, InvalidJobOption> {
         self.group.as_deref().map_or(Ok(()), check_group)?;
         check(body.len() <= JOB_BYTES_MAX, "job", "it has at most 64 KiB; store the rest in a bucket")?;
-        check_time("delay", self.delay)?;
-        check_time("ttl", self.ttl)?;
-        check_time("backoff", self.backoff)?;
+        check_duration("delay", self.delay)?;
+        check_duration("ttl", self.ttl)?;
+        check_duration("backoff", self.backoff)?;
 
         let delay_ms = self.delay.unwrap_or(0);
         check(

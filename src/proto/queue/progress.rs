@@ -10,7 +10,7 @@ use super::row::escaped_bytes;
 
 const BYTES_MAX: usize = 32 << 10;
 /// The JSON overhead of one entry: its hash and punctuation.
-const ENTRY_BYTES: usize = 22;
+const ENTRY_OVERHEAD_BYTES: usize = 22;
 
 /// Results, keyed by a hash of their request. Storing them needs format level 3.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +29,12 @@ impl Progress {
 
     /// Records a result, unless that would exceed `BYTES_MAX`.
     pub fn add(&mut self, request: Tag, result: &str) {
-        if self.bytes() + ENTRY_BYTES + escaped_bytes(result) <= BYTES_MAX {
+        if self.bytes() + ENTRY_OVERHEAD_BYTES + escaped_bytes(result) <= BYTES_MAX {
             self.0.insert(request, result.to_owned());
         }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0.values().map(|result| ENTRY_BYTES + escaped_bytes(result)).sum()
+        self.0.values().map(|result| ENTRY_OVERHEAD_BYTES + escaped_bytes(result)).sum()
     }
 }

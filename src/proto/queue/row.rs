@@ -11,7 +11,7 @@ use ringfort_base::codec;
 /// The largest difference between clocks that counts as normal skew.
 pub const SKEW_MS: u64 = 3_000;
 /// How long a job waits for the clocks to agree on whether it has expired.
-const DISPUTE_PAUSE_MS: u64 = 5_000;
+const EXPIRY_RECHECK_MS: u64 = 5_000;
 
 /// A group of jobs, which run one at a time and in order. Times are milliseconds since 1970. An unknown field is an
 /// error, because writing the row back would drop it.
@@ -217,7 +217,7 @@ impl Job {
     }
 
     /// When the job dies unless it finishes first. A running job may outlive its TTL until its lease ends.
-    fn dies_ms(&self) -> Option<u64> {
+    fn dies_at_ms(&self) -> Option<u64> {
         let free_ms = self.lease().map_or(0, Span::end);
         if self.taken >= self.tries { Some(free_ms) } else { self.expires_ms().map(|at| at.max(free_ms)) }
     }
@@ -303,7 +303,7 @@ impl Row {
             && !first.is_waiting(now_ms)
             && first.expires_ms().is_some_and(|at| at <= time.latest_ms())
         {
-            first.wait = Some(Span::new(now_ms, DISPUTE_PAUSE_MS));
+            first.wait = Some(Span::new(now_ms, EXPIRY_RECHECK_MS));
             is_changed = true;
         }
 
@@ -333,10 +333,10 @@ impl Row {
         let previous_job_ended = self.ready.filter(|ready| *ready <= self.at).unwrap_or(0);
         self.ready =
             self.jobs.first().map(|first| first.wait.map_or(first.put.min(self.at), Span::end).max(previous_job_ended));
-        self.due = self.jobs.iter().filter_map(Job::dies_ms).min();
+        self.due = self.jobs.iter().filter_map(Job::dies_at_ms).min();
         self.died = self.dead.last().and_then(|job| job.death).map(|death| death.at);
 
-        if !self.overflow().is_empty() {
+        if !self.jobs_to_archive().is_empty() {
             self.due = self.died.min(Some(self.at));
         }
         if self.dead.is_empty() {
@@ -346,8 +346,8 @@ impl Row {
 
     /// The next time at which a job may change its state without a write.
     #[must_use]
-    pub fn changes_ms(&self) -> Option<u64> {
-        let times = self.jobs.iter().flat_map(|job| [job.wait.map(Span::end), job.dies_ms(), job.expires_ms()]);
+    pub fn next_change_at_ms(&self) -> Option<u64> {
+        let times = self.jobs.iter().flat_map(|job| [job.wait.map(Span::end), job.dies_at_ms(), job.expires_ms()]);
         times.flatten().filter(|at| *at > self.at).min()
     }
 

@@ -50,7 +50,7 @@ pub enum Step {
         take: Tag,
         report: Report,
     },
-    Order(Order, Which),
+    Order(JobCommand, TargetJobs),
     /// Only advances the row to the current time.
     Advance,
     /// A put made by the app's job with this id. If that job is dead, the put may reuse its idempotency key.
@@ -113,7 +113,7 @@ pub enum Report {
 
 /// An administrative command on the jobs of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum JobCommand {
     /// Requeues dead jobs at the end of their group, and resets their try count and TTL.
     Retry,
     /// Removes dead jobs.
@@ -122,16 +122,16 @@ pub enum Order {
     Cancel,
 }
 
-/// The jobs of a group to which an [`Order`] applies.
+/// The jobs of a group to which an [`JobCommand`] applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Which {
+pub enum TargetJobs {
     One(Tag),
     All,
 }
 
 /// A job that has been leased to a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Taken {
+pub struct LeasedJob {
     pub job: Tag,
     pub take: Tag,
     pub nth_try: u32,
@@ -147,7 +147,7 @@ pub enum Reply {
     Put(Tag),
     /// An earlier put with the same idempotency key has created this job.
     Duplicate(Tag),
-    Taken(Taken),
+    Taken(LeasedJob),
     /// The report has changed the job.
     Noted,
     /// The command has changed `jobs` jobs. Another `left` jobs stay dead, because the group is full.
@@ -163,9 +163,9 @@ pub enum Reply {
     /// The idempotency key belongs to a job with a different body.
     NameReused,
     Unreadable,
-    /// Like [`Self::Taken`], for a job with saved progress or with a device.
+    /// Like [`Self::LeasedJob`], for a job with saved progress or with a device.
     TakenWith {
-        taken: Taken,
+        taken: LeasedJob,
         progress: Progress,
         device: Option<Tag>,
     },
@@ -215,14 +215,14 @@ impl Row {
             }),
             Step::Report { job, take, report } => {
                 let jobs_before = self.jobs.len();
-                let reply = self.report(*job, *take, report);
+                let reply = self.apply_report(*job, *take, report);
                 if self.jobs.len() < jobs_before {
                     // Move the group after all other ready groups, so that its backlog does not starve them.
                     self.ready = Some(self.at);
                 }
                 reply
             }
-            Step::Order(order, which) => self.order(*order, *which),
+            Step::Order(order, which) => self.apply_command(*order, *which),
             Step::Advance => Reply::Nothing,
         };
 
@@ -237,7 +237,7 @@ impl Row {
 
     /// How full the group is by job count or by bytes, whichever is higher. [`GROUP_BYTES_MAX`] means full.
     #[must_use]
-    pub fn fill(&self) -> usize {
+    pub fn fill_level(&self) -> usize {
         self.jobs.iter().map(Job::bytes).sum::<usize>().max(self.jobs.len() * (GROUP_BYTES_MAX / GROUP_JOBS_MAX))
     }
 
@@ -323,7 +323,7 @@ impl Row {
         job.failed = false;
         job.wait = Some(Span::new(from_ms, lease_ms));
 
-        let taken = Taken {
+        let taken = LeasedJob {
             job: job.id,
             take,
             nth_try,
@@ -342,7 +342,7 @@ impl Row {
 
     /// Applies a worker's report. A receipt stays valid after its lease until the next take, so that work which
     /// finishes late need not be repeated.
-    fn report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
+    fn apply_report(&mut self, id: Tag, take: Tag, report: &Report) -> Reply {
         let from_ms = self.time().latest_ms();
         // Reports must not grow the row without bound while its dead jobs wait for the archive.
         let may_grow = self.dead.is_empty() || self.bytes() <= ROW_BYTES_MAX;
@@ -375,11 +375,15 @@ impl Row {
             }
             Report::Charge { error } => {
                 job.taken += 1;
-                return self.report(id, take, &Report::Fail { error: error.clone(), delay_ms: None, retry: true });
+                return self.apply_report(
+                    id,
+                    take,
+                    &Report::Fail { error: error.clone(), delay_ms: None, retry: true },
+                );
             }
             Report::Defer { reason, delay_ms } => {
                 let report = Report::Fail { error: reason.clone(), delay_ms: Some(*delay_ms), retry: true };
-                return self.report(id, take, &report);
+                return self.apply_report(id, take, &report);
             }
             Report::Save(_) if !may_grow => return Reply::Full,
             Report::Save(progress) => job.progress.clone_from(progress),
@@ -393,11 +397,11 @@ impl Row {
         Reply::Noted
     }
 
-    fn order(&mut self, order: Order, which: Which) -> Reply {
-        let is_selected = |job: &Job| which == Which::All || which == Which::One(job.id);
-        let list = if order == Order::Cancel { &mut self.jobs } else { &mut self.dead };
+    fn apply_command(&mut self, order: JobCommand, which: TargetJobs) -> Reply {
+        let is_selected = |job: &Job| which == TargetJobs::All || which == TargetJobs::One(job.id);
+        let list = if order == JobCommand::Cancel { &mut self.jobs } else { &mut self.dead };
         let selected = list.iter().filter(|job| is_selected(job)).count();
-        if order != Order::Retry {
+        if order != JobCommand::Retry {
             list.retain(|job| !is_selected(job));
             return Reply::Ordered { jobs: selected, left: 0 };
         }

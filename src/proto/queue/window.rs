@@ -12,11 +12,11 @@ use ringfort_base::id::PartitionId;
 
 const ROWS_MAX: usize = 4096;
 /// The most rows that one index search adds.
-pub const PAGE: u32 = 1024;
+pub const REFILL_ROWS_MAX: u32 = 1024;
 /// How far a search looks ahead.
-pub const AHEAD_MS: u64 = 10 * SKEW_MS;
+pub const LOOK_AHEAD_MS: u64 = 10 * SKEW_MS;
 /// A row that is offered, and does not change, is offered again after this time.
-const RESERVED_MS: u64 = 1_000;
+const RESERVATION_MS: u64 = 1_000;
 
 /// A row's `ready` and its key, as the index sorts them.
 pub type Position = (u64, Blob);
@@ -41,7 +41,7 @@ pub struct Window {
 
 /// The current time and partition ownership, on which an offer depends.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment {
+pub struct OfferContext {
     /// The cluster's time.
     pub now_ms: u64,
     pub steady_ms: u64,
@@ -51,7 +51,7 @@ pub struct Moment {
 
 impl Entry {
     /// The time until the row is both ready and no longer reserved.
-    fn free_in_ms(&self, moment: &Moment) -> u64 {
+    fn available_in_ms(&self, moment: &OfferContext) -> u64 {
         self.head
             .ready_in_ms(moment.now_ms)
             .unwrap_or(u64::MAX)
@@ -62,17 +62,17 @@ impl Entry {
 impl Window {
     /// If the window needs a refill, returns the position after which to search the index.
     #[must_use]
-    pub fn wanted(&self, now_ms: u64) -> Option<&Position> {
-        (self.rows.len() < PAGE as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
+    pub fn refill_position(&self, now_ms: u64) -> Option<&Position> {
+        (self.rows.len() < REFILL_ROWS_MAX as usize && self.end.0 <= now_ms + SKEW_MS).then_some(&self.end)
     }
 
-    /// Extends the window to the position that a search has reached. Pass the search's rows to [`Self::note`] next.
+    /// Extends the window to the position that a search has reached. Pass the search's rows to [`Self::update_row`] next.
     pub fn extend_to(&mut self, end: Position) {
         self.end = end;
     }
 
     /// Updates the entry of `key` with the head and version of the local row, or removes it if `stored` is `None`.
-    pub fn note(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
+    pub fn update_row(&mut self, key: Blob, partition: PartitionId, stored: Option<(Head, u64)>) {
         let old = self.ready_by_key.remove(&key).and_then(|ready| self.rows.remove(&(ready, key.clone())));
         let Some((head @ Head { ready: Some(ready), .. }, version)) = stored else { return };
         if (ready, &key) > (self.end.0, &self.end.1) {
@@ -94,12 +94,12 @@ impl Window {
     }
 
     /// Returns the oldest ready rows, and reserves those for which this node is the first owner.
-    pub fn offer(&mut self, moment: &Moment, limit: usize) -> Offer {
+    pub fn offer(&mut self, moment: &OfferContext, limit: usize) -> Offer {
         let mut offer = Offer::default();
         let upcoming = self.rows.iter_mut().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
-        for ((ready, key), entry) in upcoming.filter(|(_, entry)| entry.free_in_ms(moment) == 0) {
+        for ((ready, key), entry) in upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0) {
             if moment.leads.contains(entry.partition) {
-                entry.reserved_until_ms = moment.steady_ms + RESERVED_MS;
+                entry.reserved_until_ms = moment.steady_ms + RESERVATION_MS;
                 offer.own.push(key.clone());
             } else if offer.others.len() < limit {
                 offer.others.push((key.clone(), *ready));
@@ -114,10 +114,10 @@ impl Window {
 
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
     #[must_use]
-    pub fn next_in_ms(&self, moment: &Moment) -> u64 {
+    pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
         let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
         let own = upcoming.filter(|(_, entry)| moment.leads.contains(entry.partition));
-        own.map(|(_, entry)| entry.free_in_ms(moment)).fold(SKEW_MS, u64::min)
+        own.map(|(_, entry)| entry.available_in_ms(moment)).fold(SKEW_MS, u64::min)
     }
 }
 
@@ -127,28 +127,28 @@ mod tests {
 
     use super::*;
 
-    const NOW: Moment = Moment { now_ms: 100, steady_ms: 0, leads: Partitions::ALL };
+    const NOW: OfferContext = OfferContext { now_ms: 100, steady_ms: 0, leads: Partitions::ALL };
 
     fn note(window: &mut Window, (ready, key): &Position, version: u64) {
-        window.note(key.clone(), PartitionId(0), Some((Head { ready: Some(*ready), at: 0 }, version)));
+        window.update_row(key.clone(), PartitionId(0), Some((Head { ready: Some(*ready), at: 0 }, version)));
     }
 
     #[test]
     fn a_backlog_larger_than_the_window_is_offered_once_and_in_order() {
         let all: Vec<Position> = (0..10_000_u64).map(|it| (it * 7 % 5, Blob(it.to_string().into()))).collect();
         let mut window = Window::default();
-        window.extend_to((AHEAD_MS, Blob::default()));
+        window.extend_to((LOOK_AHEAD_MS, Blob::default()));
         all.iter().for_each(|row| note(&mut window, row, 0));
         assert_eq!((window.rows.len(), window.ready_by_key.len()), (ROWS_MAX, ROWS_MAX));
         let index = BTreeSet::from_iter(all);
         for (_, key) in &index {
-            if let Some(after) = window.wanted(NOW.now_ms).cloned() {
-                let page: Vec<_> = index.iter().filter(|it| **it > after).take(PAGE as usize).collect();
-                window.extend_to(page.last().map_or((AHEAD_MS, Blob::default()), |last| (*last).clone()));
+            if let Some(after) = window.refill_position(NOW.now_ms).cloned() {
+                let page: Vec<_> = index.iter().filter(|it| **it > after).take(REFILL_ROWS_MAX as usize).collect();
+                window.extend_to(page.last().map_or((LOOK_AHEAD_MS, Blob::default()), |last| (*last).clone()));
                 page.into_iter().for_each(|row| note(&mut window, row, 0));
             }
             assert_eq!(window.offer(&NOW, 1).own, std::slice::from_ref(key));
-            window.note(key.clone(), PartitionId(0), None);
+            window.update_row(key.clone(), PartitionId(0), None);
         }
         assert_eq!(window.offer(&NOW, 1), Offer::default());
     }
@@ -157,13 +157,13 @@ mod tests {
     fn an_offered_row_is_reserved_until_it_changes() {
         let row = (5, Blob("a".into()));
         let mut window = Window::default();
-        window.extend_to((AHEAD_MS, Blob::default()));
+        window.extend_to((LOOK_AHEAD_MS, Blob::default()));
         note(&mut window, &row, 1);
-        assert_eq!(window.offer(&Moment { leads: Partitions::default(), ..NOW }, 9).others, [(row.1.clone(), 5)]);
+        assert_eq!(window.offer(&OfferContext { leads: Partitions::default(), ..NOW }, 9).others, [(row.1.clone(), 5)]);
         assert_eq!(window.offer(&NOW, 9).own.len(), 1);
         note(&mut window, &row, 1);
-        assert_eq!(window.next_in_ms(&NOW), RESERVED_MS);
+        assert_eq!(window.next_offer_in_ms(&NOW), RESERVATION_MS);
         note(&mut window, &row, 2);
-        assert_eq!(window.next_in_ms(&NOW), 0);
+        assert_eq!(window.next_offer_in_ms(&NOW), 0);
     }
 }

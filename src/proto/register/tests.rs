@@ -1,7 +1,7 @@
 //! Rows, floors and lives.
 
 use super::*;
-use crate::access::audit::{By, Via};
+use crate::access::audit::{Attribution, Via};
 use crate::control::format::Level;
 use crate::control::layout::tests::grown;
 use crate::control::members::Change;
@@ -86,7 +86,7 @@ fn fences_jump_exactly_where_rows_may_have_gone_back() {
     assert!(jumps(3, vec![removed(1), removed(2)]));
 
     let (mut state, register) = cluster(3);
-    let by = By { name: String::new(), via: Via::Local, from: None, at_ms: 0 };
+    let by = Attribution { name: String::new(), via: Via::Local, from: None, at_ms: 0 };
     state.recover(Recovery { generation: 1, lost: [NodeId(2)].into(), by }).unwrap();
     assert_eq!(state.sections.fences.floors[&register], FENCE_JUMP);
     state.apply(Command::RemoveBucket { name: "r".to_owned() }).unwrap();

@@ -5,7 +5,7 @@ use super::invite::{self, Code};
 use super::{Dial, Direction, Invite, Link, Role, SiteCommand, Terms};
 use crate::control::format::Level;
 use crate::control::secret::Secret;
-use crate::control::{Birth, Command, State};
+use crate::control::{ClusterIdentity, Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Content, Object, Sibling, Stamp};
@@ -37,7 +37,7 @@ fn link(other: u128, terms: Terms, kind: Kind) -> Command {
 
 fn begun() -> State {
     let mut state = State::default();
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     assert!(state.apply(link(2, terms(&["a"], Direction::Both), Kind::Lww)).is_err(), "it needs the level");
     state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();

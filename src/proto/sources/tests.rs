@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::control::format::Level;
-use crate::control::{Applied, Birth, Command, Refused, State};
+use crate::control::{Applied, ClusterIdentity, Command, Refused, State};
 use crate::kv::bucket;
 use ringfort_base::id::BucketId;
 
@@ -35,7 +35,7 @@ fn apply(state: &mut State, command: SourceCommand) -> Result<Applied, Refused> 
 
 fn with_source() -> State {
     let mut state = State::default();
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     assert!(matches!(apply(&mut state, put("s", json!({}))), Err(Refused::Level(_))));
     state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();

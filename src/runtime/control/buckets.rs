@@ -63,7 +63,7 @@ impl Control {
             self.require_level(caller, Level::TWO).await?;
         }
         let command = options.command(name, definition);
-        let applied = self.order(caller, command).await?;
+        let applied = self.submit(caller, command).await?;
         if applied == Applied::Made {
             tracing::info!(bucket = name, "bucket made");
         }

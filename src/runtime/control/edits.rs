@@ -37,9 +37,9 @@ impl Control {
             ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
         };
 
-        let record = action.on(ResourceKind::Bucket, bucket).with(Detail::Key(hash));
+        let record = action.on(ResourceKind::Bucket, bucket).with_detail(Detail::Key(hash));
         let audit_text = format!("{description} in bucket `{bucket}` by hand (key {hash:016x})");
-        if let Err(error) = self.note(caller, record, audit_text).await {
+        if let Err(error) = self.record_audit(caller, record, audit_text).await {
             tracing::warn!(%error, by = %caller.name, bucket, "a manual edit could not be audited");
         }
     }
@@ -47,8 +47,9 @@ impl Control {
     /// The last manual edit of a key that is still in the audit.
     #[must_use]
     pub fn last_edit(&self, bucket: &str, key: &Key) -> Option<Edit> {
-        let record =
-            AuditAction::EditValue.on(ResourceKind::Bucket, bucket).with(Detail::Key(self.key_hash(bucket, key)?));
+        let record = AuditAction::EditValue
+            .on(ResourceKind::Bucket, bucket)
+            .with_detail(Detail::Key(self.key_hash(bucket, key)?));
         let state = self.state();
         let entry = state.audit.entries().rfind(|entry| entry.record == record)?;
         Some(Edit { by: entry.by.name.clone(), at_ms: entry.by.at_ms })

@@ -46,7 +46,7 @@ impl Calls {
     pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
         self.route(endpoint);
         if !endpoint.is_tls {
-            return Ok(Box::new(Box::pin(endpoint.reach()).await.map_err(|error| error.to_string())?));
+            return Ok(Box::new(Box::pin(endpoint.connect_tcp()).await.map_err(|error| error.to_string())?));
         }
         Box::pin(endpoint.connect(self.authorities().await?)).await.map_err(|why| {
             if !matches!(why, ConnectError::UnknownIssuer { .. }) {

@@ -145,7 +145,7 @@ impl Configuration {
             let level = changes.keys().map(|key| shared::level(key)).max().unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
             let what = format!("changes the settings: {}", words.join("; "));
-            self.control.order_with_text(caller, what, Command::Set(changes)).await?;
+            self.control.submit_with_text(caller, what, Command::Set(changes)).await?;
             self.change_machine(|_| {});
         }
         Ok(Changed { dropped_password })

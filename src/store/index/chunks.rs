@@ -27,7 +27,7 @@ pub(super) mod files;
 mod tests;
 
 /// The smallest object that is stored in a chunk file. Smaller objects stay in the tree, where they share blocks.
-const SEPARATE_BYTES_MIN: usize = 4096;
+const LARGE_OBJECT_BYTES_MIN: usize = 4096;
 
 pub struct ChunkedIndex {
     tree: FjallIndex,
@@ -80,7 +80,7 @@ impl ChunkedIndex {
 
             // Either a collection has just moved the object, or its file is lost.
             match self.tree.get_shared(key)? {
-                Some(newer) if newer == stored => return Ok(Some(files::unreadable())),
+                Some(newer) if newer == stored => return Ok(Some(files::lost_object_placeholder())),
                 Some(newer) => stored = newer,
                 None => return Ok(None),
             }
@@ -90,7 +90,7 @@ impl ChunkedIndex {
 
     /// Appends a large object to a chunk file. Returns the entry for the tree: a pointer, the object itself, or `None`
     /// for a deletion.
-    fn separate(&self, writer: &mut Writer, key: &[u8], object: Option<&RecordBytes>) -> Option<RecordBytes> {
+    fn offload_if_large(&self, writer: &mut Writer, key: &[u8], object: Option<&RecordBytes>) -> Option<RecordBytes> {
         let bucket = IndexKey::bucket_of(key);
         let Some(backlog) = writer.buckets.get_mut(&bucket) else { return object.cloned() };
 
@@ -103,7 +103,9 @@ impl ChunkedIndex {
             Err(_) => backlog.is_measured = false,
         }
 
-        let Some(large) = object.filter(|object| object.len() >= SEPARATE_BYTES_MIN) else { return object.cloned() };
+        let Some(large) = object.filter(|object| object.len() >= LARGE_OBJECT_BYTES_MIN) else {
+            return object.cloned();
+        };
         match writer.appender.append(&self.files, bucket, large) {
             Ok(pointer) => Some(pointer.encode(key)),
             // Keep the object in the tree, because a full disk must not stop the index before its next flush. If the
@@ -174,7 +176,7 @@ impl Index for ChunkedIndex {
         }
 
         let stored: Vec<_> =
-            changes.iter().map(|(key, object)| (*key, self.separate(writer, key, object.as_ref()))).collect();
+            changes.iter().map(|(key, object)| (*key, self.offload_if_large(writer, key, object.as_ref()))).collect();
         self.tree.apply_shared(&stored)
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::index::chunks::collect::{Collection, Room, Step};
+use crate::index::chunks::collect::{Collection, DiskSpace, Step};
 use crate::partition::StoreError;
 use crate::partition::open::DiskStore;
 use ringfort_base::id::BucketId;
@@ -18,7 +18,7 @@ impl DiskStore {
     /// Keeps the large objects of these buckets out of the tree. Releases before 0.5.0 cannot read them there. Returns the
     /// buckets that need a collection.
     pub fn separate_buckets(&self, wanted: &BTreeSet<BucketId>) -> Vec<BucketId> {
-        self.shared.index.separate_buckets(wanted, self.is_short_of_space())
+        self.shared.index.set_chunk_buckets(wanted, self.is_short_of_space())
     }
 
     /// Only one collection may run at a time.
@@ -26,7 +26,7 @@ impl DiskStore {
         self.shared.index.begin_collection(bucket, wanted)
     }
 
-    pub fn collect_page(&self, mut collection: Collection, room: Room) -> Result<Collected, StoreError> {
+    pub fn collect_page(&self, mut collection: Collection, room: DiskSpace) -> Result<Collected, StoreError> {
         let index = &self.shared.index;
         match index.collect_page(&mut collection, room)? {
             Step::Moves(moves) if moves.is_empty() => Ok(Collected::Page(collection)),

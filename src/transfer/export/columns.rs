@@ -11,7 +11,7 @@ use ringfort_runtime::error::NodeError;
 /// The most columns that a spreadsheet can hold.
 const EXPORT_COLUMNS_MAX: usize = 16_384;
 
-const KEY: &str = "key";
+const KEY_COLUMN_NAME: &str = "key";
 
 #[derive(Debug, Default)]
 pub struct Columns {
@@ -27,7 +27,7 @@ impl Columns {
     /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
         key_text(key)?;
-        let object = object_of(key, body)?;
+        let object = parse_object(key, body)?;
         for (name, is_key) in &mut self.known {
             *is_key &= object.get(name).is_some_and(|value| equals_key(key, value));
         }
@@ -48,7 +48,7 @@ impl Columns {
 
     /// Puts imported columns first, in their original order, and adds a key column if needed.
     #[must_use]
-    pub fn in_order(mut self, imported: &[String]) -> Self {
+    pub fn into_ordered(mut self, imported: &[String]) -> Self {
         if self.rows == 0 {
             self.names = imported.to_vec();
             return self;
@@ -58,7 +58,7 @@ impl Columns {
         sort::by_key(&mut self.names, import_order);
 
         if !self.known.values().any(|is_key| *is_key) {
-            let mut name = KEY.to_owned();
+            let mut name = KEY_COLUMN_NAME.to_owned();
             while self.known.contains_key(&name) {
                 name.insert(0, '_');
             }
@@ -74,7 +74,7 @@ impl Columns {
     /// The cells of one row. Strings are written as they are, other values as JSON, and missing fields as empty. Fails
     /// if the value is not a JSON object or has a field that is not a column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
-        let mut object = object_of(key, body)?;
+        let mut object = parse_object(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
         if self.key.is_some() {
             row.push(key_text(key)?.to_owned());
@@ -104,7 +104,7 @@ fn equals_key(key: &Key, value: &Value) -> bool {
     }
 }
 
-fn object_of(key: &Key, body: &[u8]) -> Result<Map<String, Value>, NodeError> {
+fn parse_object(key: &Key, body: &[u8]) -> Result<Map<String, Value>, NodeError> {
     serde_json::from_slice(body).map_err(|error| {
         let key = key.as_bytes().escape_ascii();
         NodeError::Unsuitable(format!("the value of `{key}` is not a JSON object ({error}); export as NDJSON"))
@@ -128,6 +128,6 @@ mod tests {
         columns.add_fields(&text, b"{}").unwrap();
 
         assert!(matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
-        assert!(matches!(columns.in_order(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
+        assert!(matches!(columns.into_ordered(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
     }
 }

@@ -10,7 +10,7 @@ use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
 /// How long a page is retried. This is long enough for another machine to restart.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The backoff between the attempts to read one page.
 pub struct PageRetries {
@@ -21,13 +21,13 @@ pub struct PageRetries {
 impl Default for PageRetries {
     fn default() -> Self {
         let backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
-        Self { backoff, deadline: time::mono() + RETRY_FOR }
+        Self { backoff, deadline: time::mono() + RETRY_TIMEOUT }
     }
 }
 
 impl PageRetries {
     /// Waits before the next attempt. Returns the error if it is permanent, or the deadline has passed.
-    pub async fn after(&mut self, error: NodeError) -> Result<(), NodeError> {
+    pub async fn wait_or_give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
         let is_transient = matches!(
             error,
             NodeError::TooSlow { .. } | NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::NotSettled

@@ -23,21 +23,24 @@ impl Default for CsvStyle {
 }
 
 impl CsvStyle {
-    pub fn header(self, columns: &Columns, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    pub fn write_header(self, columns: &Columns, to: &mut Vec<u8>) -> Result<(), NodeError> {
         if self.for_spreadsheet {
             to.extend_from_slice("\u{feff}".as_bytes());
         }
         let names: Vec<String> = columns.names().map(str::to_owned).collect();
-        if names.is_empty() { Ok(()) } else { self.line(names, to) }
+        if names.is_empty() { Ok(()) } else { self.write_line(names, to) }
     }
 
-    pub fn row(self, columns: &Columns, key: &Key, body: &[u8], to: &mut Vec<u8>) -> Result<(), NodeError> {
-        self.line(columns.row(key, body)?, to)
+    pub fn write_row(self, columns: &Columns, key: &Key, body: &[u8], to: &mut Vec<u8>) -> Result<(), NodeError> {
+        self.write_line(columns.row(key, body)?, to)
     }
 
-    fn line(self, mut fields: Vec<String>, to: &mut Vec<u8>) -> Result<(), NodeError> {
+    fn write_line(self, mut fields: Vec<String>, to: &mut Vec<u8>) -> Result<(), NodeError> {
         if self.for_spreadsheet {
-            fields.iter_mut().filter(|field| would_change(field)).for_each(|field| *field = as_formula(field));
+            fields
+                .iter_mut()
+                .filter(|field| spreadsheet_would_convert(field))
+                .for_each(|field| *field = as_formula(field));
         }
 
         let failed = |error: csv::Error| NodeError::Unsuitable(format!("a row cannot be written as CSV: {error}"));
@@ -49,7 +52,7 @@ impl CsvStyle {
 
 /// Whether a spreadsheet could convert this text to a number, a date, a formula or a boolean. Date formats depend on
 /// the locale, so only short integers and words without digits count as safe.
-fn would_change(text: &str) -> bool {
+fn spreadsheet_would_convert(text: &str) -> bool {
     let is_number = text.len() <= DIGITS_MAX
         && text.bytes().all(|byte| byte.is_ascii_digit())
         && (text == "0" || !text.starts_with('0'));
@@ -61,8 +64,8 @@ fn would_change(text: &str) -> bool {
 
 /// Quotes `text` as a CSV cell that a spreadsheet displays unchanged.
 #[must_use]
-pub fn cell(text: &str) -> String {
-    let text = if would_change(text) { as_formula(text) } else { text.to_owned() };
+pub fn quote_cell(text: &str) -> String {
+    let text = if spreadsheet_would_convert(text) { as_formula(text) } else { text.to_owned() };
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
@@ -79,12 +82,12 @@ pub fn as_formula(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{as_formula, would_change};
+    use super::{as_formula, spreadsheet_would_convert};
 
     #[test]
     fn only_what_a_spreadsheet_keeps_stays_plain() {
         for plain in ["", "0", "42", "123456789012345", "Wien", "ok", "München Süd"] {
-            assert!(!would_change(plain), "{plain}");
+            assert!(!spreadsheet_would_convert(plain), "{plain}");
         }
         let changed = [
             "007",
@@ -101,7 +104,7 @@ mod tests {
             " 7",
         ];
         for text in changed {
-            assert!(would_change(text), "{text}");
+            assert!(spreadsheet_would_convert(text), "{text}");
         }
         assert_eq!(as_formula("0\"7"), "=\"0\"\"7\"");
         assert_eq!(as_formula(&"x".repeat(300)).matches("\"&\"").count(), 1);

@@ -12,8 +12,8 @@ use quick_xml::events::{BytesStart, Event};
 use zip::ZipArchive;
 use zip::result::ZipError;
 
-use crate::import::text::{OTHER_SPREADSHEET, ZIP_ARCHIVE, refused};
-use crate::import::workbook::{AS_CSV, damaged};
+use crate::import::text::{NOT_A_WORKBOOK_MESSAGE, UNSUPPORTED_SPREADSHEET_MESSAGE, content_error};
+use crate::import::workbook::{SAVE_AS_CSV_ADVICE, damaged_workbook_error};
 use ringfort_base::compressed::ImportLimit;
 
 /// Limits the archive's list of parts, which the zip library holds in memory. Tens of thousands of parts fit.
@@ -73,16 +73,18 @@ struct Archive<'f> {
 }
 
 /// Refuses a zip archive that is not a workbook, or too large for calamine. May rewrite timestamps in the file; see
-/// [`copy_time`].
+/// [`copy_timestamp`].
 pub fn check(file: &File, limit: ImportLimit) -> io::Result<()> {
     let mut archive = Archive::open(file)?;
     let has = |end: &str| archive.parts.iter().any(|part| part.name.ends_with(end));
     if !has("workbook.xml") {
         let is_spreadsheet = has("workbook.bin") || has("mimetype") && has("content.xml");
-        return Err(refused(if is_spreadsheet { OTHER_SPREADSHEET } else { ZIP_ARCHIVE }.to_owned()));
+        return Err(content_error(
+            if is_spreadsheet { UNSUPPORTED_SPREADSHEET_MESSAGE } else { NOT_A_WORKBOOK_MESSAGE }.to_owned(),
+        ));
     }
 
-    limit.check(archive.parts.iter().fold(0, |sum, part| part.bytes.saturating_add(sum)), AS_CSV)?;
+    limit.check(archive.parts.iter().fold(0, |sum, part| part.bytes.saturating_add(sum)), SAVE_AS_CSV_ADVICE)?;
     for (role, name) in
         [(Role::SharedTexts, "sharedstrings.xml"), (Role::Styles, "styles.xml"), (Role::Theme, "theme1.xml")]
     {
@@ -103,7 +105,7 @@ fn file_name(path: &str) -> &str {
 }
 
 fn invalid_archive(error: ZipError) -> io::Error {
-    refused(format!("{ZIP_ARCHIVE}; if it is a workbook, it is damaged or cut off ({error})"))
+    content_error(format!("{NOT_A_WORKBOOK_MESSAGE}; if it is a workbook, it is damaged or cut off ({error})"))
 }
 
 impl<'f> Archive<'f> {
@@ -129,24 +131,27 @@ impl<'f> Archive<'f> {
                 continue;
             }
 
-            let too_large = |what: String| refused(format!("the workbook's part {name} {what}; {AS_CSV}"));
+            let too_large =
+                |what: String| content_error(format!("the workbook's part {name} {what}; {SAVE_AS_CSV_ADVICE}"));
             if let Some(mib) = role.mib_max().filter(|mib| *bytes > mib << 20) {
                 return Err(too_large(format!("has more than {mib} MiB")));
             }
 
             let part = self.zip.by_index(index).map_err(invalid_archive)?;
-            copy_time(self.file, part.central_header_start(), part.header_start())?;
+            copy_timestamp(self.file, part.central_header_start(), part.header_start())?;
             let mut content = part.take(bytes.saturating_add(1));
             // Do not parse the theme: it is small, and calamine ignores a theme that it cannot parse.
             let measured = if role == Role::Theme { Ok(()) } else { measure(&mut content, role, &mut linked) };
             if measured.is_ok() {
-                io::copy(&mut content, &mut io::sink()).map_err(damaged)?;
+                io::copy(&mut content, &mut io::sink()).map_err(damaged_workbook_error)?;
             }
 
             match measured {
-                _ if content.limit() == 0 => return Err(damaged(format!("{name} is larger than declared"))),
+                _ if content.limit() == 0 => {
+                    return Err(damaged_workbook_error(format!("{name} is larger than declared")));
+                }
                 Err(PartError::TooLarge(what)) => return Err(too_large(what)),
-                Err(PartError::Damaged(cause)) => return Err(damaged(format!("{name}: {cause}"))),
+                Err(PartError::Damaged(cause)) => return Err(damaged_workbook_error(format!("{name}: {cause}"))),
                 Ok(()) => {}
             }
         }
@@ -156,7 +161,7 @@ impl<'f> Archive<'f> {
 
 /// Copies a part's timestamp from the central directory to its local header. Some report generators write two different
 /// timestamps, and calamine refuses that.
-fn copy_time(file: &File, central_header: u64, local_header: u64) -> io::Result<()> {
+fn copy_timestamp(file: &File, central_header: u64, local_header: u64) -> io::Result<()> {
     let mut time_and_date = [0; 4];
     file.read_exact_at(&mut time_and_date, central_header + 12)?;
     file.write_all_at(&time_and_date, local_header + 10)
@@ -193,7 +198,7 @@ enum PartError {
 }
 
 #[derive(Default)]
-struct Sizes {
+struct PartStats {
     tags: usize,
     /// The attribute bytes of the longest tag so far. This bounds the font name or number format that a style copies.
     longest_tag: usize,
@@ -207,7 +212,7 @@ struct Sizes {
 /// Parses a part's XML, and fails if it exceeds a limit. Adds the file names of its link targets to `linked`.
 fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
     let mut xml = quick_xml::Reader::from_reader(BufReader::new(part).take(TEXT_BYTES_MAX));
-    let mut sizes = Sizes::default();
+    let mut sizes = PartStats::default();
     let mut buffer = Vec::new();
     loop {
         buffer.clear();
@@ -221,10 +226,10 @@ fn measure(part: impl Read, role: Role, linked: &mut BTreeSet<String>) -> Result
 
         match event.map_err(|error| PartError::Damaged(error.to_string()))? {
             Event::Start(tag) => {
-                sizes.count(&tag, role, linked)?;
-                sizes.open(&tag)?;
+                sizes.count_tag(&tag, role, linked)?;
+                sizes.enter_tag(&tag)?;
             }
-            Event::Empty(tag) => sizes.count(&tag, role, linked)?,
+            Event::Empty(tag) => sizes.count_tag(&tag, role, linked)?,
             Event::End(_) => {
                 sizes.depth = sizes.depth.saturating_sub(1);
                 sizes.cell_depth.take_if(|depth| *depth == sizes.depth);
@@ -249,8 +254,8 @@ pub fn measure_in_all_roles(part: &[u8]) {
     }
 }
 
-impl Sizes {
-    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), PartError> {
+impl PartStats {
+    fn enter_tag(&mut self, tag: &BytesStart<'_>) -> Result<(), PartError> {
         if self.depth >= DEPTH_MAX || tag.name().as_ref().len() > TAG_NAME_BYTES_MAX {
             return Err(PartError::Damaged("its tags are nested too deeply, or a name is too long".to_owned()));
         }
@@ -261,7 +266,7 @@ impl Sizes {
         Ok(())
     }
 
-    fn count(&mut self, tag: &BytesStart<'_>, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
+    fn count_tag(&mut self, tag: &BytesStart<'_>, role: Role, linked: &mut BTreeSet<String>) -> Result<(), PartError> {
         self.tags += 1;
         match (role, tag.local_name().as_ref()) {
             (Role::Styles, name) => self.count_style(name, tag.attributes_raw().len()),

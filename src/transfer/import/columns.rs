@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::io;
 
 use crate::import::layout;
-use crate::import::text::refused;
+use crate::import::text::content_error;
 
 /// The pseudo-column that stands for the row's number in `--key`.
 pub const ROW_NUMBER: &str = ":row";
 /// Separates the parts of a key.
 const KEY_SEPARATOR: &str = "/";
 /// The most renamed columns that a note lists.
-const RENAMED_SHOWN: usize = 5;
+const RENAMES_LISTED_MAX: usize = 5;
 
 /// Appends the column's number to each repeated name, and returns a note for the report. A row that does not look like
 /// a header is left unchanged, so that the file is refused later.
@@ -40,8 +40,8 @@ pub fn make_distinct(columns: &mut [String]) -> Option<String> {
         *name = new;
     }
 
-    let more = renamed.len().checked_sub(RENAMED_SHOWN).filter(|more| *more > 0);
-    renamed.truncate(RENAMED_SHOWN);
+    let more = renamed.len().checked_sub(RENAMES_LISTED_MAX).filter(|more| *more > 0);
+    renamed.truncate(RENAMES_LISTED_MAX);
     renamed.extend(more.map(|more| format!("{more} more columns are renamed in the same way")));
     (!renamed.is_empty()).then(|| format!("{}; if these are values, the file lacks a header row", renamed.join("; ")))
 }
@@ -66,7 +66,7 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
         return Ok(vec![whole]);
     }
     let missing =
-        |name: &str| refused(format!("there is no column `{name}`; the header row has: {}", columns.join(", ")));
+        |name: &str| content_error(format!("there is no column `{name}`; the header row has: {}", columns.join(", ")));
     key.split(',').map(|name| part(name).or_else(|| part(name.trim())).ok_or_else(|| missing(name.trim()))).collect()
 }
 

@@ -21,7 +21,7 @@ impl Token {
 
 /// Formats `number` as its cell displays it. `None` if the number is negative or not an integer, or the format is meant
 /// for amounts.
-pub fn as_code(number: &str, format: &str) -> Option<String> {
+pub fn format_as_code(number: &str, format: &str) -> Option<String> {
     if format.len() > FORMAT_BYTES_MAX || !format.contains('0') || !number.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -94,7 +94,7 @@ fn fill(tokens: &[Token], number: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::as_code;
+    use super::format_as_code;
 
     #[test]
     fn a_code_keeps_its_zeros_and_an_amount_stays_a_number() {
@@ -112,11 +112,11 @@ mod tests {
             ("12", r#"[Blue]0\ "kg"_)"#, "12"),
         ];
         for (number, format, code) in codes {
-            assert_eq!(as_code(number, format).as_deref(), Some(code), "{format}");
+            assert_eq!(format_as_code(number, format).as_deref(), Some(code), "{format}");
         }
         for format in ["General", "", "0.00", "#,##0", r"#\ ##0", "0%", "0E+00", "0 ?/?", "[0"] {
-            assert_eq!(as_code("1234", format), None, "{format}");
+            assert_eq!(format_as_code("1234", format), None, "{format}");
         }
-        assert_eq!([as_code("-1", "000"), as_code("1.5", "000")], [None, None]);
+        assert_eq!([format_as_code("-1", "000"), format_as_code("1.5", "000")], [None, None]);
     }
 }

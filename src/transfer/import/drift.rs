@@ -16,12 +16,12 @@ use ringfort_proto::kv::object::Action;
 use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.
-const ROWS_MAX: usize = 40;
+const SAMPLE_ROWS_MAX: usize = 40;
 /// The fewest rows that must show a change, so that one edited row does not look like a changed column.
-const ROWS_MIN: usize = 3;
+const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-const CHANGES_SHOWN: usize = 5;
+const CHANGES_LISTED_MAX: usize = 5;
 const NAME_BYTES_MAX: usize = 40;
 
 type Row = Map<String, Value>;
@@ -33,13 +33,14 @@ pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
 impl Sample {
     /// Adds the row to the sample if it is a small JSON object and its key digest is among the smallest so far.
     pub(super) fn offer(&mut self, digest: u64, entry: &Entry) {
-        let has_room = self.0.len() < ROWS_MAX || self.0.last_key_value().is_some_and(|(last, _)| digest <= *last);
+        let has_room =
+            self.0.len() < SAMPLE_ROWS_MAX || self.0.last_key_value().is_some_and(|(last, _)| digest <= *last);
         if let [Action::Put { body, .. }] = entry.values.as_slice()
             && has_room
             && let Some(row) = parse(&body.0)
         {
             self.0.insert(digest, (entry.key.clone(), row));
-            if self.0.len() > ROWS_MAX {
+            if self.0.len() > SAMPLE_ROWS_MAX {
                 self.0.pop_last();
             }
         }
@@ -95,7 +96,7 @@ fn kind_of(cell: &Value) -> &'static str {
 /// Describes how the columns of `new` differ from those of `old`. A removed field is named only if it is in `known`,
 /// the columns of earlier files, because any other name may be a device's data.
 fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
-    let is_most = |count: usize| count >= ROWS_MIN && count * 10 >= old.len() * 8;
+    let is_most = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
         let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
         rows.iter()
@@ -139,8 +140,9 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
         return Some("all columns have other names".to_owned());
     }
 
-    let more = (changes.len() > CHANGES_SHOWN).then(|| format!("{} more differ", changes.len() - CHANGES_SHOWN));
-    changes.into_iter().take(CHANGES_SHOWN).chain(more).reduce(|one, next| format!("{one}, {next}"))
+    let more =
+        (changes.len() > CHANGES_LISTED_MAX).then(|| format!("{} more differ", changes.len() - CHANGES_LISTED_MAX));
+    changes.into_iter().take(CHANGES_LISTED_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))
 }
 
 #[cfg(test)]

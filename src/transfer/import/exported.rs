@@ -14,8 +14,8 @@ use std::io;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::import::rows::{Entry, Rejection, fields_of, key_candidates};
-use crate::import::text::refused;
+use crate::import::rows::{Entry, Rejection, key_candidates, parse_fields};
+use crate::import::text::content_error;
 use ringfort_base::codec::Blob;
 use ringfort_base::{codec, time};
 use ringfort_proto::kv::bucket::{Definition, PartitionBy};
@@ -45,12 +45,12 @@ struct Line<'a> {
     #[serde(borrow, default, skip_serializing_if = "Vec::is_empty")]
     siblings: Vec<Line<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    bucket: Option<Origin>,
+    bucket: Option<SourceBucket>,
 }
 
 /// The settings of the bucket that an export came from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct SourceBucket {
     #[serde(flatten)]
     pub definition: Definition,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -79,12 +79,12 @@ pub fn write(
     key: &Key,
     live: &[&Sibling],
     now_ms: u64,
-    (bucket, spacing): (Option<&Origin>, Spacing),
+    (bucket, spacing): (Option<&SourceBucket>, Spacing),
     to: &mut Vec<u8>,
 ) -> io::Result<()> {
     let values: Vec<_> = live.iter().filter_map(|sibling| Some((sibling, sibling.live(now_ms)?))).collect();
     let as_json = |(sibling, (kind, body)): &(&&Sibling, (&str, &Blob))| {
-        one_line(sibling, kind, &body.0)
+        single_line_json(sibling, kind, &body.0)
             .filter(|json| spacing == Spacing::Flattened || json.get().as_bytes() == &*body.0)
     };
     let texts: Vec<_> = values.iter().map(as_json).collect();
@@ -120,7 +120,7 @@ pub fn write(
 }
 
 /// A JSON value on one line. JSON strings cannot contain raw line breaks, so replacing them with spaces is safe.
-fn one_line(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
+fn single_line_json(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<RawValue>> {
     if content_type != JSON || !sibling.coding().is_empty() {
         return None;
     }
@@ -130,18 +130,18 @@ fn one_line(sibling: &Sibling, content_type: &str, body: &[u8]) -> Option<Box<Ra
 }
 
 /// Refuses a file whose first value is not an export line, and lists the fields that `--key` could name.
-pub fn check_first(text: &[u8]) -> io::Result<()> {
-    match fields_of(text) {
+pub fn check_first_line(text: &[u8]) -> io::Result<()> {
+    match parse_fields(text) {
         Ok(fields) if !fields.contains_key("key") && !fields.contains_key("key_b64") => {
             let names = key_candidates(&fields);
-            Err(refused(format!("this is no export of ringfort; say which field is the key (`--key`): {names}")))
+            Err(content_error(format!("this is no export of ringfort; say which field is the key (`--key`): {names}")))
         }
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
 /// Parses a line, and the bucket's definition if the line has one.
-pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Rejection> {
+pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<SourceBucket>), Rejection> {
     let reject = |reason: &str| (1, reason.to_owned());
     let mut line: Line<'_> = serde_json::from_slice(text)
         .map_err(|error| ((error.column() as u64).max(1), format!("not a line of an export: {error}")))?;
@@ -156,12 +156,13 @@ pub fn read(text: &[u8], now_ms: u64) -> Result<(Entry, Option<Origin>), Rejecti
     let definition = line.bucket.take();
     let siblings = std::mem::take(&mut line.siblings);
     let values = if siblings.is_empty() { vec![line] } else { siblings };
-    let values = values.into_iter().filter_map(|value| action(value, now_ms).transpose()).collect::<Result<_, _>>()?;
+    let values =
+        values.into_iter().filter_map(|value| parse_action(value, now_ms).transpose()).collect::<Result<_, _>>()?;
     Ok((Entry { key, values }, definition))
 }
 
 /// The write that stores a line's value. `None` for an expired value.
-fn action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection> {
+fn parse_action(line: Line<'_>, now_ms: u64) -> Result<Option<Action>, Rejection> {
     let reject = |reason: String| (1, reason);
     let ttl_ms = match &line.expires {
         Some(text) => {

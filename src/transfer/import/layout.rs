@@ -10,19 +10,19 @@ use std::collections::BTreeSet;
 use std::io;
 use std::io::BufRead;
 
-use crate::import::rows::Shape;
+use crate::import::rows::ParseOptions;
 use crate::import::table;
-use crate::import::table::{SAMPLE_ROWS, SEPARATORS, Table};
-use crate::import::text::refused;
+use crate::import::table::{CsvReader, SAMPLE_ROWS, SEPARATORS};
+use crate::import::text::content_error;
 use subheads::Subheads;
 
 /// The most title lines that are skipped automatically, without `skip_lines`.
 const TITLE_LINES_MAX: u32 = 30;
 /// How programs write a missing value.
-const MISSING: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
+const MISSING_VALUE_MARKERS: [&str; 7] = ["", "-", "na", "n/a", "#n/a", "nan", "null"];
 /// Names of counter columns. If a header starts with one, rising numbers in the first column are its values, not
 /// unnamed row labels.
-const COUNTERS: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
+const COUNTER_COLUMN_NAMES: [&str; 8] = ["id", "key", "n", "no", "nr", "number", "index", "#"];
 
 /// The advice for a file whose first row may not be its header.
 pub const SKIP_ADVICE: &str = "if the header is further down, say how many lines are above it (`--skip-lines`)";
@@ -66,7 +66,7 @@ impl Record {
         self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
     }
 
-    fn filled(&self) -> usize {
+    fn filled_count(&self) -> usize {
         self.fields.iter().filter(|field| !field.is_empty()).count()
     }
 
@@ -104,7 +104,7 @@ impl Record {
 }
 
 fn is_missing(field: &str) -> bool {
-    MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing))
+    MISSING_VALUE_MARKERS.iter().any(|missing| field.eq_ignore_ascii_case(missing))
 }
 
 /// Whether a field is a number, date or time in a common notation.
@@ -116,7 +116,7 @@ pub fn is_number(field: &str) -> bool {
 impl Sample<'_> {
     /// Parses the first rows of the sample. Omits legend lines, and a last row that may be cut off.
     fn records(self, separator: u8) -> Vec<Record> {
-        let Ok(mut table) = Table::with_header(self.text, separator, 1) else { return Vec::new() };
+        let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else { return Vec::new() };
         let mut records = Vec::<Record>::new();
         // Parse errors are reported when the rows are read.
         while records.len() <= SAMPLE_ROWS
@@ -124,7 +124,7 @@ impl Sample<'_> {
         {
             // The header is not known yet, so a field of any earlier row may be a column name.
             let is_column = |name: &str| records.iter().any(|row| row.fields.iter().any(|field| field == name));
-            if table.is_legend(records.last().map_or(0, Record::width), is_column) {
+            if table.detect_legend(records.last().map_or(0, Record::width), is_column) {
                 continue;
             }
 
@@ -145,7 +145,7 @@ impl Sample<'_> {
         records
     }
 
-    fn below(mut self, lines: u32, shape: &Shape) -> io::Result<Self> {
+    fn without_first_lines(mut self, lines: u32, shape: &ParseOptions) -> io::Result<Self> {
         skip_lines(&mut self.text, lines, shape)?;
         Ok(Self { line: self.line + u64::from(lines), ..self })
     }
@@ -153,7 +153,7 @@ impl Sample<'_> {
 
 /// Skips lines, which end with LF, CR LF or CR. In a CSV file, every line break counts, even within quotes. In a
 /// converted sheet, quoted line breaks do not count, so each row is one line.
-pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io::Result<()> {
+pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &ParseOptions) -> io::Result<()> {
     let mut is_quoted = false;
     while lines > 0
         && let Some(byte) = text.fill_buf()?.first().copied()
@@ -171,21 +171,24 @@ pub fn skip_lines(text: &mut impl BufRead, mut lines: u32, shape: &Shape) -> io:
 
 /// Finds the table in a sample, or fails if the layout is ambiguous. `separator` is the one that the user or the file
 /// named.
-pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<Layout> {
-    let first = separator.map_or_else(|| table::separator_of(sample.text, sample.line), Ok);
+pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<Layout> {
+    let first = separator.map_or_else(|| table::detect_separator(sample.text, sample.line), Ok);
     let records = first.as_ref().map(|separator| sample.records(*separator)).unwrap_or_default();
-    let first_fits = first_fits(&records);
+    let first_fits = first_row_fits(&records);
     let is_single_column = first_fits && records.first().is_some_and(|header| header.width() == 1);
 
     let separators = separator.as_ref().map_or(SEPARATORS.as_slice(), std::slice::from_ref);
-    let other =
-        if first_fits && !is_single_column { None } else { other_layout(sample, separators, is_single_column, shape)? };
+    let other = if first_fits && !is_single_column {
+        None
+    } else {
+        find_irregular_layout(sample, separators, is_single_column, shape)?
+    };
     let mut layout = match other {
         Some(layout) => layout,
         None => Layout { separator: first?, ..Layout::default() },
     };
 
-    let records = sample.below(layout.title_lines, shape)?.records(layout.separator);
+    let records = sample.without_first_lines(layout.title_lines, shape)?.records(layout.separator);
     let margins = records.iter().map(|row| row.fields.iter().take_while(|field| field.is_empty()).count());
     let margin = margins.min().unwrap_or(0);
     // Earlier releases stored a single empty column under the name "" if another column was the key. Keep doing so, for
@@ -202,23 +205,23 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Res
 
 /// How many columns right of the last name have values. The header of a CSV file must have empty fields for them,
 /// because a row that is longer than its header may have an unquoted separator.
-fn unnamed_columns(records: &[Record], shape: &Shape) -> usize {
+fn unnamed_columns(records: &[Record], shape: &ParseOptions) -> usize {
     let Some((header, rows)) = records.split_first() else { return 0 };
     let widest = rows.iter().map(Record::width).max().unwrap_or(0);
     let is_aligned = shape.sheet.is_some() || rows.iter().all(|row| row.fields.len() == header.fields.len());
-    let is_mostly_named = header.could_be_header() && header.filled() * 2 > widest;
+    let is_mostly_named = header.could_be_header() && header.filled_count() * 2 > widest;
     if is_aligned && is_mostly_named { widest.saturating_sub(header.width()) } else { 0 }
 }
 
 /// Counts the leading comment lines. They begin with `#`, but so do some headers. Fails if both the last such line and
 /// the line below it could be the header.
-pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -> io::Result<u32> {
+pub fn count_comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> io::Result<u32> {
     let mut rest = sample;
     // Each comment line, with the number of lines above it.
     let mut comments = Vec::new();
     let mut lines = 0;
     while !rest.text.is_empty() {
-        let next = rest.below(1, shape)?;
+        let next = rest.without_first_lines(1, shape)?;
         let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
         if text.starts_with(b"#") || text.starts_with(b"\"#") {
             comments.push((lines, Sample { text, is_whole: true, ..rest }));
@@ -233,16 +236,18 @@ pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -
     if rest.text.is_empty() {
         return Ok(0);
     }
-    let Some(separator) = separator.or_else(|| table::separator_of(rest.text, rest.line).ok()) else { return Ok(0) };
+    let Some(separator) = separator.or_else(|| table::detect_separator(rest.text, rest.line).ok()) else {
+        return Ok(0);
+    };
     let records = rest.records(separator);
     let Some((first, rows)) = records.split_first() else { return Ok(0) };
 
     let comments: Vec<_> = comments.iter().filter_map(|(_, line)| line.records(separator).into_iter().next()).collect();
-    match header_among(&comments, first, rows, shape.key.as_deref()) {
-        Some(HeaderAt::Top) => Ok(0),
-        Some(HeaderAt::LastComment) => Ok(above_last),
-        Some(HeaderAt::Below) => Ok(lines),
-        None => Err(refused(format!(
+    match locate_header(&comments, first, rows, shape.key.as_deref()) {
+        Some(HeaderPosition::Top) => Ok(0),
+        Some(HeaderPosition::LastComment) => Ok(above_last),
+        Some(HeaderPosition::Below) => Ok(lines),
+        None => Err(content_error(format!(
             "line {} begins with `#`, and both it and line {} may be the header; say how many lines are above the \
              header (`--skip-lines {}` or `--skip-lines {}`)",
             last.line,
@@ -254,7 +259,7 @@ pub fn comment_lines(sample: Sample<'_>, separator: Option<u8>, shape: &Shape) -
 }
 
 /// Where the header is in a file whose first lines begin with `#`.
-enum HeaderAt {
+enum HeaderPosition {
     Top,
     LastComment,
     Below,
@@ -262,39 +267,39 @@ enum HeaderAt {
 
 /// Locates the header, or returns `None` if that is ambiguous. `marked` are the lines that begin with `#`, and `first`
 /// is the row below them.
-fn header_among(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderAt> {
-    let Some((last, earlier)) = marked.split_last() else { return Some(HeaderAt::Below) };
+fn locate_header(marked: &[Record], first: &Record, rows: &[Record], key: Option<&str>) -> Option<HeaderPosition> {
+    let Some((last, earlier)) = marked.split_last() else { return Some(HeaderPosition::Below) };
     let has_key = |row: &Record| row.fields.iter().any(|field| Some(field.trim()) == key);
     let is_as_wide = |line: &Record| first.fits(line.width());
     let begins_as_text = |line: &Record| line.field(0).starts_with("# ");
     let is_sentence = |line: &Record| begins_as_text(line) && line.is_prose() && !first.is_prose();
 
     if has_key(first) && !marked.iter().any(has_key) {
-        return Some(HeaderAt::Below);
+        return Some(HeaderPosition::Below);
     }
     // The `#` may be part of a column name and of its values, as in `#rgb,name` above `#f00,red`.
     let are_rows = marked.iter().all(is_as_wide) && !marked.iter().skip(1).any(begins_as_text);
     if are_rows && marked.first().is_some_and(|top| !begins_as_text(top) || !earlier.is_empty()) {
-        return Some(HeaderAt::Top);
+        return Some(HeaderPosition::Top);
     }
     if !is_as_wide(last) || is_sentence(last) && first.could_be_header() {
-        return Some(HeaderAt::Below);
+        return Some(HeaderPosition::Below);
     }
 
     if first.width() == 1 {
         return match (is_number(first.field(0)) || has_key(last), earlier.is_empty()) {
-            (true, _) => Some(HeaderAt::LastComment),
-            (false, false) => Some(HeaderAt::Below),
+            (true, _) => Some(HeaderPosition::LastComment),
+            (false, false) => Some(HeaderPosition::Below),
             (false, true) => None,
         };
     }
 
     let is_header = has_key(last) || !first.could_be_header() || earlier.is_empty() && !first.has_numeric_column(rows);
-    is_header.then_some(HeaderAt::LastComment)
+    is_header.then_some(HeaderPosition::LastComment)
 }
 
 /// Whether the first row can be the header of at least half of the rows.
-fn first_fits(records: &[Record]) -> bool {
+fn first_row_fits(records: &[Record]) -> bool {
     let Some((header, rows)) = records.split_first() else { return false };
     let width = header.width();
     let gaps = header.fields.iter().take(width).skip_while(|name| name.is_empty()).filter(|name| name.is_empty());
@@ -303,14 +308,17 @@ fn first_fits(records: &[Record]) -> bool {
 
 /// Looks for title lines or an unnamed first column, in a file whose first row does not fit the rows below it or has
 /// one column (`is_single_column`). Returns `None` if it finds neither, and fails if the layout is ambiguous.
-fn other_layout(
+fn find_irregular_layout(
     sample: Sample<'_>,
     separators: &[u8],
     is_single_column: bool,
-    shape: &Shape,
+    shape: &ParseOptions,
 ) -> io::Result<Option<Layout>> {
-    let header =
-        if shape.skip_lines.is_none() { header_below(sample, separators, is_single_column, shape)? } else { None };
+    let header = if shape.skip_lines.is_none() {
+        find_header_below_titles(sample, separators, is_single_column, shape)?
+    } else {
+        None
+    };
     if let Some(Candidate { layout, is_certain: true }) = header {
         return Ok(Some(layout));
     }
@@ -330,10 +338,10 @@ fn other_layout(
         if count > 1 {
             let line = sample.line;
             let fields = count + 1;
-            return Err(refused(format!(
+            return Err(content_error(format!(
                 "line {line} has {count} names, and the rows below it have {fields} fields; add the missing name, or \
                  put quotes around values that contain {}; {SKIP_ADVICE}",
-                table::shown(separator)
+                table::describe_separator(separator)
             )));
         }
     }
@@ -341,7 +349,7 @@ fn other_layout(
     let Some(Candidate { layout, .. }) = header else { return Ok(None) };
     let first = sample.line;
     let line = sample.line + u64::from(layout.title_lines);
-    Err(refused(format!(
+    Err(content_error(format!(
         "line {first} does not fit the rows below it, and line {line} may be the header; say how many lines are above \
          the header (`--skip-lines {}`)",
         line - 1
@@ -356,16 +364,16 @@ struct Candidate {
 }
 
 /// Finds the first possible header below the first row.
-fn header_below(
+fn find_header_below_titles(
     sample: Sample<'_>,
     separators: &[u8],
     is_single_column: bool,
-    shape: &Shape,
+    shape: &ParseOptions,
 ) -> io::Result<Option<Candidate>> {
     let mut above = Vec::new();
     let mut rest = sample;
     for title_lines in 1..=TITLE_LINES_MAX {
-        let next = rest.below(1, shape)?;
+        let next = rest.without_first_lines(1, shape)?;
         let text = rest.text.get(..rest.text.len() - next.text.len()).unwrap_or_default();
         above.push(Sample { text, is_whole: true, ..rest });
         rest = next;
@@ -376,7 +384,7 @@ fn header_below(
         }
 
         let mut found = separators.iter().filter_map(|separator| {
-            let widths: Vec<_> = above.iter().map(|line| filled(*line, *separator)).collect();
+            let widths: Vec<_> = above.iter().map(|line| count_filled_fields(*line, *separator)).collect();
             let is_certain = header_certainty(&widths, &rest.records(*separator), is_single_column)?;
             Some(Candidate { layout: Layout { separator: *separator, title_lines, ..Layout::default() }, is_certain })
         });
@@ -388,8 +396,8 @@ fn header_below(
 }
 
 /// Counts the non-empty fields of one line. A line with stray quotes counts as one field.
-fn filled(line: Sample<'_>, separator: u8) -> usize {
-    line.records(separator).first().map_or_else(|| usize::from(line.text.contains(&b'"')), Record::filled)
+fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
+    line.records(separator).first().map_or_else(|| usize::from(line.text.contains(&b'"')), Record::filled_count)
 }
 
 /// Whether the first record is the header: `Some(true)` if certainly, `Some(false)` if possibly, and `None` if not.
@@ -397,7 +405,7 @@ fn filled(line: Sample<'_>, separator: u8) -> usize {
 fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
-    let names = header.filled();
+    let names = header.filled_count();
     let fitting = rows.iter().filter(|row| row.fits(width)).count();
     let titles = above.iter().filter(|filled| **filled > 0).count();
     if !header.could_be_header() || titles == 0 || fitting == 0 || fitting * 4 < rows.len() * 3 {
@@ -440,13 +448,13 @@ fn has_row_names(names: &Record, rows: &[Record], separator: u8) -> bool {
     let count = names.fields.len();
     let may_be_decimal = separator == b',' && !has_decimal_points && (usize::from(is_quoted)..count).any(is_split);
 
-    if names.filled() < count || !is_distinct {
+    if names.filled_count() < count || !is_distinct {
         false
     } else if is_quoted {
         // One name above two columns of text could also be a title.
         is_rising || !may_be_decimal && (count > 1 || rows.iter().all(|row| is_number(row.field(1))))
     } else {
-        let is_counter = COUNTERS.iter().any(|name| names.field(0).eq_ignore_ascii_case(name));
+        let is_counter = COUNTER_COLUMN_NAMES.iter().any(|name| names.field(0).eq_ignore_ascii_case(name));
         count > 1 && is_rising && !may_be_decimal && !is_counter && !rows.iter().any(Record::is_prose)
     }
 }

@@ -10,10 +10,10 @@ use serde_json::value::RawValue;
 
 use crate::import::columns::{KeyPart, ROW_NUMBER};
 use crate::import::layout::{Layout, SKIP_ADVICE, Sample};
-use crate::import::table::{Fields, Table};
-use crate::import::text::{Encoding, Text, ZIP_MAGIC, refused};
-use crate::import::totals::Totals;
-use crate::import::values::Values;
+use crate::import::table::{CsvReader, Fields};
+use crate::import::text::{Encoding, TextReader, ZIP_MAGIC, content_error};
+use crate::import::totals::NonDataRows;
+use crate::import::values::JsonSplitter;
 use crate::import::{columns, exported, layout, table, wrapper};
 use ringfort_base::codec::Blob;
 use ringfort_base::compressed;
@@ -39,7 +39,7 @@ pub enum Format {
 impl Format {
     /// The format that a file's extension stands for. A workbook is read as CSV.
     #[must_use]
-    pub fn by_name(path: &Path) -> Option<Self> {
+    pub fn from_extension(path: &Path) -> Option<Self> {
         match compressed::inner_extension(path)?.as_str() {
             "csv" | "tsv" | "txt" | "xlsx" | "xlsm" => Some(Self::Csv),
             // Many programs give plain text these extensions. Real files of these formats are refused later by their
@@ -51,12 +51,12 @@ impl Format {
     }
 
     /// Detects the format from the first bytes of a file. Fails with advice if they are neither text nor a workbook.
-    pub fn by_content(sample: &[u8]) -> io::Result<Self> {
+    pub fn from_content(sample: &[u8]) -> io::Result<Self> {
         let head = compressed::head(compressed::gunzipped(sample)?)?;
         if head.starts_with(ZIP_MAGIC) {
             return Ok(Self::Csv);
         }
-        Text::open(head.as_slice(), None)?;
+        TextReader::open(head.as_slice(), None)?;
         // Skips white space, byte order marks and the zero bytes of UTF-16.
         let first = head.iter().find(|byte| byte.is_ascii_graphic());
         Ok(if matches!(first, Some(b'{' | b'[')) { Self::Ndjson } else { Self::Csv })
@@ -65,7 +65,7 @@ impl Format {
 
 /// What the sender specifies about a file. The rest is detected.
 #[derive(Debug, Clone)]
-pub struct Shape {
+pub struct ParseOptions {
     pub format: Format,
     /// The field that holds the key, a comma-separated list of fields, or `:row`. `results[].id` also names the array
     /// with the rows. By default CSV uses the first column, and JSON is read as a Ringfort export.
@@ -101,7 +101,7 @@ pub struct Rows<R> {
     /// The time against which exported values expire.
     now_ms: u64,
     /// The definition of the bucket that an export came from.
-    definition: Option<exported::Origin>,
+    definition: Option<exported::SourceBucket>,
     /// The lines skipped before the JSON values. They are added to the JSON reader's line numbers, which start at 1.
     skipped: u64,
     /// Rows so far, including rejected ones.
@@ -109,9 +109,9 @@ pub struct Rows<R> {
 }
 
 enum Source<R> {
-    Table { table: Table<Text<R>>, header: Header, totals: Box<Totals> },
-    Keyed { values: Values<Text<R>>, key: String },
-    Exported { values: Values<Text<R>>, is_first: bool },
+    Table { table: CsvReader<TextReader<R>>, header: Header, totals: Box<NonDataRows> },
+    Keyed { values: JsonSplitter<TextReader<R>>, key: String },
+    Exported { values: JsonSplitter<TextReader<R>>, is_first: bool },
 }
 
 /// The columns of a table.
@@ -134,18 +134,19 @@ struct Header {
 
 impl<R: Read> Rows<R> {
     /// Detects the layout and reads the header of a table.
-    pub fn open(from: R, shape: &Shape, now_ms: u64) -> io::Result<Self> {
+    pub fn open(from: R, shape: &ParseOptions, now_ms: u64) -> io::Result<Self> {
         let (text, skipped) = open_text(from, shape)?;
         let source = match (shape.format, &shape.key) {
             (Format::Csv, _) => open_table(text, shape)?,
-            (Format::Ndjson, Some(key)) => match key.split_once(wrapper::INSIDE) {
-                Some((path, key)) => {
-                    Source::Keyed { values: Values::inside(text, IMPORT_ROW_BYTES_MAX, path), key: key.to_owned() }
-                }
-                None => Source::Keyed { values: Values::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() },
+            (Format::Ndjson, Some(key)) => match key.split_once(wrapper::ARRAY_PATH_SEPARATOR) {
+                Some((path, key)) => Source::Keyed {
+                    values: JsonSplitter::open_nested_array(text, IMPORT_ROW_BYTES_MAX, path),
+                    key: key.to_owned(),
+                },
+                None => Source::Keyed { values: JsonSplitter::open(text, IMPORT_ROW_BYTES_MAX)?, key: key.clone() },
             },
             (Format::Ndjson, None) => {
-                Source::Exported { values: Values::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
+                Source::Exported { values: JsonSplitter::open(text, EXPORTED_LINE_BYTES_MAX)?, is_first: true }
             }
         };
         Ok(Self { source, now_ms, definition: None, skipped: skipped.into(), count: 0 })
@@ -166,7 +167,7 @@ impl<R: Read> Rows<R> {
     }
 
     /// Takes the definition of the bucket that an export came from. `None` until the line that has it was read.
-    pub fn take_definition(&mut self) -> Option<exported::Origin> {
+    pub fn take_definition(&mut self) -> Option<exported::SourceBucket> {
         self.definition.take()
     }
 
@@ -176,7 +177,7 @@ impl<R: Read> Rows<R> {
             Source::Table { table, header, totals } => next_data_row(table, header, totals)?,
             Source::Keyed { values, .. } | Source::Exported { values, .. } => values.next_value()?,
         };
-        let Some(table::Row { line, is_too_long }) = read else { return Ok(None) };
+        let Some(table::RowInfo { line, is_too_long }) = read else { return Ok(None) };
         self.count += 1;
 
         let entry = match &mut self.source {
@@ -189,7 +190,7 @@ impl<R: Read> Rows<R> {
             Source::Keyed { values, key } => keyed_entry(key, values.text(), self.count),
             Source::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
-                    exported::check_first(values.text())?;
+                    exported::check_first_line(values.text())?;
                 }
                 exported::read(values.text(), self.now_ms).map(|(entry, definition)| {
                     self.definition = definition.or(self.definition.take());
@@ -197,7 +198,7 @@ impl<R: Read> Rows<R> {
                 })
             }
         };
-        Ok(Some(Row { line: line + self.skipped, entry: entry.and_then(within_limits) }))
+        Ok(Some(Row { line: line + self.skipped, entry: entry.and_then(check_value_sizes) }))
     }
 
     /// The text of the row that was read last.
@@ -217,8 +218,8 @@ impl<R: Read> Rows<R> {
 }
 
 /// Opens a file as text. For JSON, also skips `shape.skip_lines` lines. Returns the text and the number skipped.
-pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>, u32)> {
-    let mut text = Text::open(from, shape.encoding)?;
+pub(super) fn open_text<R: Read>(from: R, shape: &ParseOptions) -> io::Result<(TextReader<R>, u32)> {
+    let mut text = TextReader::open(from, shape.encoding)?;
     let skipped = if shape.format == Format::Ndjson { shape.skip_lines.unwrap_or(0) } else { 0 };
     layout::skip_lines(&mut text, skipped, shape)?;
     text.sample()?;
@@ -227,29 +228,29 @@ pub(super) fn open_text<R: Read>(from: R, shape: &Shape) -> io::Result<(Text<R>,
 
 /// Reads the next row that is neither a comment nor a total.
 fn next_data_row(
-    table: &mut Table<impl BufRead>,
+    table: &mut CsvReader<impl BufRead>,
     header: &Header,
-    totals: &mut Totals,
-) -> io::Result<Option<table::Row>> {
+    totals: &mut NonDataRows,
+) -> io::Result<Option<table::RowInfo>> {
     while let Some(row) = table.next_row()? {
         let is_legend =
-            table.is_legend(header.columns.len(), |name| header.columns.iter().any(|column| column == name));
+            table.detect_legend(header.columns.len(), |name| header.columns.iter().any(|column| column == name));
         let fields = table.fields();
         let may_be_comment = header.has_comments || fields.len() < header.columns.len();
         if let Some(comment) = fields.get(0).filter(|first| is_legend || may_be_comment && first.starts_with("# ")) {
-            totals.note_comment(row.line, comment);
+            totals.record_comment(row.line, comment);
             continue;
         }
 
-        let is_header = header.may_guess && totals.is_header(row.line, fields, &header.columns);
-        if row.is_too_long || !(is_header || totals.is_total(row.line, fields, header.may_guess)) {
+        let is_header = header.may_guess && totals.detect_repeated_header(row.line, fields, &header.columns);
+        if row.is_too_long || !(is_header || totals.detect_total(row.line, fields, header.may_guess)) {
             return Ok(Some(row));
         }
     }
     Ok(None)
 }
 
-fn within_limits(entry: Entry) -> Result<Entry, Rejection> {
+fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
         Action::Delete | Action::Patch(_) => 0,
@@ -264,7 +265,7 @@ fn within_limits(entry: Entry) -> Result<Entry, Rejection> {
 
 /// If too few rows are valid, returns the text to append to the first row error when the file is refused. Returns
 /// `None` if enough are valid.
-pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<String> {
+pub(super) fn too_few_valid_message(rows: u64, rejected: u64, format: Format) -> Option<String> {
     let advice = if format == Format::Csv { format!("; {SKIP_ADVICE}") } else { String::new() };
     match rows - rejected {
         0 if rows == 1 => Some(String::new()),
@@ -276,8 +277,8 @@ pub(super) fn too_few_fit(rows: u64, rejected: u64, format: Format) -> Option<St
     }
 }
 
-fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>> {
-    let (named, named_len) = named_separator(text.fill_buf()?);
+fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Result<Source<R>> {
+    let (named, named_len) = parse_separator_line(text.fill_buf()?);
     text.consume(named_len);
     let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
     layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
@@ -285,7 +286,7 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
 
     let (head, is_whole) = text.sample()?;
     let sample = Sample { text: head, is_whole, line: u64::from(skipped) + 1 };
-    let comments = if shape.skip_lines.is_none() { layout::comment_lines(sample, separator, shape)? } else { 0 };
+    let comments = if shape.skip_lines.is_none() { layout::count_comment_lines(sample, separator, shape)? } else { 0 };
     layout::skip_lines(&mut text, comments, shape)?;
 
     let (head, is_whole) = text.sample()?;
@@ -296,11 +297,11 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
 
     let has_bom = text.has_bom();
     let mut table = match shape.sheet {
-        Some(_) => Table::of_sheet(text, line),
-        None => Table::with_header(text, layout.separator, line)?,
+        Some(_) => CsvReader::from_sheet(text, line),
+        None => CsvReader::with_header(text, layout.separator, line)?,
     };
     if table.next_row()?.is_none_or(|row| row.is_too_long) {
-        return Err(refused(format!(
+        return Err(content_error(format!(
             "line {line}: the first row must have the names of the columns, and there is none"
         )));
     }
@@ -354,7 +355,7 @@ fn open_table<R: Read>(mut text: Text<R>, shape: &Shape) -> io::Result<Source<R>
 }
 
 /// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
-fn named_separator(text: &[u8]) -> (Option<u8>, usize) {
+fn parse_separator_line(text: &[u8]) -> (Option<u8>, usize) {
     let Some((first, after)) = text.split_at_checked(4) else { return (None, 0) };
     match (first.eq_ignore_ascii_case(b"sep="), after) {
         (true, [separator, b'\r', b'\n', ..]) => (Some(*separator), 7),
@@ -367,10 +368,12 @@ fn check_size(columns: &[String]) -> io::Result<()> {
     let count = columns.len();
     let bytes = columns.iter().map(String::len).sum::<usize>();
     if count > IMPORT_COLUMNS_MAX {
-        return Err(refused(format!("the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible")));
+        return Err(content_error(format!(
+            "the header row has {count} columns; 1 to {IMPORT_COLUMNS_MAX} are possible"
+        )));
     }
     if bytes > IMPORT_HEADER_BYTES_MAX {
-        return Err(refused(format!("the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible")));
+        return Err(content_error(format!("the header row has {bytes} bytes; {IMPORT_HEADER_BYTES_MAX} are possible")));
     }
     Ok(())
 }
@@ -384,7 +387,7 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
             let first = before + 1;
             let second = at + 1;
             let duplicate = format!("columns {first} and {second} of the header row have the same name, `{column}`");
-            return Err(refused(format!("{duplicate}; {SKIP_ADVICE}")));
+            return Err(content_error(format!("{duplicate}; {SKIP_ADVICE}")));
         }
     }
     Ok(())
@@ -438,7 +441,7 @@ fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, R
     let key_at = if let Some(KeyPart::Column(at)) = header.key.first() { margin + at } else { 0 };
     let key = Key::new(columns::join(&header.key.iter().map(part).collect::<Vec<_>>()))
         .map_err(|error| (to_u64(key_at) + 1, error.to_string()))?;
-    Ok(Entry { key, values: vec![json(body)] })
+    Ok(Entry { key, values: vec![json_put_action(body)] })
 }
 
 /// What a spreadsheet shows for a field: the text of `="007"`, and every other field as it is.
@@ -461,21 +464,21 @@ fn displayed_text(field: &str) -> String {
     text + rest
 }
 
-pub fn json(body: Vec<u8>) -> Action {
+pub fn json_put_action(body: Vec<u8>) -> Action {
     Action::Put { content_type: "application/json".to_owned(), body: Blob(body.into()), ttl_ms: None }
 }
 
 /// Makes an entry of a JSON object whose key is in one of its fields. The object is stored byte for byte.
 fn keyed_entry(key: &str, text: &[u8], number: u64) -> Result<Entry, Rejection> {
-    let key = key_of(&fields_of(text)?, key, number).map_err(|reason| (1, reason))?;
-    Ok(Entry { key, values: vec![json(text.to_vec())] })
+    let key = key_of(&parse_fields(text)?, key, number).map_err(|reason| (1, reason))?;
+    Ok(Entry { key, values: vec![json_put_action(text.to_vec())] })
 }
 
 /// The key of a JSON row. `key` is a field's name, or else a comma-separated list of names. `number` is the value of
 /// `:row`.
 pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<Key, String> {
     let part = |name: &str| match find(fields, name) {
-        Some(value) => scalar(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
+        Some(value) => scalar_text(value).ok_or_else(|| format!("the field `{name}` is neither text nor a number")),
         None if name == ROW_NUMBER => Ok(number.to_string()),
         None => Err(format!("there is no field `{name}`")),
     };
@@ -489,7 +492,7 @@ pub(super) fn key_of(fields: &JsonFields<'_>, key: &str, number: u64) -> Result<
 
 type JsonFields<'t> = BTreeMap<String, &'t RawValue>;
 
-pub fn fields_of(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
+pub fn parse_fields(text: &[u8]) -> Result<JsonFields<'_>, Rejection> {
     serde_json::from_slice(text).map_err(|error| {
         let what = if error.is_data() { "not a JSON object" } else { "not JSON" };
         (to_u64(error.column()).max(1), format!("{what}: {error}"))
@@ -507,7 +510,7 @@ fn find<'t>(fields: &JsonFields<'t>, path: &str) -> Option<&'t RawValue> {
 
 /// Converts a string or number to a key. Also accepts the objects that MongoDB writes for its types, such as `{"$oid":
 /// "…"}`.
-fn scalar(value: &RawValue) -> Option<String> {
+fn scalar_text(value: &RawValue) -> Option<String> {
     match serde_json::from_str(value.get()).ok()? {
         Value::String(text) => Some(text),
         // Keep the digits as written, because the number may not fit an integer type.
@@ -523,7 +526,7 @@ fn scalar(value: &RawValue) -> Option<String> {
 
 /// Lists up to ten fields that could be the key, for an error message.
 pub fn key_candidates(fields: &JsonFields<'_>) -> String {
-    let names = fields.iter().filter(|(_, value)| scalar(value).is_some()).map(|(name, _)| name.as_str());
+    let names = fields.iter().filter(|(_, value)| scalar_text(value).is_some()).map(|(name, _)| name.as_str());
     names.take(10).collect::<Vec<_>>().join(", ")
 }
 

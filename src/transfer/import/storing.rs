@@ -25,7 +25,7 @@ use ringfort_runtime::lease::LeaseWatch;
 const IMPORT_ERRORS_MAX: usize = 100;
 
 /// The metadata bytes of a sibling (one of a key's concurrent values): its write id, timestamp and operation record.
-const SIBLING_BYTES: usize = 160;
+const SIBLING_OVERHEAD_BYTES: usize = 160;
 
 const PROGRESS_EVERY: Duration = Duration::from_millis(200);
 const INDEX_WAIT: Duration = Duration::from_millis(100);
@@ -46,7 +46,7 @@ impl Progress {
     }
 
     /// Counts a row. Fails if the receiver is gone, which ends the import.
-    fn step(&mut self, in_flight: usize) -> Result<(), NodeError> {
+    fn count_row(&mut self, in_flight: usize) -> Result<(), NodeError> {
         self.done += 1;
         if self.reported_at.elapsed() < PROGRESS_EVERY {
             return Ok(());
@@ -63,7 +63,7 @@ impl Progress {
 }
 
 /// Stores the entries of one bucket. Blocks.
-pub struct Storing {
+pub struct ImportWriter {
     kv: Keys,
     bucket: Bucket,
     existing: ExistingRow,
@@ -76,13 +76,13 @@ pub struct Storing {
     lease: Option<LeaseWatch>,
 }
 
-impl Storing {
+impl ImportWriter {
     pub fn new(kv: Keys, bucket: Bucket, existing: ExistingRow, report: ImportReport, progress: Progress) -> Self {
         Self { kv, bucket, existing, in_flight: VecDeque::new(), weight: 0, report, progress, lease: None }
     }
 
     /// Sets the lease of the task that runs the import. Each row then starts only while that lease is valid.
-    pub fn under(self, lease: Option<LeaseWatch>) -> Self {
+    pub fn with_lease(self, lease: Option<LeaseWatch>) -> Self {
         Self { lease, ..self }
     }
 
@@ -104,23 +104,23 @@ impl Storing {
     }
 
     /// Counts an invalid row.
-    pub fn rejected(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
-        self.count()?;
+    pub fn record_invalid_row(&mut self, error: RowError, text: RowText<'_>) -> Result<(), NodeError> {
+        self.begin_row()?;
         self.report.rejected += 1;
         self.report_error(error, text())
     }
 
     /// Counts a row whose key a later row repeats.
-    pub fn replaced(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
-        self.count()?;
+    pub fn record_replaced_row(&mut self, line: u64, last: u64, text: RowText<'_>) -> Result<(), NodeError> {
+        self.begin_row()?;
         self.report.replaced += 1;
         let reason = format!("line {last} has the same key, and the last one counts");
         self.report_error(RowError { line, column: 1, reason }, text())
     }
 
     /// Stores a row of an import. Rejects it if the bucket cannot hold it, or it exceeds the limits of a normal write.
-    pub fn entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
-        self.count()?;
+    pub fn import_entry(&mut self, line: u64, entry: Entry, text: RowText<'_>) -> Result<(), NodeError> {
+        self.begin_row()?;
         match self.normalize(entry) {
             Ok((entry, None)) => self.store_values(line, entry),
             Ok((_, Some(reason))) | Err(reason) => self.reject(line, reason, text()),
@@ -130,7 +130,7 @@ impl Storing {
     /// Stores a row of a backup. The row may exceed the limits of a write, because merging replicas can produce such
     /// rows.
     pub fn restore_entry(&mut self, line: u64, bucket: &str, entry: Entry) -> Result<(), NodeError> {
-        self.count()?;
+        self.begin_row()?;
         let key = entry.key.clone();
         match self.normalize(entry) {
             // A normal write would collapse two equal siblings into one.
@@ -228,12 +228,12 @@ impl Storing {
     }
 
     /// Counts a row and reports progress. If the lease has expired, blocks until it is renewed, or fails if it is lost.
-    pub fn count(&mut self) -> Result<(), NodeError> {
+    pub fn begin_row(&mut self) -> Result<(), NodeError> {
         if let Some(lease) = &mut self.lease {
-            lease.check_blocking()?;
+            lease.block_until_valid()?;
         }
         self.report.rows += 1;
-        self.progress.step(self.in_flight.len())
+        self.progress.count_row(self.in_flight.len())
     }
 
     fn store(&mut self, line: u64, key: &Key, action: Action, existing: ExistingRow) -> Result<(), NodeError> {
@@ -304,7 +304,7 @@ impl Storing {
 /// An upper estimate of a value's size in its stored object.
 fn stored_bytes(value: &Action) -> usize {
     if let Action::Put { content_type, body, .. } = value {
-        content_type.len() + body.0.len() + SIBLING_BYTES
+        content_type.len() + body.0.len() + SIBLING_OVERHEAD_BYTES
     } else {
         0
     }

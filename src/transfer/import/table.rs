@@ -5,7 +5,7 @@ use std::io;
 use std::io::BufRead;
 
 use crate::import::layout::SKIP_ADVICE;
-use crate::import::text::refused;
+use crate::import::text::content_error;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
@@ -15,7 +15,7 @@ const LEGEND_REMARKS_MAX: u8 = 3;
 /// How many rows are examined to detect the separator and the layout.
 pub const SAMPLE_ROWS: usize = 50;
 
-pub struct Table<R> {
+pub struct CsvReader<R> {
     from: R,
     separator: u8,
     /// The line of the next byte, from 1.
@@ -65,7 +65,7 @@ impl Fields {
         self.begins_quoted = false;
     }
 
-    fn end(&mut self) {
+    fn end_field(&mut self) {
         self.ends.push(self.text.len());
     }
 }
@@ -81,14 +81,14 @@ enum State {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Row {
+pub struct RowInfo {
     /// The row's first line.
     pub line: u64,
     /// The row exceeds the size limit, and its fields were dropped.
     pub is_too_long: bool,
 }
 
-impl<R: BufRead> Table<R> {
+impl<R: BufRead> CsvReader<R> {
     pub fn new(from: R, separator: u8, line: u64) -> Self {
         Self {
             from,
@@ -104,7 +104,7 @@ impl<R: BufRead> Table<R> {
     }
 
     /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from` begins.
-    pub fn of_sheet(from: R, row: u64) -> Self {
+    pub fn from_sheet(from: R, row: u64) -> Self {
         Self { is_sheet: true, ..Self::new(from, b',', row) }
     }
 
@@ -131,7 +131,7 @@ impl<R: BufRead> Table<R> {
     }
 
     /// Reads the next row that has any text. Fails if its quotes leave the end of the row unclear.
-    pub fn next_row(&mut self) -> io::Result<Option<Row>> {
+    pub fn next_row(&mut self) -> io::Result<Option<RowInfo>> {
         loop {
             let row = self.read_row()?;
             // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only spaces.
@@ -145,7 +145,7 @@ impl<R: BufRead> Table<R> {
     /// Whether the row that was read last belongs to a legend, a text that explains the columns. A legend begins below
     /// an empty line with `COLUMN: a sentence`, and continues with such lines and a few other sentences. Call this once
     /// per row, because it tracks where the legend ends.
-    pub fn is_legend(&mut self, columns: usize, is_column: impl Fn(&str) -> bool) -> bool {
+    pub fn detect_legend(&mut self, columns: usize, is_column: impl Fn(&str) -> bool) -> bool {
         let follows_blank_line = std::mem::take(&mut self.follows_blank_line);
         let remarks_left = self.legend_remarks_left.take();
         if self.fields.len() >= columns || !(follows_blank_line || remarks_left.is_some()) {
@@ -166,7 +166,7 @@ impl<R: BufRead> Table<R> {
         self.legend_remarks_left.is_some()
     }
 
-    fn read_row(&mut self) -> io::Result<Option<Row>> {
+    fn read_row(&mut self) -> io::Result<Option<RowInfo>> {
         self.fields.clear();
         let mut state = State::Begin;
         let mut is_too_long = false;
@@ -177,10 +177,10 @@ impl<R: BufRead> Table<R> {
             let chunk = self.from.fill_buf()?;
             if chunk.is_empty() {
                 if state == State::Quoted {
-                    return Err(refused(format!("line {quoted_at}: a quote is opened and never closed")));
+                    return Err(content_error(format!("line {quoted_at}: a quote is opened and never closed")));
                 }
-                self.fields.end();
-                return Ok(first_line.map(|line| Row { line, is_too_long }));
+                self.fields.end_field();
+                return Ok(first_line.map(|line| RowInfo { line, is_too_long }));
             }
 
             let mut used = 0;
@@ -208,7 +208,7 @@ impl<R: BufRead> Table<R> {
                     }
                     (_, byte) if byte == self.separator => {
                         state = State::Begin;
-                        self.fields.end();
+                        self.fields.end_field();
                     }
                     (_, b'\n' | b'\r') => {
                         self.line += 1;
@@ -218,7 +218,7 @@ impl<R: BufRead> Table<R> {
                     }
                     (State::Closed, _) => {
                         let what = "text follows the closing quote of a field; a quote within a field is written twice";
-                        return Err(refused(format!("line {}: {what}", self.line)));
+                        return Err(content_error(format!("line {}: {what}", self.line)));
                     }
                     (State::Begin | State::Plain, byte) => {
                         state = State::Plain;
@@ -234,19 +234,19 @@ impl<R: BufRead> Table<R> {
                 self.fields.clear();
             }
             if is_row_complete {
-                self.fields.end();
-                return Ok(first_line.map(|line| Row { line, is_too_long }));
+                self.fields.end_field();
+                return Ok(first_line.map(|line| RowInfo { line, is_too_long }));
             }
         }
     }
 }
 
 /// Detects the separator that splits the header and the rows alike. Fails if several fit, or the first row is a title.
-pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
+pub fn detect_separator(sample: &[u8], line: u64) -> io::Result<u8> {
     let mut candidates: Vec<(u8, usize, bool)> = Vec::new();
     let mut columns_below_title = None;
     for separator in SEPARATORS {
-        let mut table = Table::new(sample, separator, 1);
+        let mut table = CsvReader::new(sample, separator, 1);
         let mut columns = Vec::new();
         // A sample may end within a row. Parse errors are reported when the rows are read.
         while let Ok(Some(_)) = table.next_row()
@@ -270,7 +270,7 @@ pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
     }
 
     if let (Some(columns), []) = (columns_below_title, candidates.as_slice()) {
-        return Err(refused(format!(
+        return Err(content_error(format!(
             "line {line} has one column, and the rows below it have {columns}; {SKIP_ADVICE}"
         )));
     }
@@ -280,16 +280,18 @@ pub fn separator_of(sample: &[u8], line: u64) -> io::Result<u8> {
         ([], _) => Ok(b','),
         ([(separator, ..)], _) | (_, [(separator, ..)]) => Ok(*separator),
         (all, _) => {
-            let names: Vec<_> =
-                all.iter().map(|(separator, columns, _)| format!("{columns} with {}", shown(*separator))).collect();
+            let names: Vec<_> = all
+                .iter()
+                .map(|(separator, columns, _)| format!("{columns} with {}", describe_separator(*separator)))
+                .collect();
             let advice = "say what stands between the columns (`--separator`)";
-            Err(refused(format!("line {line}: the header has {}; {advice}", names.join(", "))))
+            Err(content_error(format!("line {line}: the header has {}; {advice}", names.join(", "))))
         }
     }
 }
 
 /// A separator as shown in messages.
-pub fn shown(separator: u8) -> String {
+pub fn describe_separator(separator: u8) -> String {
     match separator {
         b'\t' => "tab".to_owned(),
         other => format!("`{}`", char::from(other)),
@@ -303,9 +305,9 @@ mod tests {
     #[test]
     fn separators_count_towards_the_size_limit_of_a_row() {
         let text = format!("a{}\nb,c\n", ",".repeat(IMPORT_ROW_BYTES_MAX));
-        let mut table = Table::new(text.as_bytes(), b',', 1);
+        let mut table = CsvReader::new(text.as_bytes(), b',', 1);
 
-        assert_eq!(table.next_row().unwrap(), Some(Row { line: 1, is_too_long: true }));
-        assert_eq!(table.next_row().unwrap(), Some(Row { line: 2, is_too_long: false }));
+        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 1, is_too_long: true }));
+        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 2, is_too_long: false }));
     }
 }

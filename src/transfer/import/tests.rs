@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use super::rows::{Entry, Format, Rows, Shape};
+use super::rows::{Entry, Format, ParseOptions, Rows};
 use super::text::Encoding;
 use ringfort_proto::kv::object::Action;
 
@@ -12,8 +12,8 @@ mod workbooks;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
-fn shape(format: Format, key: Option<&str>) -> Shape {
-    Shape { format, key: key.map(str::to_owned), encoding: None, separator: None, sheet: None, skip_lines: None }
+fn shape(format: Format, key: Option<&str>) -> ParseOptions {
+    ParseOptions { format, key: key.map(str::to_owned), encoding: None, separator: None, sheet: None, skip_lines: None }
 }
 
 /// Gives a few bytes at a time.
@@ -35,7 +35,7 @@ fn text_of(entry: &Entry) -> String {
 }
 
 /// Each row with its line: what it stores, or why it does not.
-fn read(bytes: &[u8], shape: &Shape) -> Result<Vec<String>, String> {
+fn read(bytes: &[u8], shape: &ParseOptions) -> Result<Vec<String>, String> {
     let mut rows = Rows::open(Slow(bytes), shape, NOW_MS).map_err(|error| error.to_string())?;
     let mut all = Vec::new();
     while let Some(row) = rows.next_row().map_err(|error| error.to_string())? {
@@ -82,10 +82,10 @@ fn another_encoding_is_read_by_its_name_or_refused_with_the_place() {
     let file = b"id;ort\r\n1;K\xf6ln\r\n";
     let refused = csv(file).unwrap_err();
     assert!(refused.starts_with("line 2, column 4: byte 0xF6 is not UTF-8; "), "{refused}");
-    let named = |name: &str| Shape { encoding: Encoding::named(name), ..shape(Format::Csv, None) };
+    let named = |name: &str| ParseOptions { encoding: Encoding::from_name(name), ..shape(Format::Csv, None) };
     assert_eq!(read(file, &named("Windows-1252")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
     assert_eq!(read(b"id;ort\r\n1;K\x94ln\r\n", &named("cp850")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
-    assert_eq!(Encoding::named("klingon"), None);
+    assert_eq!(Encoding::from_name("klingon"), None);
     for (begin, word) in [(&b"PK\x03\x04"[..], "workbook"), (b"\x1f\x8b\x08", "gunzip")] {
         assert!(csv(begin).unwrap_err().contains(word));
     }

@@ -24,7 +24,7 @@ pub enum Encoding {
 impl Encoding {
     /// Looks up a name such as `windows-1252`, `latin1` or `cp850`.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         match name.trim().to_ascii_lowercase().as_str() {
             "850" | "cp850" | "ibm850" | "dos" => Some(Self::CodePage850),
             other => encoding_rs::Encoding::for_label_no_replacement(other.as_bytes()).map(Self::Standard),
@@ -34,15 +34,16 @@ impl Encoding {
 
 /// The first bytes of a zip archive, and so of a workbook.
 pub const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
-pub(super) const ZIP_ARCHIVE: &str = "this is a zip archive, not an .xlsx workbook; unpack it first (`unzip`)";
-pub(super) const OTHER_SPREADSHEET: &str =
+pub(super) const NOT_A_WORKBOOK_MESSAGE: &str =
+    "this is a zip archive, not an .xlsx workbook; unpack it first (`unzip`)";
+pub(super) const UNSUPPORTED_SPREADSHEET_MESSAGE: &str =
     "Ringfort does not read .ods or .xlsb; open the file and save it as .xlsx or \"CSV UTF-8\"";
-const WEB_PAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often \
+const WEB_PAGE_MESSAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often \
                         gives such a page";
 
 /// Signatures of binary files, with advice for each.
 const BINARY_SIGNATURES: [(&[u8], &str); 2] = [
-    (ZIP_MAGIC, ZIP_ARCHIVE),
+    (ZIP_MAGIC, NOT_A_WORKBOOK_MESSAGE),
     (
         b"\xd0\xcf\x11\xe0",
         "this is an old workbook (.xls) or one with a password; save it as .xlsx without a password, or as \
@@ -72,7 +73,7 @@ pub fn is_web_page(head: &[u8]) -> bool {
 }
 
 /// A file as UTF-8 text, without its byte order mark.
-pub struct Text<R> {
+pub struct TextReader<R> {
     from: R,
     /// `Err` is no failure: it holds the table for code page 850, which `encoding_rs` lacks.
     decoder: Result<Decoder, [char; 128]>,
@@ -90,7 +91,7 @@ pub struct Text<R> {
     column: u64,
 }
 
-impl<R: Read> Text<R> {
+impl<R: Read> TextReader<R> {
     /// Chooses the decoder from the first bytes, or fails if they are not text. A byte order mark overrides `named`.
     pub fn open(from: R, named: Option<Encoding>) -> io::Result<Self> {
         let mut text = Self {
@@ -109,13 +110,13 @@ impl<R: Read> Text<R> {
 
         text.read_chunk()?;
         if let Some((_, remedy)) = BINARY_SIGNATURES.iter().find(|(prefix, _)| text.raw.starts_with(prefix)) {
-            return Err(refused((*remedy).to_owned()));
+            return Err(content_error((*remedy).to_owned()));
         }
         if let Some(advice) = compressed::advice(&text.raw) {
-            return Err(refused(advice));
+            return Err(content_error(advice));
         }
         if is_web_page(&text.raw) {
-            return Err(refused(WEB_PAGE.to_owned()));
+            return Err(content_error(WEB_PAGE_MESSAGE.to_owned()));
         }
 
         text.has_bom = encoding_rs::Encoding::for_bom(&text.raw).is_some();
@@ -225,16 +226,16 @@ impl<R: Read> Text<R> {
         } else {
             "name another encoding (`--encoding`)"
         };
-        Err(refused(format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}")))
+        Err(content_error(format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}")))
     }
 }
 
 /// An error about the file's content, which is shown to its sender.
-pub fn refused(message: String) -> io::Error {
+pub fn content_error(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-impl<R: Read> Read for Text<R> {
+impl<R: Read> Read for TextReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let len = self.fill_buf()?.read(to)?;
         self.consume(len);
@@ -242,7 +243,7 @@ impl<R: Read> Read for Text<R> {
     }
 }
 
-impl<R: Read> BufRead for Text<R> {
+impl<R: Read> BufRead for TextReader<R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         while self.text_offset >= self.text.len() && !self.finished {
             if self.raw_offset >= self.raw.len() && !self.is_input_ended {

@@ -4,7 +4,7 @@ use crate::import::table::Fields;
 use ringfort_proto::kv::index::numbers;
 
 /// The labels of a total row, in lower case and without a colon.
-const LABELS: [&str; 20] = [
+const TOTAL_LABELS: [&str; 20] = [
     "total",
     "totals",
     "grand total",
@@ -30,7 +30,7 @@ const LABEL_BYTES_MAX: usize = 24;
 
 /// The running sums of a table's columns, and the rows that the report mentions.
 #[derive(Default)]
-pub struct Totals {
+pub struct NonDataRows {
     all: Sums,
     /// The sums of the rows since the last total.
     group: Sums,
@@ -96,7 +96,7 @@ impl RowTally {
         self.first.get_or_insert_with(|| (line, label.to_owned()));
     }
 
-    fn note(&self, what: &str) -> Option<String> {
+    fn describe(&self, what: &str) -> Option<String> {
         let (line, label) = self.first.as_ref()?;
         let more =
             if self.count > 1 { format!("; the same holds for {} more rows", self.count - 1) } else { String::new() };
@@ -104,14 +104,14 @@ impl RowTally {
     }
 }
 
-impl Totals {
-    pub fn note_comment(&mut self, line: u64, text: &str) {
+impl NonDataRows {
+    pub fn record_comment(&mut self, line: u64, text: &str) {
         self.comments.add(line, &text.chars().take(LABEL_BYTES_MAX).collect::<String>());
     }
 
     /// Whether this row repeats the header, as happens when two exports are concatenated. If so, records it for the
     /// report.
-    pub fn is_header(&mut self, line: u64, fields: &Fields, columns: &[String]) -> bool {
+    pub fn detect_repeated_header(&mut self, line: u64, fields: &Fields, columns: &[String]) -> bool {
         let is_header =
             columns.len() > 1 && fields.iter().map(|field| field.trim_start_matches('\u{feff}')).eq(columns);
         if is_header {
@@ -120,13 +120,13 @@ impl Totals {
         is_header
     }
 
-    /// Whether this row is a total: it has one of the [`LABELS`], the sum of a column, and no other text. Unless
+    /// Whether this row is a total: it has one of the [`TOTAL_LABELS`], the sum of a column, and no other text. Unless
     /// `may_guess` is set, such a row is only noted for the report, and counts as data. Call this once per row, because
     /// it also updates the running sums.
-    pub fn is_total(&mut self, line: u64, fields: &Fields, may_guess: bool) -> bool {
+    pub fn detect_total(&mut self, line: u64, fields: &Fields, may_guess: bool) -> bool {
         let first = fields.iter().map(str::trim).find(|field| !field.is_empty()).unwrap_or_default();
         let is_label = first.len() <= LABEL_BYTES_MAX
-            && LABELS.contains(&first.trim_end_matches([':', ' ']).to_lowercase().as_str());
+            && TOTAL_LABELS.contains(&first.trim_end_matches([':', ' ']).to_lowercase().as_str());
         if !is_label {
             self.all.rows += 1;
             self.group.rows += 1;
@@ -152,10 +152,15 @@ impl Totals {
     }
 
     pub fn notes(&self) -> impl Iterator<Item = String> {
-        let left_out =
-            self.left_out.note("has the sum of the rows above it, so it was left out; `--skip-lines` keeps such rows");
-        let stored = self.stored.note("may be a total, but it was read as data");
-        let headers = self.headers.note("repeats the header, so it was left out; `--skip-lines` keeps such rows");
-        left_out.into_iter().chain(stored).chain(headers).chain(self.comments.note("is a comment, so it was left out"))
+        let left_out = self
+            .left_out
+            .describe("has the sum of the rows above it, so it was left out; `--skip-lines` keeps such rows");
+        let stored = self.stored.describe("may be a total, but it was read as data");
+        let headers = self.headers.describe("repeats the header, so it was left out; `--skip-lines` keeps such rows");
+        left_out
+            .into_iter()
+            .chain(stored)
+            .chain(headers)
+            .chain(self.comments.describe("is a comment, so it was left out"))
     }
 }

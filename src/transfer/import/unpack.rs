@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io;
 use std::io::{BufWriter, Seek, Write};
 
-use crate::import::rows::{Format, Shape};
-use crate::import::text::{ZIP_MAGIC, refused};
+use crate::import::rows::{Format, ParseOptions};
+use crate::import::text::{ZIP_MAGIC, content_error};
 use crate::import::{archive, workbook};
 use ringfort_base::compressed;
 use ringfort_base::compressed::{GZIP_MAGIC, ImportLimit};
@@ -13,23 +13,23 @@ use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 
 /// A file that [`super::rows::Rows`] can read.
-pub(crate) struct Unpacked {
+pub(crate) struct UnpackedFile {
     pub file: File,
     /// How to read `file`. Its `sheet` is set only if the upload was a workbook.
-    pub shape: Shape,
+    pub shape: ParseOptions,
     pub notes: Vec<String>,
 }
 
 /// Converts a workbook to a temporary CSV file, and passes any other file through. Blocks. Fails if the file unpacks
 /// beyond the limit or is damaged, the sheet is missing, or the disk is full.
-pub fn unpack(file: File, shape: Shape, disk: &DataDisk) -> Result<Unpacked, NodeError> {
+pub fn unpack(file: File, shape: ParseOptions, disk: &DataDisk) -> Result<UnpackedFile, NodeError> {
     prepare(file, shape, disk).map_err(|error| match error.downcast::<NodeError>() {
         Ok(error) => error,
         Err(error) => NodeError::Unsuitable(format!("{error}; nothing was stored")),
     })
 }
 
-fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked> {
+fn prepare(mut file: File, shape: ParseOptions, disk: &DataDisk) -> io::Result<UnpackedFile> {
     let limit = ImportLimit::of_file(file.metadata()?.len());
     let is_gzip = compressed::head(rewound(&file)?)?.starts_with(GZIP_MAGIC);
     if !compressed::head(limit.gunzipped(rewound(&file)?)?)?.starts_with(ZIP_MAGIC) {
@@ -38,22 +38,25 @@ fn prepare(mut file: File, shape: Shape, disk: &DataDisk) -> io::Result<Unpacked
             io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut io::sink())?;
         }
         return match &shape.sheet {
-            Some(sheet) => Err(refused(format!("this file is not an .xlsx workbook, so it has no sheet `{sheet}`"))),
-            None => Ok(Unpacked { file, shape, notes: Vec::new() }),
+            Some(sheet) => {
+                Err(content_error(format!("this file is not an .xlsx workbook, so it has no sheet `{sheet}`")))
+            }
+            None => Ok(UnpackedFile { file, shape, notes: Vec::new() }),
         };
     }
 
     if is_gzip {
-        let mut plain = Temporary::create(disk, limit)?;
+        let mut plain = LimitedTempFile::create(disk, limit)?;
         io::copy(&mut limit.gunzipped(rewound(&file)?)?, &mut plain)?;
-        file = Temporary::finish(plain)?;
+        file = LimitedTempFile::finish(plain)?;
     }
     archive::check(&file, limit)?;
 
-    let mut csv = Temporary::create(disk, limit)?;
+    let mut csv = LimitedTempFile::create(disk, limit)?;
     let (sheet, note) = workbook::write_csv(rewound(&file)?, &shape, &mut csv)?;
-    let shape = Shape { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };
-    Ok(Unpacked { file: Temporary::finish(csv)?, shape, notes: note.into_iter().collect() })
+    let shape =
+        ParseOptions { format: Format::Csv, encoding: None, separator: Some(b','), sheet: Some(sheet), ..shape };
+    Ok(UnpackedFile { file: LimitedTempFile::finish(csv)?, shape, notes: note.into_iter().collect() })
 }
 
 fn rewound(mut file: &File) -> io::Result<&File> {
@@ -62,16 +65,16 @@ fn rewound(mut file: &File) -> io::Result<&File> {
 }
 
 /// A temporary file whose writes fail if it exceeds `limit` or disk space is low. Disk errors wrap a [`NodeError`].
-struct Temporary<'d> {
+struct LimitedTempFile<'d> {
     file: File,
     bytes: u64,
     disk: &'d DataDisk,
     limit: ImportLimit,
 }
 
-impl<'d> Temporary<'d> {
+impl<'d> LimitedTempFile<'d> {
     fn create(disk: &'d DataDisk, limit: ImportLimit) -> io::Result<BufWriter<Self>> {
-        let file = disk.unnamed_file().map_err(disk_failed)?;
+        let file = disk.unnamed_file().map_err(disk_error)?;
         Ok(BufWriter::with_capacity(64 * 1024, Self { file, bytes: 0, disk, limit }))
     }
 
@@ -80,16 +83,16 @@ impl<'d> Temporary<'d> {
     }
 }
 
-fn disk_failed(source: io::Error) -> io::Error {
+fn disk_error(source: io::Error) -> io::Error {
     io::Error::other(NodeError::Io { doing: "unpacking a workbook", source })
 }
 
-impl Write for Temporary<'_> {
+impl Write for LimitedTempFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes += bytes.len() as u64;
-        self.limit.check(self.bytes, workbook::AS_CSV)?;
+        self.limit.check(self.bytes, workbook::SAVE_AS_CSV_ADVICE)?;
         self.disk.check_space().map_err(io::Error::other)?;
-        self.file.write_all(bytes).map_err(disk_failed)?;
+        self.file.write_all(bytes).map_err(disk_error)?;
         Ok(bytes.len())
     }
 

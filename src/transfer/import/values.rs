@@ -6,9 +6,9 @@ use std::io::BufRead;
 
 use serde::de::IgnoredAny;
 
-use crate::import::table::Row;
-use crate::import::text::refused;
-use crate::import::wrapper::Wrapper;
+use crate::import::table::RowInfo;
+use crate::import::text::content_error;
+use crate::import::wrapper::WrapperScanner;
 
 /// Where one value ends and the next begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,7 +19,7 @@ enum Layout {
     Brackets,
 }
 
-pub struct Values<R> {
+pub struct JsonSplitter<R> {
     from: R,
     /// The size limit of one value.
     bytes_max: usize,
@@ -36,12 +36,12 @@ pub struct Values<R> {
 struct NestedArray {
     /// The path of the array with the rows, such as `data.items`.
     path: String,
-    wrapper: Wrapper,
+    wrapper: WrapperScanner,
     is_open: bool,
     was_found: bool,
 }
 
-impl<R: BufRead> Values<R> {
+impl<R: BufRead> JsonSplitter<R> {
     /// Detects the layout from the beginning of the file.
     pub fn open(mut from: R, bytes_max: usize) -> io::Result<Self> {
         let sample = from.fill_buf()?;
@@ -52,9 +52,9 @@ impl<R: BufRead> Values<R> {
 
     /// Reads the elements of the array at `path`. If the file has several objects, such as the pages of an API
     /// response, the array of each is read.
-    pub fn inside(from: R, bytes_max: usize, path: &str) -> Self {
+    pub fn open_nested_array(from: R, bytes_max: usize, path: &str) -> Self {
         let inside =
-            NestedArray { path: path.to_owned(), wrapper: Wrapper::default(), is_open: false, was_found: false };
+            NestedArray { path: path.to_owned(), wrapper: WrapperScanner::default(), is_open: false, was_found: false };
         Self {
             from,
             bytes_max,
@@ -72,7 +72,7 @@ impl<R: BufRead> Values<R> {
         loop {
             if inside.is_open {
                 match self.from.fill_buf()?.first().copied() {
-                    None => return Err(refused(format!("the file ends inside the array `{}`", inside.path))),
+                    None => return Err(content_error(format!("the file ends inside the array `{}`", inside.path))),
                     Some(b']') => inside.is_open = false,
                     Some(byte) if byte == b',' || byte.is_ascii_whitespace() => self.line += u64::from(byte == b'\n'),
                     Some(_) => return Ok(true),
@@ -88,7 +88,7 @@ impl<R: BufRead> Values<R> {
                 }
                 Some(_) => inside.wrapper.skip_array(),
                 None if inside.was_found => return Ok(false),
-                None => return Err(refused(format!("the file has no array `{}`", inside.path))),
+                None => return Err(content_error(format!("the file has no array `{}`", inside.path))),
             }
         }
     }
@@ -99,7 +99,7 @@ impl<R: BufRead> Values<R> {
     }
 
     /// Reads the text of the next value without validating it.
-    pub fn next_value(&mut self) -> io::Result<Option<Row>> {
+    pub fn next_value(&mut self) -> io::Result<Option<RowInfo>> {
         loop {
             if !self.find_element()? {
                 return Ok(None);
@@ -114,9 +114,9 @@ impl<R: BufRead> Values<R> {
         }
     }
 
-    fn read_line(&mut self) -> io::Result<Option<Row>> {
+    fn read_line(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
-        let mut row = Row { line: self.line, is_too_long: false };
+        let mut row = RowInfo { line: self.line, is_too_long: false };
         let mut is_empty = true;
         loop {
             let chunk = self.from.fill_buf()?;
@@ -141,12 +141,12 @@ impl<R: BufRead> Values<R> {
         }
     }
 
-    fn read_brackets(&mut self) -> io::Result<Option<Row>> {
+    fn read_brackets(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
         let mut depth = 0_usize;
         let mut in_string = false;
         let mut escaped = false;
-        let mut row = None::<Row>;
+        let mut row = None::<RowInfo>;
 
         loop {
             let chunk = self.from.fill_buf()?;
@@ -173,7 +173,7 @@ impl<R: BufRead> Values<R> {
                     break;
                 }
 
-                row.get_or_insert(Row { line: self.line, is_too_long: false });
+                row.get_or_insert(RowInfo { line: self.line, is_too_long: false });
                 self.text.push(*byte);
                 match byte {
                     _ if escaped => escaped = false,
@@ -187,7 +187,7 @@ impl<R: BufRead> Values<R> {
 
             self.from.consume(used);
             if self.text.len() > self.bytes_max {
-                row = row.map(|row| Row { is_too_long: true, ..row });
+                row = row.map(|row| RowInfo { is_too_long: true, ..row });
                 self.text.clear();
             }
             if is_value_complete {

@@ -9,11 +9,11 @@ use std::io::{BufReader, Write};
 use calamine::{DataRef, ExcelDateTime, ExcelDateTimeType, Reader, SheetType, SheetVisible, Xlsx};
 
 use crate::import::digits;
-use crate::import::rows::Shape;
-use crate::import::text::refused;
+use crate::import::rows::ParseOptions;
+use crate::import::text::content_error;
 
 /// The advice for a workbook beyond a limit.
-pub const AS_CSV: &str = "save the sheet as \"CSV UTF-8\"";
+pub const SAVE_AS_CSV_ADVICE: &str = "save the sheet as \"CSV UTF-8\"";
 /// The most columns that an `.xlsx` sheet can have.
 const COLUMNS_MAX: usize = 16_384;
 /// Rows are padded to at most this many fields, so that one stray cell far to the right does not inflate every row.
@@ -25,22 +25,22 @@ const COVER_ROWS_MAX: usize = 30;
 /// How many cells are read to distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
 /// The most sheets that a message names, or that are searched for data.
-const SHEETS_SHOWN: usize = 20;
+const SHEETS_CONSIDERED_MAX: usize = 20;
 /// The calendar repeats after 400 years.
 const DAYS_OF_400_YEARS: f64 = 146_097.0;
 /// The spreadsheet date serial of 1 January 10000, the first day that is out of range.
-const SERIAL_END: f64 = 2_958_466.0;
+const DATE_SERIAL_END: f64 = 2_958_466.0;
 
 type Workbook<'f> = Xlsx<BufReader<&'f File>>;
 
-pub fn damaged(cause: impl Display) -> io::Error {
-    refused(format!("the workbook is damaged ({cause}); open it and save it again"))
+pub fn damaged_workbook_error(cause: impl Display) -> io::Error {
+    content_error(format!("the workbook is damaged ({cause}); open it and save it again"))
 }
 
 /// Writes the named sheet, or else the first visible one with data. Returns its name and a note for the report. Fails
 /// if the sheet is missing or empty.
-pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
-    let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged)?;
+pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::Result<(String, Option<String>)> {
+    let mut workbook = Xlsx::new(BufReader::new(file)).map_err(damaged_workbook_error)?;
     let sheets = workbook.sheets_metadata().iter().filter(|sheet| sheet.typ == SheetType::WorkSheet);
     let sheets: Vec<_> = sheets.map(|sheet| (sheet.name.clone(), sheet.visible == SheetVisible::Visible)).collect();
     let names = || sheets.iter().map(|(name, _)| name);
@@ -49,10 +49,11 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
         // Sheet names are case-insensitive in spreadsheets.
         let found = names().find(|name| name.trim().to_lowercase() == wanted.trim().to_lowercase());
         let name = names().find(|name| *name == wanted).or(found);
-        let missing = || refused(format!("there is no sheet `{wanted}`; the workbook has: {}", list_names(names())));
+        let missing =
+            || content_error(format!("there is no sheet `{wanted}`; the workbook has: {}", list_names(names())));
         let name = name.ok_or_else(missing)?;
         if !write_sheet(&mut workbook, name, to)? {
-            return Err(refused(format!("sheet `{name}` is empty; the workbook has: {}", list_names(names()))));
+            return Err(content_error(format!("sheet `{name}` is empty; the workbook has: {}", list_names(names()))));
         }
         return Ok((name.clone(), None));
     }
@@ -60,7 +61,7 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
     // Limit the sheets that are tried. Many sheets can refer to the same part of the archive, so a small file could
     // cause unbounded reading.
     let visible = sheets.iter().filter(|(_, is_visible)| *is_visible).map(|(name, _)| name);
-    let visible: Vec<_> = visible.take(SHEETS_SHOWN).collect();
+    let visible: Vec<_> = visible.take(SHEETS_CONSIDERED_MAX).collect();
     for (at, name) in visible.iter().copied().enumerate() {
         if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
             check_no_cover(&mut workbook, name, later, shape.key.as_deref())?;
@@ -71,7 +72,7 @@ pub fn write_csv(file: &File, shape: &Shape, to: &mut impl Write) -> io::Result<
             return Ok((name.clone(), (!others.is_empty()).then_some(note)));
         }
     }
-    Err(refused(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", list_names(names()))))
+    Err(content_error(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", list_names(names()))))
 }
 
 /// The beginning of a sheet.
@@ -84,13 +85,13 @@ struct Preview {
 }
 
 impl Preview {
-    fn of(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
-        let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
+    fn read(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
+        let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
         let mut preview = Self::default();
         let mut last_row = None;
         for _ in 0..PREVIEW_CELLS {
-            let Some(cell) = cells.next_cell().map_err(damaged)? else { break };
-            let text = text_of(cell.get_value(), "", false);
+            let Some(cell) = cells.next_cell().map_err(damaged_workbook_error)? else { break };
+            let text = cell_text(cell.get_value(), "", false);
             if text.is_empty() {
                 continue;
             }
@@ -121,13 +122,13 @@ impl Preview {
 
 /// Refuses a sheet that looks like a cover page, if one of the `later` sheets has a table.
 fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
-    if !Preview::of(workbook, name, key)?.is_cover() {
+    if !Preview::read(workbook, name, key)?.is_cover() {
         return Ok(());
     }
 
     for other in later {
-        if Preview::of(workbook, other, None)?.is_table() {
-            return Err(refused(format!(
+        if Preview::read(workbook, other, None)?.is_table() {
+            return Err(content_error(format!(
                 "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
                  (`--sheet`): {name}, {}",
                 list_names(later.iter().copied())
@@ -138,7 +139,7 @@ fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], ke
 }
 
 fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
-    let shown: Vec<_> = names.by_ref().take(SHEETS_SHOWN).map(String::as_str).collect();
+    let shown: Vec<_> = names.by_ref().take(SHEETS_CONSIDERED_MAX).map(String::as_str).collect();
     match names.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -148,15 +149,15 @@ fn list_names<'n>(mut names: impl Iterator<Item = &'n String>) -> String {
 /// Writes a sheet as CSV. Returns false, and writes nothing, if the sheet is empty.
 fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> io::Result<bool> {
     let is_1904 = workbook.has_1904_epoch();
-    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged)?;
+    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
     let mut row = 0;
     let mut row_bytes = 0;
     let mut fields = Vec::new();
     let mut widest = 0;
 
-    while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged)? {
+    while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged_workbook_error)? {
         let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
-        let text = text_of(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
+        let text = cell_text(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
         if text.is_empty() {
             continue;
         }
@@ -164,7 +165,7 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
         let (cell_row, column) = cell.get_position();
         let column = column as usize;
         if cell_row < row || column >= COLUMNS_MAX {
-            return Err(damaged(format!("a cell of row {} is out of place", u64::from(cell_row) + 1)));
+            return Err(damaged_workbook_error(format!("a cell of row {} is out of place", u64::from(cell_row) + 1)));
         }
         if cell_row > row {
             write_row(&fields, widest, to)?;
@@ -176,7 +177,7 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
 
         row_bytes += text.len();
         if row_bytes > ROW_BYTES_MAX {
-            return Err(refused(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
+            return Err(content_error(format!("row {} has more than {} MiB", u64::from(row) + 1, ROW_BYTES_MAX >> 20)));
         }
         fields.resize(fields.len().max(column + 1), Cow::Borrowed(""));
         widest = widest.max(fields.len());
@@ -205,7 +206,7 @@ fn write_row(fields: &[Cow<'_, str>], widest: usize, to: &mut impl Write) -> io:
     to.write_all(b"\n")
 }
 
-fn text_of<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str> {
+fn cell_text<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str> {
     match value {
         DataRef::Empty => "".into(),
         DataRef::SharedString(text) => (*text).into(),
@@ -214,18 +215,18 @@ fn text_of<'w>(value: &DataRef<'w>, format: &str, is_1904: bool) -> Cow<'w, str>
         DataRef::Bool(false) => "FALSE".into(),
         DataRef::Int(value) => value.to_string().into(),
         DataRef::Float(value) => {
-            let number = number(*value);
-            digits::as_code(&number, format).unwrap_or(number).into()
+            let number = format_number(*value);
+            digits::format_as_code(&number, format).unwrap_or(number).into()
         }
-        DataRef::DateTime(value) if value.is_duration() => duration(value.as_f64()).into(),
-        DataRef::DateTime(value) => date(value.as_f64(), format.contains(':'), is_1904).into(),
+        DataRef::DateTime(value) if value.is_duration() => format_duration(value.as_f64()).into(),
+        DataRef::DateTime(value) => format_date(value.as_f64(), format.contains(':'), is_1904).into(),
         DataRef::DateTimeIso(text) => text.replacen('T', " ", 1).into(),
         DataRef::Error(error) => error.to_string().into(),
     }
 }
 
 /// Rounds to the 15 significant digits that a spreadsheet shows, so that 0.1 + 0.2 is 0.3.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     let rounded = format!("{value:.14e}").parse().unwrap_or(value);
     if rounded == 0.0 {
         "0".to_owned()
@@ -237,8 +238,8 @@ fn number(value: f64) -> String {
 }
 
 /// Formats a duration, such as `36:00:00` for a day and a half.
-fn duration(days: f64) -> String {
-    let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else { return number(days) };
+fn format_duration(days: f64) -> String {
+    let Ok(ms) = format!("{:.0}", days.abs() * 86_400_000.0).parse::<u64>() else { return format_number(days) };
     let sign = if days < 0.0 { "-" } else { "" };
     format!("{sign}{}", format_time(ms))
 }
@@ -252,9 +253,9 @@ fn format_time(ms: u64) -> String {
 }
 
 /// A date, a time of day, or both. Midnight is written only if the cell shows a time.
-fn date(serial: f64, shows_time: bool, is_1904: bool) -> String {
-    if !(-DAYS_OF_400_YEARS + 366.0..SERIAL_END).contains(&serial) {
-        return number(serial);
+fn format_date(serial: f64, shows_time: bool, is_1904: bool) -> String {
+    if !(-DAYS_OF_400_YEARS + 366.0..DATE_SERIAL_END).contains(&serial) {
+        return format_number(serial);
     }
 
     // LibreOffice writes dates before 1900 as negative numbers, which calamine does not convert.

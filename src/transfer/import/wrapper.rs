@@ -5,12 +5,12 @@ use std::io;
 use std::io::BufRead;
 
 use crate::import::rows;
-use crate::import::text::refused;
-use crate::import::values::Values;
+use crate::import::text::content_error;
+use crate::import::values::JsonSplitter;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 /// Separates the path of the array from the key of its rows in `--key`, as in `results[].id`.
-pub const INSIDE: &str = "[].";
+pub const ARRAY_PATH_SEPARATOR: &str = "[].";
 /// How deeply an array of rows may be nested in objects. Deeper arrays are skipped.
 const DEPTH_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 256;
@@ -23,7 +23,7 @@ const IGNORED_ARRAYS: [&str; 5] = ["error", "errors", "warnings", "messages", "l
 
 /// Scans JSON for arrays that are nested only in objects, not in other arrays.
 #[derive(Default)]
-pub struct Wrapper {
+pub struct WrapperScanner {
     /// For each open object, the name of the current field.
     path: Vec<String>,
     /// The number of open brackets in the value that is being skipped.
@@ -36,7 +36,7 @@ pub struct Wrapper {
     objects: u64,
 }
 
-impl Wrapper {
+impl WrapperScanner {
     /// Reads past the `[` of the next array, and returns its path. The caller reads up to its `]`, or calls
     /// [`Self::skip_array`].
     pub fn next_array(&mut self, from: &mut impl BufRead, line: &mut u64) -> io::Result<Option<String>> {
@@ -44,12 +44,16 @@ impl Wrapper {
             let chunk = from.fill_buf()?;
             if chunk.is_empty() {
                 let is_whole = self.path.is_empty() && self.skip_depth == 0;
-                return if is_whole { Ok(None) } else { Err(refused("the file ends inside an object".to_owned())) };
+                return if is_whole {
+                    Ok(None)
+                } else {
+                    Err(content_error("the file ends inside an object".to_owned()))
+                };
             }
 
             let found = chunk.iter().position(|byte| {
                 *line += u64::from(*byte == b'\n');
-                self.opens_array(*byte)
+                self.scan_byte(*byte)
             });
             let used = found.map_or(chunk.len(), |at| at + 1);
             from.consume(used);
@@ -64,7 +68,7 @@ impl Wrapper {
     }
 
     /// Advances the scanner by one byte. Returns whether that byte opens an array that is not being skipped.
-    fn opens_array(&mut self, byte: u8) -> bool {
+    fn scan_byte(&mut self, byte: u8) -> bool {
         if self.in_string {
             self.in_string = self.is_escaped || byte != b'"';
             self.is_escaped = !self.is_escaped && byte == b'\\';
@@ -101,7 +105,7 @@ impl Wrapper {
 
 /// The paths of the arrays of objects in a file that is one object.
 fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
-    let mut wrapper = Wrapper::default();
+    let mut wrapper = WrapperScanner::default();
     let mut paths = Vec::new();
     while wrapper.objects <= 1
         && let Some(path) = wrapper.next_array(&mut from, &mut 0)?
@@ -120,30 +124,30 @@ fn arrays_of_objects(mut from: impl BufRead) -> io::Result<Vec<String>> {
 
 /// Finds the `--key` that reads the rows nested in a file that is a single object. `None` if it has no array of
 /// objects. Fails if no array has `key`, or several do.
-pub fn key_inside<R: BufRead>(open: impl Fn() -> io::Result<R>, key: Option<&str>) -> io::Result<Option<String>> {
+pub fn find_nested_key<R: BufRead>(open: impl Fn() -> io::Result<R>, key: Option<&str>) -> io::Result<Option<String>> {
     let paths = arrays_of_objects(open()?)?;
     let mut matching_keys = Vec::new();
     let mut described = Vec::new();
     for path in &paths {
-        let mut values = Values::inside(open()?, IMPORT_ROW_BYTES_MAX, path);
+        let mut values = JsonSplitter::open_nested_array(open()?, IMPORT_ROW_BYTES_MAX, path);
         values.next_value()?;
-        let Ok(fields) = rows::fields_of(values.text()) else { continue };
+        let Ok(fields) = rows::parse_fields(values.text()) else { continue };
         described.push(format!("the rows in `{path}` have: {}", rows::key_candidates(&fields)));
         if let Some(key) = key
             && rows::key_of(&fields, key, 1).is_ok()
         {
-            matching_keys.push(format!("{path}{INSIDE}{key}"));
+            matching_keys.push(format!("{path}{ARRAY_PATH_SEPARATOR}{key}"));
         }
     }
 
     match (matching_keys.as_slice(), key) {
         ([], _) if described.is_empty() => Ok(None),
-        ([], None) => Err(refused(format!("say which field is the key (`--key`); {}", described.join("; ")))),
-        ([], Some(key)) => Err(refused(format!("there is no field `{key}`; {}", described.join("; ")))),
+        ([], None) => Err(content_error(format!("say which field is the key (`--key`); {}", described.join("; ")))),
+        ([], Some(key)) => Err(content_error(format!("there is no field `{key}`; {}", described.join("; ")))),
         ([only], _) => Ok(Some(only.clone())),
         (several, _) => {
             let options: Vec<_> = several.iter().map(|key| format!("`--key '{key}'`")).collect();
-            Err(refused(format!("several arrays have such rows; choose one: {}", options.join(" or "))))
+            Err(content_error(format!("several arrays have such rows; choose one: {}", options.join(" or "))))
         }
     }
 }

@@ -6,7 +6,7 @@ use std::process::{Child, Command};
 
 use hyper::Method;
 use ringfort::cli::client::{Client, Target};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::store::data_dir::DataDir;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
@@ -140,7 +140,7 @@ impl Cluster {
     pub async fn ready(&self, node: usize) {
         let client = self.client(node);
         eventually("a node that is ready", async || {
-            let answer = client.send(Method::GET, "/readyz", &[], full("")).await.ok()?;
+            let answer = client.send(Method::GET, "/readyz", &[], full_body("")).await.ok()?;
             (answer.head.status == 200).then_some(())
         })
         .await;

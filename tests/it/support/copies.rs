@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Method;
 use ringfort::base::id::{BucketId, PartitionId};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::proto::cluster::ring::partition_of;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -36,7 +36,7 @@ pub async fn write(cluster: &Cluster, nodes: &[usize], keys: std::ops::Range<usi
                 let name = format!("once-{key}");
                 let named = [("idempotency-key", name.as_str())];
                 for client in clients.iter().cycle().take(60) {
-                    let put = client.send(Method::PUT, &path, &named, full(body.clone())).await;
+                    let put = client.send(Method::PUT, &path, &named, full_body(body.clone())).await;
                     if put.is_ok_and(|answer| answer.head.status == 200) {
                         break;
                     }
@@ -106,7 +106,7 @@ pub async fn total(cluster: &Cluster, name: &str) -> u64 {
 }
 
 pub async fn is_ready(cluster: &Cluster, node: usize) -> bool {
-    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full("")).await;
+    let response = cluster.client(node).send(Method::GET, "/readyz", &[], full_body("")).await;
     response.is_ok_and(|response| response.head.status == 200)
 }
 

@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use ringfort::cli::client::{Client, Connection};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use rustix::process::Pid;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -93,7 +93,8 @@ impl<'r> Roamer<'r> {
                     self.nodes[self.at % self.nodes.len()].open().await.ok()?
                 }
             };
-            let answer = connection.send(method.parse().unwrap(), path, headers, full(body.to_string())).await.ok()?;
+            let answer =
+                connection.send(method.parse().unwrap(), path, headers, full_body(body.to_string())).await.ok()?;
             let status = answer.head.status.as_u16();
             let document = answer.json().await.ok().or((status >= 400).then_some(Value::Null))?;
             self.connection = (status < 500).then_some(connection);

@@ -4,7 +4,7 @@ use hyper::Method;
 use ringfort::base::redact::Redacted;
 use ringfort::cli::client::{Answer, Client, Target};
 use ringfort::cli::output::Failure;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use serde_json::Value;
 
 use crate::support::openapi;
@@ -17,7 +17,7 @@ pub async fn send(
     headers: &[(&str, &str)],
     body: impl Into<hyper::body::Bytes>,
 ) -> Answer {
-    client.send(method, path, headers, full(body)).await.map_err(|failure| failure.message).unwrap()
+    client.send(method, path, headers, full_body(body)).await.map_err(|failure| failure.message).unwrap()
 }
 
 /// A client of any node over TCP.
@@ -99,12 +99,12 @@ pub trait Ask {
 
 impl Ask for Client {
     async fn ask(&self, method: Method, path: &str) -> Result<Value, Failure> {
-        checked(&method, path, self.send(method.clone(), path, &[], full("")).await?).await
+        checked(&method, path, self.send(method.clone(), path, &[], full_body("")).await?).await
     }
 
     async fn tell(&self, method: Method, path: &str, document: &Value) -> Result<Value, Failure> {
         let headers = [("content-type", "application/json")];
-        checked(&method, path, self.send(method.clone(), path, &headers, full(document.to_string())).await?).await
+        checked(&method, path, self.send(method.clone(), path, &headers, full_body(document.to_string())).await?).await
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hyper::{Method, StatusCode};
 use ringfort::cli::client::{Client, Target};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::node::open::{self, NodeOptions, OpenNode};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags};
@@ -95,7 +95,7 @@ impl Node {
     }
 
     pub async fn is_ready(&self) -> bool {
-        let asked = self.owner().send(Method::GET, "/readyz", &[], full("")).await;
+        let asked = self.owner().send(Method::GET, "/readyz", &[], full_body("")).await;
         asked.is_ok_and(|answer| answer.head.status == StatusCode::OK)
     }
 

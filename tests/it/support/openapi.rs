@@ -2,12 +2,12 @@
 
 use std::sync::LazyLock;
 
-use ringfort::api::routes::{build, route_set};
+use ringfort::api::routes::{openapi_document, route_set};
 use serde_json::Value;
 
 use crate::support::Reply;
 
-pub static DOCUMENT: LazyLock<Value> = LazyLock::new(build);
+pub static DOCUMENT: LazyLock<Value> = LazyLock::new(openapi_document);
 
 /// The paths as the router matches them. Literal segments sort before `{`, so the first match is the router's.
 static TEMPLATES: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {

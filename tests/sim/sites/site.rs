@@ -10,7 +10,7 @@ use ringfort_base::id::{ClusterId, Incarnation, NodeId, OpId, PartitionId};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::cluster::purge::{self, Floor};
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::{Birth, Command, State};
+use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::causal::{Actor, Context};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -73,7 +73,7 @@ fn create(bucket: &str) -> Command {
 impl Site {
     pub fn new(cluster: u128, rng: &mut Rng) -> Self {
         let mut state = State::default();
-        let birth = Birth { cluster: ClusterId(cluster), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
+        let birth = ClusterIdentity { cluster: ClusterId(cluster), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
         let level = Command::RaiseLevel(Level::NEWEST.format().expect("a level above the base"));
         for command in [Command::Begin(birth), level].into_iter().chain(BUCKETS.map(|(bucket, _)| create(bucket))) {
             state.apply(command).expect("a new site");

@@ -100,7 +100,7 @@ fn key_of(chunk: Chunk) -> usize {
 
 /// The files take the upload ids in turns.
 fn chunks_of(file: usize) -> impl Iterator<Item = Chunk> {
-    (file..UPLOADS).step_by(FILES).flat_map(|id| extent(UploadId(id as u128)).all())
+    (file..UPLOADS).step_by(FILES).flat_map(|id| extent(UploadId(id as u128)).iter_chunks())
 }
 
 fn row_of(value: Option<&Sibling>) -> Row {
@@ -145,7 +145,7 @@ impl World {
                 let size = (CHUNKS * CHUNK_BYTES) as u64;
                 let version = Version { upload, size, sha256: [0; 32], content_type: String::new(), at_ms: 0 };
                 let mut steps = vec![Step::Edit(Edit::Begin(extent(upload), Precondition::default()))];
-                steps.extend(extent(upload).all().map(Step::Write));
+                steps.extend(extent(upload).iter_chunks().map(Step::Write));
                 steps.extend(self.io.rng.chance(200_000).then_some(Step::Edit(Edit::Renew(upload))));
                 steps.push(Step::Edit(Edit::Commit(version, Precondition::default())));
                 steps
@@ -204,7 +204,7 @@ impl World {
     }
 
     fn delete_orphans(&mut self, actor: &mut Actor, mut listed: Vec<Chunk>, row: &Row) {
-        listed.retain(|chunk| !row.names(chunk.upload));
+        listed.retain(|chunk| !row.refers_to(chunk.upload));
         self.files.counts.orphans +=
             listed.iter().filter(|it| !self.files.deleted.contains_key(&it.upload)).count() as u64;
         actor.steps.extend(listed.into_iter().map(Step::Delete));
@@ -213,7 +213,7 @@ impl World {
     /// A request failed, or its outcome is unknown.
     fn step_failed(&mut self, actor: &mut Actor, step: Step) {
         let abort = |upload| [Step::Edit(Edit::Abort(upload))];
-        let abort_and_delete = |upload| extent(upload).all().map(Step::Delete).chain(abort(upload)).collect();
+        let abort_and_delete = |upload| extent(upload).iter_chunks().map(Step::Delete).chain(abort(upload)).collect();
         self.files.counts.unknown_commits += u64::from(matches!(step, Step::Swap(Edit::Commit(..), ..)));
         match step {
             Step::Write(_) if self.io.rng.chance(500_000) => actor.steps.push_front(step),
@@ -237,7 +237,7 @@ impl World {
             (Some((step, sent)), End::Done(Outcome::Found(value))) => self.row_read(&mut actor, step, sent, value),
             (Some((Step::Swap(edit, _, dropped), _)), End::Done(Outcome::Written { .. })) => {
                 self.files.counts.commits += u64::from(matches!(edit, Edit::Commit(..)));
-                actor.steps.extend(dropped.into_iter().flat_map(Extent::all).map(Step::Delete));
+                actor.steps.extend(dropped.into_iter().flat_map(Extent::iter_chunks).map(Step::Delete));
             }
             (Some((Step::Swap(edit, ..), _)), End::Done(Outcome::Refused(..)) | End::Failed) => {
                 actor.steps.push_front(Step::Edit(edit));
@@ -253,14 +253,16 @@ impl World {
         let row = row_of(value.as_ref());
         let current = row.current.as_ref().map(|version| version.upload);
         let is_deleted = current.and_then(|upload| self.files.deleted.get(&upload)).is_some_and(|at| *at < sent);
-        if is_deleted || matches!(step, Step::Missed(upload) if row.names(upload)) {
+        if is_deleted || matches!(step, Step::Missed(upload) if row.refers_to(upload)) {
             return self.io.check(Err(Violation(Promise::Whole, format!("{row:?} has lost a chunk"))));
         }
         match step {
-            Step::Download => actor.steps.extend(current.into_iter().flat_map(|it| extent(it).all()).map(Step::Read)),
+            Step::Download => {
+                actor.steps.extend(current.into_iter().flat_map(|it| extent(it).iter_chunks()).map(Step::Read))
+            }
             Step::Judge(Some(listed)) => self.delete_orphans(actor, listed, &row),
             Step::Judge(None) => actor.steps.push_front(Step::List(Some(row))),
-            Step::Edit(edit) => match row.edited(&edit, self.row_time_ms()) {
+            Step::Edit(edit) => match row.with_edit(&edit, self.row_time_ms()) {
                 Ok(new) if new == row => {}
                 Ok(new) => {
                     let put =
@@ -268,7 +270,7 @@ impl World {
                     let action = new.encode().map_or(Action::Delete, put);
                     let condition = value.map_or(Condition::Absent, |value| Condition::Matches(vec![etag(value.dot)]));
                     let operation = Operation::Write { action, condition, name: None };
-                    actor.steps.push_front(Step::Swap(edit, operation, row.dropped_in(&new)));
+                    actor.steps.push_front(Step::Swap(edit, operation, row.uploads_dropped_by(&new)));
                 }
                 Err(_refusal) => {
                     self.files.counts.refused_commits += u64::from(matches!(edit, Edit::Commit(..)));

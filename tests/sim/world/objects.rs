@@ -18,7 +18,7 @@ use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::queue::id::Tag;
-use ringfort_proto::queue::step::{Reply, Taken};
+use ringfort_proto::queue::step::{LeasedJob, Reply};
 
 const OBJECTS: usize = 3;
 /// So that timers back off, and sweeps come, within a run.
@@ -67,7 +67,7 @@ struct Actor {
     is_doubtful: bool,
     has_written: bool,
     /// The job that makes this call.
-    job: Option<Taken>,
+    job: Option<LeasedJob>,
     /// How many puts the present delivery has completed.
     arrived: usize,
 }
@@ -133,7 +133,7 @@ impl World {
             if self.goes_wrong(30_000) {
                 return self.give_up(client, actor);
             }
-            if let Some(answer) = actor.turn.take_answer() {
+            if let Some(answer) = actor.turn.take_response() {
                 self.hear_answer(&mut actor, answer);
             }
             let now_ms = self.object_time_ms();
@@ -147,11 +147,11 @@ impl World {
                 }
                 Some(Step::Deliver) => {
                     let Some(outcome) = self.deliver(client, &mut actor) else { break };
-                    actor.turn.delivered_some(&(0..std::mem::take(&mut actor.arrived)).collect());
-                    actor.next = Some(actor.turn.delivered(outcome, now_ms));
+                    actor.turn.remove_delivered(&(0..std::mem::take(&mut actor.arrived)).collect());
+                    actor.next = Some(actor.turn.on_delivered(outcome, now_ms));
                 }
                 Some(Step::Run { wake_at }) => {
-                    actor.next = Some(actor.turn.ran(self.method(&actor, wake_at, now_ms), now_ms))
+                    actor.next = Some(actor.turn.on_method_result(self.method(&actor, wake_at, now_ms), now_ms))
                 }
             }
         }
@@ -208,8 +208,8 @@ impl World {
             let due =
                 row_of(self.nodes[host].disk.durable.objects[key].as_deref()).due.filter(|due| times.contains(due));
             if let Some((due, place)) = due.zip(owners.map(host_of).position(|owner| owner == host)) {
-                cursor.hold(due);
-                taken.extend(due::takes(due, now_ms, place == 0).then_some(key));
+                cursor.rewind_to(due);
+                taken.extend(due::should_handle(due, now_ms, place == 0).then_some(key));
             }
         }
         (!taken.is_empty() && self.io.rng.chance(500_000)).then(|| *self.io.rng.pick(&taken))
@@ -304,12 +304,12 @@ impl World {
         actor.next = match end {
             End::Done(Outcome::Found(value)) => {
                 let found = value.as_ref().and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
-                Some(actor.turn.read(found, now_ms))
+                Some(actor.turn.on_read(found, now_ms))
             }
-            End::Done(Outcome::Written { dot, .. }) => Some(actor.turn.written(etag(dot), now_ms)),
+            End::Done(Outcome::Written { dot, .. }) => Some(actor.turn.on_written(etag(dot), now_ms)),
             End::Done(Outcome::Refused(..)) => {
                 self.objects.counts.conflicts += 1;
-                Some(actor.turn.conflicted())
+                Some(actor.turn.on_conflict())
             }
             End::Done(Outcome::Stepped { reply, .. }) if matches!(*reply, Reply::Put(_) | Reply::Duplicate(_)) => {
                 let put = number_of(&actor.turn.row().out[actor.arrived]);

@@ -17,8 +17,8 @@ use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::{self, Body, Head, Row};
-use ringfort_proto::queue::step::{NewJob, Order, Reply, Report, Step, Taken, Which};
-use ringfort_proto::queue::window::{AHEAD_MS, Moment, Window};
+use ringfort_proto::queue::step::{JobCommand, LeasedJob, NewJob, Reply, Report, Step, TargetJobs};
+use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Window};
 
 const GROUPS: usize = 4;
 /// The jobs of the groups below this one have no TTL and enough tries, so each must be done, in order.
@@ -57,7 +57,7 @@ struct Request {
 pub struct Queues {
     open: BTreeMap<usize, Request>,
     /// With the time at which the worker reports.
-    held: Vec<(Us, usize, Taken)>,
+    held: Vec<(Us, usize, LeasedJob)>,
     /// The group of each acknowledged job, when its put began, and when it ended.
     acked: BTreeMap<Tag, (usize, Us, Us)>,
     id_of_body: BTreeMap<Vec<u8>, Tag>,
@@ -114,7 +114,7 @@ impl World {
         let now = self.io.queue.now();
         let place = self.queues.held.iter().position(|(at, ..)| *at <= now)?;
         let (_, key, taken) = self.queues.held.remove(place);
-        let Taken { job, take, nth_try, .. } = taken;
+        let LeasedJob { job, take, nth_try, .. } = taken;
         let report = match self.io.rng.below(10) {
             _ if self.calm => Report::Done,
             0 => return None,
@@ -150,7 +150,7 @@ impl World {
                 // A world that purges remembers a name for less time than a device needs to repeat it.
                 name: (!self.io.tombstones).then_some(OpId(self.next_op)),
             }),
-            10 => Step::Order(*rng.pick(&[Order::Retry, Order::Drop]), Which::All),
+            10 => Step::Order(*rng.pick(&[JobCommand::Retry, JobCommand::Drop]), TargetJobs::All),
             11..18 => take,
             _ => return self.find_ready(take),
         };
@@ -161,9 +161,9 @@ impl World {
     fn find_ready(&mut self, take: Step) -> Option<(usize, Step)> {
         let host = self.io.rng.below(self.nodes.len() as u64) as usize;
         let now_ms = self.nodes[host].wall_ms(&self.io);
-        let mut moment = Moment { now_ms, steady_ms: 0, leads: Partitions::default() };
+        let mut moment = OfferContext { now_ms, steady_ms: 0, leads: Partitions::default() };
         let mut window = Window::default();
-        window.extend_to((now_ms + AHEAD_MS, Blob::default()));
+        window.extend_to((now_ms + LOOK_AHEAD_MS, Blob::default()));
         for key in 0..GROUPS {
             let Some(place) = self.hosts_of(key).iter().position(|owner| *owner == host) else { continue };
             let head = body_of(self.nodes[host].disk.durable.objects[key].as_deref()).and_then(Head::decode);
@@ -173,10 +173,11 @@ impl World {
             if place == 0 {
                 moment.leads.insert(self.io.partition_of[key]);
             }
-            window.note(Blob(vec![key as u8].into()), self.io.partition_of[key], head.map(|head| (head, 0)));
+            window.update_row(Blob(vec![key as u8].into()), self.io.partition_of[key], head.map(|head| (head, 0)));
         }
         let mut offer = window.offer(&moment, 1);
-        let late = offer.others.pop().filter(|(_, ready)| due::takes(*ready, now_ms, false)).map(|(key, _)| key);
+        let late =
+            offer.others.pop().filter(|(_, ready)| due::should_handle(*ready, now_ms, false)).map(|(key, _)| key);
         self.queues.counts.taken_over += u64::from(late.is_some());
         Some((offer.own.pop().or(late)?.0[0].into(), take))
     }
@@ -208,7 +209,7 @@ impl World {
         self.done(client);
     }
 
-    fn hear_taken(&mut self, request: &Request, taken: Taken) {
+    fn hear_taken(&mut self, request: &Request, taken: LeasedJob) {
         let Queues { held, acked, id_of_body, tries, worked, done, counts, .. } = &mut self.queues;
         let put_began = acked.get(&taken.job).map_or(0, |(_, began, _)| *began);
         let mut ahead = acked.iter().filter(|(_, (key, _, ended))| *key == request.key && *ended < put_began);

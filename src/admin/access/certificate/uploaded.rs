@@ -84,7 +84,7 @@ impl Uploads {
         change: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), NodeError> {
         // The audit comes first: without it nothing changes.
-        self.control.order_as(caller, AuditAction::ChangeCertificate, what, Command::NoteAccess).await?;
+        self.control.submit_with_record(caller, AuditAction::ChangeCertificate, what, Command::NoteAccess).await?;
         let path = self.path.clone();
         let doing = "storing the certificate";
         worker::block(doing, move || change(&path).map_err(|source| NodeError::Io { doing, source })).await?;

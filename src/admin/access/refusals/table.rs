@@ -26,7 +26,7 @@ use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 
 /// The credential that a request presented.
 #[derive(Debug, Clone)]
-pub enum Shown {
+pub enum PresentedCredential {
     /// No token: the caller is anonymous, has a session, or uses the control socket.
     Nothing { is_authenticated: bool },
     /// The name of a valid token.
@@ -35,9 +35,9 @@ pub enum Shown {
     Invalid([u8; 32], Option<Box<str>>),
 }
 
-impl Shown {
+impl PresentedCredential {
     #[must_use]
-    pub fn of(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
+    pub fn from_request(caller: Option<&Caller>, bearer: impl FnOnce() -> Option<String>) -> Self {
         match caller {
             Some(caller) if caller.via == Via::Token => Self::Token(Arc::clone(&caller.name)),
             Some(caller) => Self::Nothing { is_authenticated: caller.via != Via::Anonymous },
@@ -85,7 +85,7 @@ pub struct RefusalsView {
 impl RefusalView {
     /// The token's name for display, followed by its state in parentheses unless it is valid.
     #[must_use]
-    pub fn token_in_words(&self) -> String {
+    pub fn token_label(&self) -> String {
         match (&self.token, self.token_state) {
             (Some(name), TokenState::Valid) => name.clone(),
             (Some(name), state) => format!("{name} ({})", state.name()),
@@ -133,11 +133,11 @@ fn is_cluster_failure(code: &str) -> bool {
 
 impl Refusals {
     /// The state of a request's token, and its name if the cluster knows one.
-    pub fn identify(&self, credential: &Shown) -> (TokenState, Option<Arc<str>>) {
+    pub fn identify_token(&self, credential: &PresentedCredential) -> (TokenState, Option<Arc<str>>) {
         match credential {
-            Shown::Nothing { .. } => (TokenState::None, None),
-            Shown::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
-            Shown::Invalid(hash, fleet) => self.identify_invalid(hash, fleet.as_deref()),
+            PresentedCredential::Nothing { .. } => (TokenState::None, None),
+            PresentedCredential::Token(name) => (TokenState::Valid, Some(Arc::clone(name))),
+            PresentedCredential::Invalid(hash, fleet) => self.identify_invalid(hash, fleet.as_deref()),
         }
     }
 
@@ -159,23 +159,33 @@ impl Refusals {
     }
 
     /// Counts a refused request. `bucket` is the unvalidated name from the request.
-    pub fn count(&self, code: &'static str, credential: &Shown, bucket: Option<&str>, mut last: Last) {
+    pub fn record_refusal(
+        &self,
+        code: &'static str,
+        credential: &PresentedCredential,
+        bucket: Option<&str>,
+        mut last: Last,
+    ) {
         let state = self.control.state();
-        let (token_state, token) = self.identify(credential);
+        let (token_state, token) = self.identify_token(credential);
         // Only the table gets this reason. In the response it would reveal which fleets exist.
-        if matches!(credential, Shown::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet)) {
+        if matches!(credential, PresentedCredential::Invalid(_, Some(fleet)) if !state.sections.fleets.contains_key(&**fleet))
+        {
             last.reason = Some("the token's `iss` names a fleet that this cluster does not have".into());
         }
 
         // An unauthenticated caller must not get arbitrary text into a report.
-        let is_authenticated = matches!(credential, Shown::Token(_) | Shown::Nothing { is_authenticated: true });
+        let is_authenticated = matches!(
+            credential,
+            PresentedCredential::Token(_) | PresentedCredential::Nothing { is_authenticated: true }
+        );
         let bucket = bucket.filter(|name| {
             key::check_bucket_name(name).is_ok() && (is_authenticated || state.buckets.contains_key(*name))
         });
-        self.count_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, last);
+        self.record_in_group(&Group { code, token_state, token, bucket: bucket.map(str::to_owned) }, last);
     }
 
-    pub(super) fn count_group(&self, group: &Group, last: Last) {
+    pub(super) fn record_in_group(&self, group: &Group, last: Last) {
         self.table.lock().count(
             group,
             last,
@@ -214,7 +224,7 @@ impl Refusals {
     }
 
     /// The groups that keep failing at this machine, the largest first.
-    pub fn failing(&self) -> Vec<RefusalView> {
+    pub fn failing_groups(&self) -> Vec<RefusalView> {
         let mut rows = self.rows(|keeps_failing| keeps_failing);
         sort::by_key(&mut rows, |row| std::cmp::Reverse(row.count));
         rows
@@ -241,7 +251,7 @@ impl Refusals {
     }
 
     /// Renders the table for `/metrics`. The names of tokens and buckets have no character that a label must escape.
-    pub fn prometheus(&self) -> String {
+    pub fn render_prometheus(&self) -> String {
         const NAME: &str = "ringfort_refused_total";
         let mut text = format!("# HELP {NAME} Refused requests, by code, token and bucket.\n# TYPE {NAME} counter\n");
         let mut line = |code: &str, token: &str, state: &str, bucket: &str, count: u64| {

@@ -174,7 +174,7 @@ impl Access {
         let lines = self.guard.lock().tell(self.steady_ms());
         for (failed, count) in lines {
             let (from, what) = in_words(failed.as_ref(), count);
-            match self.control.note(&Caller::anonymous(from), AuditAction::Session, what).await {
+            match self.control.record_audit(&Caller::anonymous(from), AuditAction::Session, what).await {
                 Ok(()) => self.guard.lock().told(failed.as_ref(), count),
                 Err(error) => tracing::warn!(%error, "the audit could not be told of failed sign-ins"),
             }

@@ -9,7 +9,7 @@ use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::access::maker::Maker;
+use ringfort_proto::access::maker::IssuingAdmin;
 use ringfort_proto::control::{Command, Refused, State};
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::{Caller, random_secret};
@@ -27,7 +27,7 @@ pub(super) struct Link {
     pub password_hash: String,
     /// Tells the user from a later one with the same name.
     user_made_ms: u64,
-    maker: Maker,
+    maker: IssuingAdmin,
     made_ms: u64,
     until: Instant,
 }
@@ -80,7 +80,7 @@ impl Access {
         }
         let what = format!("makes a one-time sign-in link for user `{user}`");
         self.control
-            .order_as(caller, AuditAction::Grant.on(ResourceKind::User, user), what, Command::NoteAccess)
+            .submit_with_record(caller, AuditAction::Grant.on(ResourceKind::User, user), what, Command::NoteAccess)
             .await?;
         let expires = WallTime::now() + ttl;
         Ok(SignInLink { code: Redacted::new(code), expires })

@@ -267,7 +267,7 @@ impl SignOn {
 
     /// The last admin keeps the user and its scopes, but loses its sessions.
     async fn change_user(&self, caller: &Caller, what: String, command: Command) -> Result<(), SignInError> {
-        let changed = self.control.order_with_text(caller, what, command).await;
+        let changed = self.control.submit_with_text(caller, what, command).await;
         let Err(NodeError::Control(Refused::LastAdmin(name))) = changed else {
             self.access.end_revoked(caller).await;
             return Ok(changed.map(drop)?);
@@ -280,7 +280,7 @@ impl SignOn {
 
     async fn end_sessions(&self, caller: &Caller, user: &str) -> Result<(), NodeError> {
         for (key, _) in self.control.state().sessions.iter().filter(|(_, session)| session.user == user) {
-            self.control.order(caller, Command::RemoveSession { key: *key }).await?;
+            self.control.submit(caller, Command::RemoveSession { key: *key }).await?;
         }
         Ok(())
     }

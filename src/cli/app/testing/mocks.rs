@@ -43,14 +43,14 @@ pub(super) struct MockResponse {
     body: String,
 }
 
-fn failed(error: std::io::Error) -> Failure {
+fn mock_server_failure(error: std::io::Error) -> Failure {
     Failure::io("the mock server", &error)
 }
 
 impl Mocks {
     pub(super) async fn bind() -> Result<Self, Failure> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
-        let url = format!("http://{}", listener.local_addr().map_err(failed)?);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(mock_server_failure)?;
+        let url = format!("http://{}", listener.local_addr().map_err(mock_server_failure)?);
         let (arrived, unread) = mpsc::channel(1);
         Ok(Self {
             url,
@@ -64,7 +64,7 @@ impl Mocks {
 
     pub(super) async fn serve(&self) -> Failure {
         let service =
-            service_fn(|request| async { self.exchange(request).await.ok_or("the mock closes the connection") });
+            service_fn(|request| async { self.relay_to_test(request).await.ok_or("the mock closes the connection") });
         let mut connections = FuturesUnordered::new();
 
         loop {
@@ -73,7 +73,7 @@ impl Mocks {
                     Ok((stream, _)) => {
                         connections.push(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
                     }
-                    Err(error) => return failed(error),
+                    Err(error) => return mock_server_failure(error),
                 },
                 Some(_app_sees_any_error) = connections.next() => {}
             }
@@ -91,7 +91,7 @@ impl Mocks {
     }
 
     /// Passes a request to the test, and waits for its response. `None` closes the connection.
-    async fn exchange(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
+    async fn relay_to_test(&self, request: Request<Incoming>) -> Option<Response<Full<Bytes>>> {
         let (head, body) = request.into_parts();
         let target = head.uri.path_and_query()?.as_str().strip_prefix('/')?;
         let (server, path) = target.split_at(target.find(['/', '?']).unwrap_or(target.len()));

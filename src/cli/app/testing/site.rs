@@ -22,16 +22,16 @@ use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
 use ringfort_base::time::WallTime;
 use ringfort_features::tasks::view::TaskView;
-use ringfort_net::client::full;
+use ringfort_net::client::full_body;
 use ringfort_proto::app::export_of;
 use ringfort_proto::due;
 
 const POLL_EVERY: Duration = Duration::from_millis(25);
-const AHEAD_SECONDS_MAX: u64 = 3660 * 86_400;
+const CLOCK_OFFSET_SECONDS_MAX: u64 = 3660 * 86_400;
 /// The largest allowed value of a task's `late` setting, which limits how long after its due time a run may start.
-const TASK_LATE: &str = "400d";
+const TASK_LATENESS_MAX: &str = "400d";
 
-pub(super) struct Site {
+pub(super) struct TestEnvironment {
     pub(super) node: TemporaryNode,
     pub(super) mocks: Mocks,
     app: Arc<Package>,
@@ -48,7 +48,7 @@ fn json_response(status: StatusCode, document: &Value) -> Response<Bytes> {
     response
 }
 
-impl Site {
+impl TestEnvironment {
     pub(super) async fn start(dir: &Path, app: Arc<Package>) -> Result<Self, Failure> {
         let node = TemporaryNode::start(dir, &app).await?;
         let mocks = Mocks::bind().await?;
@@ -62,7 +62,7 @@ impl Site {
         let Tasks { tasks } = node.owner.get("/v1/tasks").await?;
         for TaskView { name, mut definition, .. } in tasks {
             if definition.call.as_deref().and_then(export_of).is_some() {
-                definition.late = Some(TASK_LATE.to_owned());
+                definition.late = Some(TASK_LATENESS_MAX.to_owned());
                 node.owner.tell(Method::PUT, &format!("/v1/tasks/{name}"), &json!(definition)).await?;
             }
         }
@@ -95,7 +95,7 @@ impl Site {
                 let device = self.node.device(fleet, &percent_decode_str(id).decode_utf8_lossy())?;
                 return forward(&device, &format!("/{}", path.join("/")), request).await;
             }
-            ["advance"] => self.advance(serde_json::from_slice(request.body()).map_err(invalid)?).await?.into(),
+            ["advance"] => self.advance_clock(serde_json::from_slice(request.body()).map_err(invalid)?).await?.into(),
             ["request"] => self.mocks.next_request().await,
             ["response"] => {
                 self.mocks.respond(serde_json::from_slice(request.body()).map_err(invalid)?);
@@ -108,14 +108,14 @@ impl Site {
 
     /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's total offset in
     /// milliseconds.
-    async fn advance(&self, seconds: u64) -> Result<u64, Failure> {
-        let add = |ahead: u64| ahead.checked_add(seconds).filter(|sum| *sum <= AHEAD_SECONDS_MAX);
+    async fn advance_clock(&self, seconds: u64) -> Result<u64, Failure> {
+        let add = |ahead: u64| ahead.checked_add(seconds).filter(|sum| *sum <= CLOCK_OFFSET_SECONDS_MAX);
         let before = self.ahead_seconds.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let ahead = before.map_err(|_too_far| invalid("a test can advance by 3660d in all"))? + seconds;
 
         let now_ms = WallTime::now().as_millis() + ahead * 1000;
         self.node.set_clock_ahead(ahead)?;
-        while self.node_second().await? < WallTime::now().as_millis() / 1000 + ahead {
+        while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + ahead {
             sleep(POLL_EVERY).await;
         }
 
@@ -132,8 +132,8 @@ impl Site {
         Ok(ahead * 1000)
     }
 
-    async fn node_second(&self) -> Result<u64, Failure> {
-        let response = self.node.owner.send(Method::GET, "/readyz", &[], full("")).await?;
+    async fn node_unix_seconds(&self) -> Result<u64, Failure> {
+        let response = self.node.owner.send(Method::GET, "/readyz", &[], full_body("")).await?;
         let date = httpdate::parse_http_date(response.header("date").unwrap_or_default()).map_err(invalid)?;
         Ok(date.duration_since(std::time::UNIX_EPOCH).map_err(invalid)?.as_secs())
     }
@@ -142,7 +142,7 @@ impl Site {
 async fn forward(client: &Client, path: &str, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
     let headers = request.headers().iter().map(|(name, value)| value.to_str().map(|value| (name.as_str(), value)));
     let headers: Vec<_> = headers.collect::<Result<_, _>>().map_err(invalid)?;
-    let mut response = client.send(request.method().clone(), path, &headers, full(request.body().clone())).await?;
+    let mut response = client.send(request.method().clone(), path, &headers, full_body(request.body().clone())).await?;
 
     let mut body = Vec::new();
     while let Some(chunk) = response.piece().await? {

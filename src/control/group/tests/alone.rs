@@ -12,7 +12,7 @@ use crate::group::{Birth, Group};
 use crate::lane::Nobody;
 use crate::{recover, snapshot};
 use ringfort_base::id::NodeId;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::recovery::Recovery;
@@ -172,7 +172,7 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     group.close();
     drop(group);
     // All of it is in a snapshot, and of the log nothing is left.
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+    let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
     let recovery = Recovery { generation: 1, lost: [].into(), by };
     recover::recover(&dir, &base.path().join("aside-1"), NodeId(1), recovery).unwrap();
     let path = dir.join(snapshot::NAME);

@@ -14,7 +14,7 @@ use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::{Blob, DecodeError};
 use ringfort_base::id::NodeId;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::{Applied, Command, Refused, Session, State, Token, User};
@@ -78,7 +78,7 @@ fn a_token_is_stored_in_these_bytes_and_one_of_before_there_were_limits_is_read(
 /// A state with something of what snapshots were made for.
 fn state() -> State {
     let mut state = State::default();
-    let by = By { name: "ann".into(), via: Via::Session, from: None, at_ms: 5 };
+    let by = Attribution { name: "ann".into(), via: Via::Session, from: None, at_ms: 5 };
     let user = User { password_hash: "x".into(), scopes: vec![Scope::Admin], made_ms: 1 };
     let session = Session { user: "ann".into(), made_ms: 1, expires_ms: 2 };
     for command in [Command::PutUser { name: "ann".into(), user }, Command::AddSession { key: [4; 32], session }] {

@@ -11,7 +11,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_LEASE;
 use ringfort_base::time;
-use ringfort_proto::access::audit::{By, Via};
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::members::{Announcement, Change};
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::{Applied, Command, Refused};
@@ -86,7 +86,7 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
 }
 
 fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-    let by = By { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+    let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
     Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
 }
 
@@ -181,7 +181,7 @@ async fn a_node_speaks_for_itself_only() {
     let cluster = Cluster::of_one().await;
     let leader = cluster.node(1);
     let me = NodeId(1);
-    let by = By { name: "ann".into(), via: Via::Token, from: None, at_ms: 1 };
+    let by = Attribution { name: "ann".into(), via: Via::Token, from: None, at_ms: 1 };
     let announcement = Announcement { addresses: vec!["a:1".into()], url: None, release: "9.9.9".into(), name: None };
     let report = Command::Cluster(Change::Report { node: me, adopted: 1, synced: Vec::new() });
     let lost = Command::Cluster(Change::Lost { node: me });

@@ -102,7 +102,7 @@ impl AuditAction {
     /// A record of this action on one resource.
     #[must_use]
     pub fn on(self, kind: ResourceKind, name: &str) -> AuditRecord {
-        AuditRecord::from(self).using([kind.named(name)])
+        AuditRecord::from(self).with_resources([kind.named(name)])
     }
 
     #[must_use]
@@ -120,13 +120,13 @@ impl From<AuditAction> for AuditRecord {
 impl AuditRecord {
     /// Appends resources to the record.
     #[must_use]
-    pub fn using(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
+    pub fn with_resources(mut self, resources: impl IntoIterator<Item = Resource>) -> Self {
         self.resources.extend(resources);
         self
     }
 
     #[must_use]
-    pub fn with(self, detail: Detail) -> Self {
+    pub fn with_detail(self, detail: Detail) -> Self {
         Self { detail: Some(detail), ..self }
     }
 }

@@ -2,11 +2,11 @@
 
 use core::net::{IpAddr, Ipv4Addr};
 
-use crate::access::audit::{AUDIT_ENTRIES_MAX, By, EntryDocument, Log, Outcome, Via};
+use crate::access::audit::{AUDIT_ENTRIES_MAX, Attribution, AuditEntryView, Log, Outcome, Via};
 use ringfort_base::codec;
 
-fn by(name: &str, at_ms: u64) -> By {
-    By { name: name.to_owned(), via: Via::Session, from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), at_ms }
+fn by(name: &str, at_ms: u64) -> Attribution {
+    Attribution { name: name.to_owned(), via: Via::Session, from: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), at_ms }
 }
 
 fn log(entries: u64) -> Log {
@@ -23,8 +23,9 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
     assert_eq!(whole.verify(), Ok(()));
     let sealed = codec::seal(1, b"", &whole);
     assert_eq!(codec::unseal::<Log>(1, b"", &sealed), Ok(whole.clone()));
-    let shown: Vec<EntryDocument> = whole.after(0).map(|(before, entry)| EntryDocument::new(before, entry)).collect();
-    let broken_at = |shown: &[EntryDocument]| {
+    let shown: Vec<AuditEntryView> =
+        whole.entries_after(0).map(|(before, entry)| AuditEntryView::new(before, entry)).collect();
+    let broken_at = |shown: &[AuditEntryView]| {
         let mut before = (0, codec::hex(&[0; 32]));
         shown.iter().position(|one| {
             let follows = one.follows(before.0, &before.1);
@@ -33,7 +34,7 @@ fn any_changed_moved_or_missing_entry_breaks_the_chain() {
         })
     };
     assert_eq!(broken_at(&shown), None);
-    let changes: [fn(&mut EntryDocument); 8] = [
+    let changes: [fn(&mut AuditEntryView); 8] = [
         |one| one.at_ms += 1,
         |one| one.at = "2026-01-01T00:00:00.000Z".to_owned(),
         |one| one.by = "bob".to_owned(),
@@ -64,7 +65,7 @@ fn the_last_entries_are_kept_and_their_chain_begins_where_the_dropped_ones_end()
     assert_eq!(many.verify(), Ok(()));
     assert_eq!(many.anchor().seq + kept as u64, many.head().seq);
     assert_eq!(many.head().seq, AUDIT_ENTRIES_MAX as u64 + 1000);
-    assert_eq!(many.after(many.head().seq - 3).count(), 3);
+    assert_eq!(many.entries_after(many.head().seq - 3).count(), 3);
     let sealed = codec::seal(1, b"", &many);
     let mut again = codec::unseal::<Log>(1, b"", &sealed).unwrap();
     assert_eq!(again, many);

@@ -1,7 +1,7 @@
 //! The stored form of an object, and the rules that take longer than a simulation.
 
 use super::{Change, Json, Refusal, Row, Step, Trigger, Turn};
-use crate::app::row::STUCK;
+use crate::app::row::STUCK_ALARM;
 use crate::kv::object::Action;
 use crate::queue::id::{JobId, RunningJob, Tag};
 
@@ -17,23 +17,23 @@ fn turn(
     now_ms: u64,
 ) -> (bool, Option<Refusal>) {
     let mut turn = Turn::new(trigger, 1);
-    let mut step = turn.read(stored.as_deref().map(|bytes| (bytes, String::new())), now_ms);
+    let mut step = turn.on_read(stored.as_deref().map(|bytes| (bytes, String::new())), now_ms);
     let runs = matches!(step, Step::Run { .. });
     if runs {
-        step = turn.ran(outcome, now_ms);
+        step = turn.on_method_result(outcome, now_ms);
     }
     if let Step::Write(action, _) = step {
         *stored = if let Action::Put { body, .. } = action { Some(body.0.to_vec()) } else { None };
-        turn.written(String::new(), now_ms);
+        turn.on_written(String::new(), now_ms);
     }
-    (runs, turn.take_answer().unwrap().err())
+    (runs, turn.take_response().unwrap().err())
 }
 
 #[test]
 fn the_stored_bytes_stay_as_they_are() {
     let golden = include_bytes!("golden_v1.json").trim_ascii();
     let mut row = Row::decode(golden).unwrap();
-    row.settle(9, None);
+    row.prune_and_reschedule(9, None);
     assert_eq!(row.encode().unwrap(), golden);
 }
 
@@ -67,10 +67,10 @@ fn a_failing_timer_backs_off_to_ten_minutes_and_never_ends() {
         assert!(turn(&mut stored, Trigger::Timer, Err("e".into()), now_ms).0);
         let row = Row::decode(stored.as_ref().unwrap()).unwrap();
         now_ms += if tries < 10 { 1000 << tries } else { 600_000 };
-        assert_eq!((row.due, row.alarms.contains(STUCK)), (Some(now_ms), tries >= 3));
+        assert_eq!((row.due, row.alarms.contains(STUCK_ALARM)), (Some(now_ms), tries >= 3));
     }
     let state = serde_json::from_str::<Json>("1").ok();
-    turn(&mut stored, Trigger::Wake, Ok(Change { state, alarms: [STUCK.into()].into(), ..Change::default() }), 0);
+    turn(&mut stored, Trigger::Wake, Ok(Change { state, alarms: [STUCK_ALARM.into()].into(), ..Change::default() }), 0);
     assert_eq!(stored.unwrap(), br#"{"format":1,"state":1}"#);
 }
 
@@ -102,13 +102,13 @@ fn a_backlog_refuses_only_what_adds_to_it_and_never_makes_its_own_job_wait() {
     let refusal = |waiting_bytes, group, job: Option<&str>| {
         let row = Row { out: enqueueing("full", &"x".repeat(waiting_bytes)).out, ..Row::default() };
         let job = job.map(|key| RunningJob { queue: None, id: JobId { job: Tag(1), key: key.to_owned() } });
-        let mut turn = Turn::new(call(None), 1).within(job);
-        turn.read(Some((&row.encode().unwrap(), String::new())), 0);
-        assert!(matches!(turn.delivered(Err(String::new()), 0), Step::Run { .. }));
+        let mut turn = Turn::new(call(None), 1).with_calling_job(job);
+        turn.on_read(Some((&row.encode().unwrap(), String::new())), 0);
+        assert!(matches!(turn.on_delivered(Err(String::new()), 0), Step::Run { .. }));
 
-        turn.ran(Ok(enqueueing(group, "new")), 0);
+        turn.on_method_result(Ok(enqueueing(group, "new")), 0);
         assert_eq!(turn.row().out[0].text().len(), waiting_bytes);
-        turn.take_answer().and_then(Result::err)
+        turn.take_response().and_then(Result::err)
     };
     assert_eq!([refusal(1, "other", None), refusal(1, "full", Some("full"))], [None, None]);
     assert!(matches!(refusal(1, "full", None), Some(Refusal::Undelivered(_))));
@@ -122,8 +122,8 @@ fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
     let fire = |seed: Tag, text, now_ms| {
         let stored = format!(r#"{{"due":5,"format":1,"state":1,"wake_at":5,"seed":"{}"}}"#, String::from(seed));
         let mut turn = Turn::new(Trigger::Timer, 1);
-        turn.read(Some((stored.as_bytes(), String::new())), now_ms);
-        turn.ran(Ok(enqueueing("g", text)), now_ms);
+        turn.on_read(Some((stored.as_bytes(), String::new())), now_ms);
+        turn.on_method_result(Ok(enqueueing("g", text)), now_ms);
         (turn.row().out[0].key.clone(), turn.row().seed.unwrap())
     };
     let (name, next_seed) = fire(Tag(1), "invoice", 5);
@@ -136,7 +136,7 @@ fn a_repeated_timer_names_its_jobs_alike_and_the_next_one_does_not() {
 fn an_old_backlog_is_tried_twice_a_minute() {
     let failure = Some(super::TimerFailure { at: 0, tries: 100, error: String::new() });
     let mut row = Row { out: enqueueing("full", "job").out, failure, ..Row::default() };
-    row.settle(0, None);
+    row.prune_and_reschedule(0, None);
     assert_eq!(row.due, Some(30_000));
 }
 

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use crate::access::audit::{By, Via};
+use crate::access::audit::{Attribution, Via};
 use crate::cluster::ring::layout::Layout;
 use crate::control::members::{
     Admission, Announcement, Change, INVITES_MAX, LayoutCommit, MemberState, REMOVED_NODES_MAX,
 };
 use crate::control::part::Part;
-use crate::control::{Applied, Birth, Command, Refused, State};
+use crate::control::{Applied, ClusterIdentity, Command, Refused, State};
 use ringfort_base::id::{ClusterId, NodeId};
 
 pub(in crate::control) fn begun() -> State {
     let mut state = State::default();
-    let birth = Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
+    let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
     state
 }
@@ -195,7 +195,7 @@ fn a_removed_node_is_a_tombstone_and_its_id_is_not_given_again() {
 #[test]
 fn letting_in_is_audited_as_access_and_a_report_is_not_told() {
     let mut state = begun();
-    let by = || By { name: "ann".into(), via: Via::Local, from: None, at_ms: 5 };
+    let by = || Attribution { name: "ann".into(), via: Via::Local, from: None, at_ms: 5 };
     let mut order = |change: Change| {
         let command = Command::Cluster(change);
         state.apply(Command::Ordered { by: by(), what: command.in_words(), command: Box::new(command) }).unwrap()

@@ -4,7 +4,7 @@ use super::*;
 use crate::control::format::Level;
 use crate::control::members::MemberState;
 use crate::control::secret::Secret;
-use crate::control::{Birth, Command};
+use crate::control::{ClusterIdentity, Command};
 use crate::log::sink::{Definition, SinkCommand};
 use ringfort_base::id::ClusterId;
 
@@ -28,7 +28,12 @@ fn pin(node: u8) -> Command {
 fn three(pinned: u8) -> State {
     let mut state = State::default();
     state
-        .apply(Command::Begin(Birth { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] }))
+        .apply(Command::Begin(ClusterIdentity {
+            cluster: ClusterId(1),
+            node: NodeId(1),
+            at_ms: 0,
+            context_secret: [0; 32],
+        }))
         .unwrap();
     state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
     let member = state.members[&NodeId(1)].clone();

@@ -31,8 +31,8 @@ impl Preview {
     }
 
     #[must_use]
-    pub fn record(&self, action: AuditAction) -> AuditRecord {
-        AuditRecord::from(action).with(Detail::Release(Box::new(self.clone())))
+    pub fn audit_record(&self, action: AuditAction) -> AuditRecord {
+        AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::access::audit::record::AuditAction;
-use crate::access::audit::{By, Via};
+use crate::access::audit::{Attribution, Via};
 use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Announcement, Change};
@@ -285,8 +285,10 @@ fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_return
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
     let preview = Preview { release: "0.5.0".to_owned(), file: FILE };
     let order = |state: &mut State, action, command: Command| {
-        let by = By { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
-        state.apply(command.audited(by, "any text".to_owned(), preview.record(action), state.level())).unwrap();
+        let by = Attribution { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
+        state
+            .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action), state.level()))
+            .unwrap();
     };
 
     for format in [None, crate::control::format::Level::THREE.format()] {

@@ -14,7 +14,7 @@ use crate::log::entry::SinkId;
 use crate::mutant::Mutant;
 use crate::queue::id::Tag;
 use crate::queue::row::Row;
-use crate::queue::step::{Order, Reply, Step, Which};
+use crate::queue::step::{JobCommand, Reply, Step, TargetJobs};
 use ringfort_base::id::OpId;
 
 /// Idempotency keys that one key remembers.
@@ -195,19 +195,21 @@ impl State {
             && row.jobs.iter().all(|job| job.id != *by)
         {
             // A duplicate of the dead job would be dropped together with it.
-            self.ops.retain(|seen| is_proposal(seen) || Some(seen.id) != name || Tag::of(seen.stamp, seen.dot) != *by);
+            self.ops.retain(|seen| {
+                is_proposal(seen) || Some(seen.id) != name || Tag::from_version(seen.stamp, seen.dot) != *by
+            });
         }
-        if let Step::Order(Order::Cancel, which) = step {
+        if let Step::Order(JobCommand::Cancel, which) = step {
             // A cancel and a new put under the same name is how a reminder is moved.
             let is_cancelled =
-                |id| [Which::All, Which::One(id)].contains(which) && row.jobs.iter().any(|job| job.id == id);
-            self.ops.retain(|seen| is_proposal(seen) || !is_cancelled(Tag::of(seen.stamp, seen.dot)));
+                |id| [TargetJobs::All, TargetJobs::One(id)].contains(which) && row.jobs.iter().any(|job| job.id == id);
+            self.ops.retain(|seen| is_proposal(seen) || !is_cancelled(Tag::from_version(seen.stamp, seen.dot)));
         }
         // The row knows a name while its job is there, and the state also for a while after it is done.
         let reply = match self.named(name, keeping) {
-            Some(seen) if seen.digest == digest => Reply::Duplicate(Tag::of(seen.stamp, seen.dot)),
+            Some(seen) if seen.digest == digest => Reply::Duplicate(Tag::from_version(seen.stamp, seen.dot)),
             Some(_) => Reply::NameReused,
-            None => row.apply(step, Tag::of(version.stamp, version.dot)),
+            None => row.apply(step, Tag::from_version(version.stamp, version.dot)),
         };
         self.remember(name.filter(|_| reply.is_a_change()), digest, version, keeping);
         let is_changed = has_advanced || reply.is_a_change();

@@ -5,7 +5,7 @@ use crate::cluster::time::ClusterTime;
 use crate::queue::archive;
 use crate::queue::id::{JobId, Receipt};
 use crate::queue::row::Head;
-use crate::queue::{DEAD_MAX, ERROR_BYTES_MAX, JOB_BYTES_MAX};
+use crate::queue::{ERROR_BYTES_MAX, GROUP_DEAD_JOBS_MAX, JOB_BYTES_MAX};
 use ringfort_base::limits::VALUE_BYTES_MAX;
 
 const YEAR: u64 = 365 * 86_400_000;
@@ -31,7 +31,7 @@ fn at(row: &mut Row, now_ms: u64, step: &Step) -> Reply {
 }
 
 fn fail_next(row: &mut Row, now_ms: u64, error: &str, retry: bool) {
-    let Reply::Taken(Taken { job, take, .. }) = at(row, now_ms, &TAKE) else { panic!("{row:?}") };
+    let Reply::Taken(LeasedJob { job, take, .. }) = at(row, now_ms, &TAKE) else { panic!("{row:?}") };
     let report = Report::Fail { error: error.to_owned(), delay_ms: None, retry };
     assert_eq!(at(row, now_ms, &Step::Report { job, take, report }), Reply::Noted);
 }
@@ -77,17 +77,20 @@ fn the_fullest_row_fits_into_a_value_and_dead_jobs_block_no_put() {
         for now_ms in 0..40 {
             assert_eq!(at(&mut row, now_ms, &put), Reply::Put(Tag(now_ms)));
             fail_next(&mut row, now_ms, &"\0".repeat(ERROR_BYTES_MAX), false);
-            let overflow: Vec<_> = row.overflow().iter().map(Job::fingerprint).collect();
+            let overflow: Vec<_> = row.jobs_to_archive().iter().map(Job::fingerprint).collect();
             assert_eq!(row.due.is_some(), !overflow.is_empty());
             archived += overflow.len();
             at(&mut row, now_ms, &Step::Evict(overflow));
         }
-        assert!((1..=DEAD_MAX).contains(&row.dead.len()));
+        assert!((1..=GROUP_DEAD_JOBS_MAX).contains(&row.dead.len()));
         assert_eq!(row.dead.len() + archived, 40);
         assert!((40..=40 + GROUP_JOBS_MAX as u64).any(|now_ms| at(&mut row, now_ms, &put) == Reply::Full));
         assert!(row.encode().unwrap().len() < VALUE_BYTES_MAX * 3 / 4);
         let left = row.dead.len();
-        assert_eq!(at(&mut row, 999, &Step::Order(Order::Retry, Which::All)), Reply::Ordered { jobs: 0, left });
+        assert_eq!(
+            at(&mut row, 999, &Step::Order(JobCommand::Retry, TargetJobs::All)),
+            Reply::Ordered { jobs: 0, left }
+        );
     }
 }
 
@@ -116,8 +119,8 @@ fn a_job_that_arrives_expired_needs_no_room_and_a_retry_gives_it_its_whole_ttl()
     let mut row = Row::default();
     assert!((0..999).any(|now_ms| at(&mut row, now_ms, &Step::Put(job(b""))) == Reply::Full));
     at(&mut row, 5000, &Step::Put(NewJob { since_ms: Some(0), ttl_ms: Some(3000), ..job(b"late") }));
-    at(&mut row, 6000, &Step::Order(Order::Cancel, Which::All));
-    at(&mut row, 6000, &Step::Order(Order::Retry, Which::All));
+    at(&mut row, 6000, &Step::Order(JobCommand::Cancel, TargetJobs::All));
+    at(&mut row, 6000, &Step::Order(JobCommand::Retry, TargetJobs::All));
     assert_eq!(row.due, Some(9000));
 }
 
@@ -128,7 +131,7 @@ fn a_release_gives_the_try_back_once() {
     at(&mut row, 2, &TAKE);
     let release = Step::Report { job: Tag(1), take: Tag(2), report: Report::Release };
     assert_eq!([3, 4].map(|now_ms| at(&mut row, now_ms, &release)), [Reply::Noted, Reply::Nothing]);
-    assert!(matches!(at(&mut row, 2000, &TAKE), Reply::Taken(Taken { nth_try: 1, .. })));
+    assert!(matches!(at(&mut row, 2000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. })));
 }
 
 #[test]
@@ -180,7 +183,10 @@ fn a_lease_of_the_app_costs_a_try_only_when_it_is_charged() {
     let mut row = Row::default();
     at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
     for now_ms in [1000, 2000] {
-        assert!(matches!(at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }), Reply::Taken(Taken { nth_try: 1, .. })));
+        assert!(matches!(
+            at(&mut row, now_ms, &Step::Lease { lease_ms: 100 }),
+            Reply::Taken(LeasedJob { nth_try: 1, .. })
+        ));
     }
 
     let charge = Step::Report { job: Tag(1), take: Tag(2000), report: Report::Charge { error: String::new() } };
@@ -229,7 +235,10 @@ fn the_progress_of_a_job_is_bounded_stored_and_outlasts_its_death() {
     assert!(stored.contains(r#""progress":{"0000000000000007":"42"}"#), "{stored}");
 
     let mut row = Row::decode(stored.as_bytes()).unwrap();
-    assert_eq!(at(&mut row, YEAR, &Step::Order(Order::Retry, Which::All)), Reply::Ordered { jobs: 1, left: 0 });
+    assert_eq!(
+        at(&mut row, YEAR, &Step::Order(JobCommand::Retry, TargetJobs::All)),
+        Reply::Ordered { jobs: 1, left: 0 }
+    );
     assert!(matches!(at(&mut row, YEAR, &TAKE), Reply::TakenWith { progress: saved, .. } if saved == progress));
 }
 
@@ -239,7 +248,7 @@ fn a_group_goes_behind_the_others_after_each_job() {
     for now_ms in [1, 2] {
         at(&mut row, now_ms, &Step::Put(job(b"")));
     }
-    let Reply::Taken(Taken { job, take, .. }) = at(&mut row, 50, &TAKE) else { panic!("{row:?}") };
+    let Reply::Taken(LeasedJob { job, take, .. }) = at(&mut row, 50, &TAKE) else { panic!("{row:?}") };
     at(&mut row, 60, &Step::Report { job, take, report: Report::Done });
 
     assert_eq!(row.ready, Some(60));

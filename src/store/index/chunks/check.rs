@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use super::ChunkedIndex;
-use super::files::{self, Pinned, Pointer};
+use super::files::{self, PinnedFiles, Pointer};
 use crate::index::fjall::from_io;
 use crate::index::table_check::{TableCheck, read_uncached};
 use crate::index::{FrozenScan, Index, IndexError};
@@ -32,7 +32,7 @@ pub enum DiskCheck {
 #[derive(Clone)]
 pub struct ChunkCheck {
     pointers: Arc<FrozenScan>,
-    files: Pinned,
+    files: PinnedFiles,
     cursor: IndexKey,
 }
 
@@ -94,7 +94,7 @@ impl ChunkCheck {
 }
 
 /// Reads the object at `pointer` from the disk. Fails with `Corrupt` if it is missing or fails its checksum.
-pub(in crate::index) fn verify(files: &Pinned, key: &[u8], pointer: Pointer) -> Result<(), IndexError> {
+pub(in crate::index) fn verify(files: &PinnedFiles, key: &[u8], pointer: Pointer) -> Result<(), IndexError> {
     let damaged = |cause: &dyn std::fmt::Display| IndexError::Corrupt {
         detail: format!("index/chunks/{}-{}: {cause}", pointer.file.bucket.0, pointer.file.number),
     };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use super::files::{self, FileId, Pointer};
-use super::{Backlog, ChunkedIndex, SEPARATE_BYTES_MIN};
+use super::{Backlog, ChunkedIndex, LARGE_OBJECT_BYTES_MIN};
 use crate::index::fjall::from_io;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::RecordBytes;
@@ -32,7 +32,7 @@ const TREE_GARBAGE_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// The free disk space and the reserve that should stay free, in bytes. They limit how much a step copies.
 #[derive(Debug, Clone, Copy)]
-pub struct Room {
+pub struct DiskSpace {
     pub free: u64,
     pub reserve: u64,
 }
@@ -89,13 +89,13 @@ impl Collection {
     }
 }
 
-fn start_of(partition: u8, bucket: BucketId) -> Vec<u8> {
+fn start_of_bucket(partition: u8, bucket: BucketId) -> Vec<u8> {
     IndexKey::in_partition(PartitionId(partition), bucket, &[]).as_bytes().to_vec()
 }
 
 impl ChunkedIndex {
     /// Sends the large objects of these buckets to files from now on. Returns the buckets that need a collection.
-    pub(crate) fn separate_buckets(&self, chunk_buckets: &BTreeSet<BucketId>, is_low_on_space: bool) -> Vec<BucketId> {
+    pub(crate) fn set_chunk_buckets(&self, chunk_buckets: &BTreeSet<BucketId>, is_low_on_space: bool) -> Vec<BucketId> {
         let writer = &mut *self.writer.lock();
         let mut sizes = BTreeMap::<BucketId, u64>::new();
         for (id, file) in self.files.pin().iter() {
@@ -132,7 +132,7 @@ impl ChunkedIndex {
         Collection {
             bucket,
             is_removed: !chunk_buckets.contains(&bucket),
-            cursor: Some(start_of(0, bucket)),
+            cursor: Some(start_of_bucket(0, bucket)),
             phase: Phase::Measuring(usage),
             is_incomplete: false,
             damage: None,
@@ -140,7 +140,7 @@ impl ChunkedIndex {
     }
 
     /// Runs the next step of a collection. After an error the collection must be dropped.
-    pub(crate) fn collect_page(&self, collection: &mut Collection, room: Room) -> Result<Step, IndexError> {
+    pub(crate) fn collect_page(&self, collection: &mut Collection, room: DiskSpace) -> Result<Step, IndexError> {
         if collection.cursor.is_some() {
             return self.scan_page(collection, room).map(Step::Moves);
         }
@@ -151,7 +151,7 @@ impl ChunkedIndex {
                 let (chosen, all_fit) = choose_files(usage, room, collection.is_removed);
                 chosen.iter().for_each(|file| writer.appender.close(*file));
                 collection.is_incomplete |= !all_fit;
-                collection.cursor = (!chosen.is_empty()).then(|| start_of(0, collection.bucket));
+                collection.cursor = (!chosen.is_empty()).then(|| start_of_bucket(0, collection.bucket));
                 collection.phase = Phase::Emptying(chosen);
                 Ok(Step::Moves(Vec::new()))
             }
@@ -164,7 +164,7 @@ impl ChunkedIndex {
 
     /// Scans the next page of keys, and returns the objects to move. While measuring, these are the large objects still
     /// in the tree. While emptying, they are the live objects of the chosen files.
-    fn scan_page(&self, collection: &mut Collection, room: Room) -> Result<Vec<Move>, IndexError> {
+    fn scan_page(&self, collection: &mut Collection, room: DiskSpace) -> Result<Vec<Move>, IndexError> {
         let Collection { bucket, is_removed, cursor, phase, is_incomplete, damage } = collection;
         let may_leave_tree = room.free > 2 * room.reserve + PAGE_BYTES
             && self.tree.garbage_bytes() < TREE_GARBAGE_BYTES_MAX.max(self.tree.bytes() / 10);
@@ -173,7 +173,7 @@ impl ChunkedIndex {
 
         while let Some(from) = cursor.take_if(|_| weight < PAGE_BYTES) {
             let partition = IndexKey::of_record(&from).partition();
-            *cursor = partition.0.checked_add(1).map(|next| start_of(next, *bucket));
+            *cursor = partition.0.checked_add(1).map(|next| start_of_bucket(next, *bucket));
 
             self.tree.scan(&from, &end_of_bucket(partition, *bucket), &mut |key, stored| {
                 if weight >= PAGE_BYTES {
@@ -190,7 +190,7 @@ impl ChunkedIndex {
                         weight += pointer.bytes();
                         found.push((key.to_vec(), RecordBytes::new(stored)));
                     }
-                    (None, Phase::Measuring(_)) if stored.len() >= SEPARATE_BYTES_MIN && !*is_removed => {
+                    (None, Phase::Measuring(_)) if stored.len() >= LARGE_OBJECT_BYTES_MIN && !*is_removed => {
                         if may_leave_tree {
                             found.push((key.to_vec(), RecordBytes::new(stored)));
                         } else {
@@ -253,7 +253,7 @@ impl ChunkedIndex {
 }
 
 /// Returns the files to empty, and whether there is enough disk space for every file that is worth emptying.
-fn choose_files(usage: &BTreeMap<FileId, Usage>, room: Room, is_removed: bool) -> (BTreeSet<FileId>, bool) {
+fn choose_files(usage: &BTreeMap<FileId, Usage>, room: DiskSpace, is_removed: bool) -> (BTreeSet<FileId>, bool) {
     let is_low_on_space = room.free < room.reserve;
     let is_worthwhile = |&(_, &Usage { bytes, live_bytes }): &(&FileId, &Usage)| {
         let threshold =

@@ -30,7 +30,7 @@ use ringfort_base::id::BucketId;
 /// The first byte of a pointer. It distinguishes a pointer from an object, which starts with its format version.
 const POINTER_TAG: u8 = 0xb1;
 /// The size at which a new file is started. Files are small because freeing one needs space to copy its live objects.
-const FILE_BYTES: u64 = 32 * 1024 * 1024;
+const FILE_ROTATION_BYTES: u64 = 32 * 1024 * 1024;
 /// With more unsynced files than this the index counts as full, because each holds a descriptor until it is synced.
 const UNSYNCED_FILES_MAX: usize = 8;
 /// Writeback is started each time this many bytes have been appended, so that the next fsync has little to do.
@@ -99,7 +99,7 @@ impl ChunkFile {
             file.seek(SeekFrom::Start(pointer.offset))?;
             RecordBytes::from_reader(&mut file, pointer.len as usize)
         });
-        read.or_else(|error| if is_damage(&error) { Ok(unreadable()) } else { Err(from_io(&error)) })
+        read.or_else(|error| if is_damage(&error) { Ok(lost_object_placeholder()) } else { Err(from_io(&error)) })
     }
 }
 
@@ -121,21 +121,21 @@ pub fn is_damage(error: &io::Error) -> bool {
 
 /// A placeholder for an object whose bytes are lost. It fails every checksum, so its key is reported as damaged and can
 /// be removed.
-pub fn unreadable() -> RecordBytes {
+pub fn lost_object_placeholder() -> RecordBytes {
     RecordBytes::new(&[])
 }
 
 /// A snapshot of the set of chunk files. They stay on disk while the snapshot is held.
-pub type Pinned = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
+pub type PinnedFiles = Arc<BTreeMap<FileId, Arc<ChunkFile>>>;
 
-pub fn read(files: &Pinned, pointer: Pointer) -> Result<RecordBytes, IndexError> {
-    files.get(&pointer.file).map_or_else(|| Ok(unreadable()), |file| file.read(pointer))
+pub fn read(files: &PinnedFiles, pointer: Pointer) -> Result<RecordBytes, IndexError> {
+    files.get(&pointer.file).map_or_else(|| Ok(lost_object_placeholder()), |file| file.read(pointer))
 }
 
 pub struct ChunkFiles {
     dir: PathBuf,
     /// All chunk files. A file is added before the first pointer to it is written, and removed after the last is gone.
-    all: RwLock<Pinned>,
+    all: RwLock<PinnedFiles>,
     next_number: AtomicU64,
 }
 
@@ -146,12 +146,12 @@ impl ChunkFiles {
         Ok(Self { dir: dir.to_owned(), all: RwLock::new(Arc::new(all)), next_number })
     }
 
-    pub fn pin(&self) -> Pinned {
+    pub fn pin(&self) -> PinnedFiles {
         self.while_unchanged(Arc::clone)
     }
 
     /// Calls `run` under the read lock, so that no file is added or removed meanwhile.
-    pub fn while_unchanged<T>(&self, run: impl FnOnce(&Pinned) -> T) -> T {
+    pub fn while_unchanged<T>(&self, run: impl FnOnce(&PinnedFiles) -> T) -> T {
         run(&self.all.read())
     }
 
@@ -209,7 +209,7 @@ pub struct Appender {
 impl Appender {
     pub fn append(&mut self, files: &ChunkFiles, bucket: BucketId, object: &[u8]) -> io::Result<Pointer> {
         let (id, file) = match self.active.entry(bucket) {
-            Entry::Occupied(active) if active.get().1.bytes() < FILE_BYTES => active.into_mut(),
+            Entry::Occupied(active) if active.get().1.bytes() < FILE_ROTATION_BYTES => active.into_mut(),
             entry @ (Entry::Occupied(_) | Entry::Vacant(_)) => entry.insert_entry(files.create(bucket)?).into_mut(),
         };
         let handle = match self.unsynced.entry(*id) {

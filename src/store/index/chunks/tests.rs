@@ -8,7 +8,7 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ChunkedIndex;
-use super::collect::{Collection, Room, Step};
+use super::collect::{Collection, DiskSpace, Step};
 use super::files::{FileId, Pointer};
 use crate::index::{Change, FrozenScan, Index, IndexError, salvage};
 use ringfort_base::codec::{self, Blob};
@@ -17,7 +17,7 @@ use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 
 const BUCKET: BucketId = BucketId(3);
-const ROOM: Room = Room { free: 1 << 40, reserve: 0 };
+const ROOM: DiskSpace = DiskSpace { free: 1 << 40, reserve: 0 };
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -54,7 +54,7 @@ fn begin(index: &ChunkedIndex) -> Collection {
     index.begin_collection(BUCKET, &BTreeSet::from([BUCKET]))
 }
 
-fn collect(index: &ChunkedIndex, room: Room) -> Collection {
+fn collect(index: &ChunkedIndex, room: DiskSpace) -> Collection {
     let mut collection = begin(index);
     while let Step::Moves(moves) = index.collect_page(&mut collection, room).unwrap() {
         index.relocate(&moves).unwrap();
@@ -132,14 +132,14 @@ fn a_collection_copies_nothing_into_the_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let (index, mut model) = filled(&dir);
     let live_bytes = |model: &Model| model.values().map(|object| object.len() as u64).sum::<u64>();
-    let tight = Room { free: 101 << 20, reserve: 100 << 20 };
+    let tight = DiskSpace { free: 101 << 20, reserve: 100 << 20 };
 
     assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 0);
     assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
-    assert_eq!(index.separate_buckets(&[BUCKET].into(), false), []);
+    assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), []);
 
     (0..25).for_each(|number| remove(&index, &mut model, number));
-    assert_eq!(index.separate_buckets(&[BUCKET].into(), false), [BUCKET]);
+    assert_eq!(index.set_chunk_buckets(&[BUCKET].into(), false), [BUCKET]);
     assert!(collect(&index, tight).is_incomplete() && index.chunk_bytes() == 2 * live_bytes(&model));
     assert!(!collect(&index, ROOM).is_incomplete() && index.chunk_bytes() == live_bytes(&model));
 }

@@ -3,10 +3,10 @@
 use std::io;
 
 use super::{Record, is_missing, is_number};
-use crate::import::text::refused;
+use crate::import::text::content_error;
 
 /// How many rows below the header are checked for subheadings.
-const ROWS_MAX: usize = 4;
+const SUBHEAD_ROWS_MAX: usize = 4;
 /// How many rows are needed to classify a column as numeric.
 const BODY_ROWS_MIN: usize = 3;
 /// The labels in the first column of a row of units, in lower case.
@@ -28,7 +28,7 @@ impl Subheads {
     /// Finds the subheadings in `records`, whose first row is the header. Fails if a later row may be the real header.
     pub(super) fn find(records: &[Record], may_guess: bool) -> io::Result<Self> {
         let Some((header, rows)) = records.split_first() else { return Ok(Self::default()) };
-        let (top, body) = rows.split_at(ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
+        let (top, body) = rows.split_at(SUBHEAD_ROWS_MAX.min(rows.len().saturating_sub(BODY_ROWS_MIN)));
         let has_numbers = |column: &usize| {
             body.iter().any(|row| is_number(row.field(*column))) && !body.iter().any(|row| is_word(row.field(*column)))
         };
@@ -45,7 +45,7 @@ impl Subheads {
         // A small table may precede the real one, such as a site's properties above its readings.
         let follows_other_table = index > 0 && top.iter().take(index).all(|row| words(row) > 0);
         if may_guess && follows_other_table && first.could_be_header() && numeric.len() > 2 {
-            return Err(refused(format!(
+            return Err(content_error(format!(
                 "both line {} and line {} may be the header; say how many lines are above it (`--skip-lines {}` \
                  or `--skip-lines {}`)",
                 header.line,

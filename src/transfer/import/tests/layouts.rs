@@ -2,10 +2,10 @@
 
 use super::{csv, read, shape};
 use crate::import::is_web_page;
-use crate::import::rows::{Format, Rows, Shape, too_few_fit};
+use crate::import::rows::{Format, ParseOptions, Rows, too_few_valid_message};
 
-fn skipping(lines: u32) -> Shape {
-    Shape { skip_lines: Some(lines), ..shape(Format::Csv, None) }
+fn skipping(lines: u32) -> ParseOptions {
+    ParseOptions { skip_lines: Some(lines), ..shape(Format::Csv, None) }
 }
 
 fn notes(file: &str) -> Vec<String> {
@@ -61,7 +61,7 @@ fn an_uncertain_header_is_refused_and_skip_lines_settles_it() {
     // The header begins three bytes before the end of the first piece.
     let long = format!("{}\nid;n\n1;a\n", "x".repeat(64 * 1024 - 3));
     assert_eq!(read(long.as_bytes(), &skipping(1)).unwrap(), [r#"3 1={"id":"1","n":"a"}"#]);
-    let json = Shape { skip_lines: Some(1), ..shape(Format::Ndjson, Some("id")) };
+    let json = ParseOptions { skip_lines: Some(1), ..shape(Format::Ndjson, Some("id")) };
     assert_eq!(read(b"# export\n{\"id\":1}\n", &json).unwrap(), [r#"2 1={"id":1}"#]);
 }
 
@@ -128,7 +128,7 @@ fn a_web_page_is_named_as_one() {
 
 #[test]
 fn one_row_in_ten_must_fit() {
-    let refused = |rows, rejected| too_few_fit(rows, rejected, Format::Csv).is_some();
+    let refused = |rows, rejected| too_few_valid_message(rows, rejected, Format::Csv).is_some();
     assert_eq!([refused(9, 8), refused(10, 9), refused(100, 90), refused(0, 0)], [false; 4]);
     assert_eq!([refused(1, 1), refused(9, 9), refused(11, 10), refused(100, 91)], [true; 4]);
 }

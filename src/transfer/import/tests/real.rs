@@ -4,17 +4,17 @@ use std::io::Write;
 
 use super::{csv, read, shape};
 use crate::import::Survey;
-use crate::import::rows::{Format, Shape};
+use crate::import::rows::{Format, ParseOptions};
 
-fn keyed(key: &str) -> Shape {
+fn keyed(key: &str) -> ParseOptions {
     shape(Format::Csv, Some(key))
 }
 
 /// The rows and notes of a whole import.
-fn imported(text: &str, shape: Shape) -> Result<(Vec<String>, String), String> {
+fn imported(text: &str, shape: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    let (shape, survey) = Survey::of_any_layout(&file, shape).map_err(|error| error.to_string())?;
+    let (shape, survey) = Survey::scan_any_layout(&file, shape).map_err(|error| error.to_string())?;
     survey.check(&shape).map_err(|error| error.to_string())?;
     Ok((read(text.as_bytes(), &shape)?, survey.notes().join("; ")))
 }
@@ -112,7 +112,7 @@ fn a_total_is_left_out_if_it_is_a_sum_and_named_either_way() {
     ] {
         assert_eq!(outcome(data).0, 3, "{data}");
     }
-    let as_it_is = Shape { skip_lines: Some(0), ..shape(Format::Csv, None) };
+    let as_it_is = ParseOptions { skip_lines: Some(0), ..shape(Format::Csv, None) };
     assert_eq!(imported("id,n\na,2\nb,2\nTotal,4\n", as_it_is).unwrap().0.len(), 3);
     let (rows, notes) = outcome("limit,n\nsingle,1\ndaily,2\ntotal,100\n");
     assert!(rows == 3 && notes.starts_with("line 4 (`total`) may be a total"), "{notes}");

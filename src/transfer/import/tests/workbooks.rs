@@ -5,7 +5,7 @@ use std::io::{Cursor, Read, Seek, Write};
 use zip::write::SimpleFileOptions;
 
 use super::{read, shape};
-use crate::import::rows::{Format, Shape};
+use crate::import::rows::{Format, ParseOptions};
 use crate::import::unpack::unpack;
 use ringfort_runtime::disk::DataDisk;
 
@@ -55,7 +55,7 @@ fn rows_of(bytes: &[u8]) -> Result<Vec<String>, String> {
     rows_by(bytes, shape(Format::Ndjson, None))
 }
 
-fn rows_by(bytes: &[u8], shape: Shape) -> Result<Vec<String>, String> {
+fn rows_by(bytes: &[u8], shape: ParseOptions) -> Result<Vec<String>, String> {
     let dir = tempfile::tempdir().unwrap();
     let disk = DataDisk::new(dir.path().to_owned(), 0);
     let mut file = disk.unnamed_file().unwrap();
@@ -201,7 +201,7 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
     let covered = with_first(&sheet(&[&["Sites"], &["Date", "March"]]));
     let refused = rows_of(&covered).unwrap_err();
     assert!(refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"), "{refused}");
-    let named = Shape { sheet: Some("Data".to_owned()), ..shape(Format::Csv, None) };
+    let named = ParseOptions { sheet: Some("Data".to_owned()), ..shape(Format::Csv, None) };
     assert_eq!(rows_by(&covered, named), rows_of(&with_first(&table)));
     let list = with_first(&sheet(&[&["serial"], &["s1"]]));
     assert_eq!(rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(), [r#"2 s1={"serial":"s1"}"#]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hyper::Method;
 use parking_lot::Mutex;
 use ringfort::cli::client::{Client, Connection};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -123,7 +123,7 @@ impl Device {
             Some(connection) => connection,
             None => nodes[node].open().await.map_err(|_refused| "not sent")?,
         };
-        let mut answer = connection.send(method, path, headers, full(body)).await.map_err(|_broke| "broken")?;
+        let mut answer = connection.send(method, path, headers, full_body(body)).await.map_err(|_broke| "broken")?;
         let mut body = Vec::new();
         while let Some(piece) = answer.piece().await.map_err(|_broke| "broken")? {
             body.extend_from_slice(&piece);

@@ -13,7 +13,7 @@ use ringfort_proto::kv::strong::operation::{Operation, Outcome};
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_proto::queue::options::JobOptions;
-use ringfort_proto::queue::step::{NewJob, Reply, Report, Step, Taken};
+use ringfort_proto::queue::step::{LeasedJob, NewJob, Reply, Report, Step};
 
 const GROUP_KEY: usize = OBJECTS;
 const GROUP: &str = "jobs";
@@ -34,7 +34,7 @@ pub(super) fn options() -> JobOptions {
 }
 
 /// The object that has put a job, and the number of that put.
-fn origin_of(job: &Taken) -> (usize, u128) {
+fn origin_of(job: &LeasedJob) -> (usize, u128) {
     serde_json::from_slice(&job.body.clone().into_bytes().unwrap_or_default())
         .unwrap_or_else(|error| unreachable!("{error}"))
 }
@@ -48,7 +48,7 @@ impl Jobs {
         self.acked.insert(put);
     }
 
-    pub(super) fn end(&mut self, job: &Taken, has_succeeded: bool) {
+    pub(super) fn end(&mut self, job: &LeasedJob, has_succeeded: bool) {
         self.worked.extend(has_succeeded.then_some(origin_of(job).1));
         let report = if has_succeeded { Report::Done } else { Report::Defer { reason: String::new(), delay_ms: 20 } };
         self.reports.push(Step::Report { job: job.job, take: job.take, report });
@@ -65,7 +65,7 @@ impl Jobs {
 impl World {
     pub(super) fn send_job(&mut self, client: usize, object: usize, put: &Put) {
         let body = format!("[{object},{}]", put.text());
-        let job = options().job(String::new(), body.as_bytes()).unwrap_or_else(|unfit| unreachable!("{unfit}"));
+        let job = options().build_job(String::new(), body.as_bytes()).unwrap_or_else(|unfit| unreachable!("{unfit}"));
         let name = Some(OpId(checksum::sha256_u64(&[put.key.as_bytes()]).into()));
         self.send_strong(client, GROUP_KEY, Operation::Queue(Box::new(Step::Put(NewJob { name, ..job }))));
     }
@@ -90,7 +90,7 @@ impl World {
             let actor = self.new_call(origin_of(&job).0);
             self.objects
                 .actors
-                .insert(client, Actor { turn: actor.turn.within(Some(running)), job: Some(job), ..actor });
+                .insert(client, Actor { turn: actor.turn.with_calling_job(Some(running)), job: Some(job), ..actor });
         }
         self.done(client);
     }

@@ -98,7 +98,7 @@ impl Network {
         );
         let mut response = endpoint.request(stream, head.method, &headers, body.into()).await?;
         let mut body = Vec::new();
-        while let Some(piece) = response.piece().await? {
+        while let Some(piece) = response.next_chunk().await? {
             body.extend_from_slice(&piece);
             if body.len() > ANSWER_BYTES_MAX {
                 return Err("its answer has more than 1 MiB".to_owned());
