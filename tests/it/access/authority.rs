@@ -386,3 +386,14 @@ async fn a_machine_that_joins_during_a_replacement_trusts_both_authorities() {
         assert_eq!(site.good(new, "ca").await.out, site.good(0, "ca").await.out);
     }
 }
+
+#[tokio::test]
+async fn the_timeline_shows_each_step_of_a_replacement() {
+    let site = Site::start(1).await;
+    for step in ["ca prepare", "ca switch", "ca finish"] {
+        site.good(0, step).await;
+    }
+
+    let is_step = |entry: &&Value| entry["facts"]["action"] == "change_certificate";
+    site.until(0, "/v1/timeline", |it| it["entries"].as_array().unwrap().iter().filter(is_step).count() == 3).await;
+}
