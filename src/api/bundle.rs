@@ -93,7 +93,7 @@ pub struct Bundles {
     pub sends_to: Option<Destination>,
 }
 
-/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::json_body`].
+/// Parses the bundle options for the rescue console, which has no `Node` to pass to [`body::document`].
 pub(super) fn parse_options(body: &[u8]) -> Result<BundleOptions, Problem> {
     body::from_json(if body.is_empty() { b"{}" } else { body })
 }

@@ -1,7 +1,6 @@
 //! Reads the request headers that several routes share.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
-use futures_util::FutureExt;
 
 use ringfort_http::problem::Problem;
 use ringfort_proto::kv::object::{check_content_type, coding};

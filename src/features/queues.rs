@@ -1,4 +1,4 @@
-//! Job queues. [`ringfort_proto::get_or_init_queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
+//! Job queues. [`ringfort_proto::queue`] explains the protocol. This file enqueues jobs and handles workers' reports. A
 //! row is the stored value with all jobs of one group, a step is one atomic change of a row, and a take is a worker's
 //! request to lease jobs. `take` finds jobs among the `offers` of the owners (the nodes that replicate a row), `counts`
 //! feeds the console and the alarms, and `orders` has the operators' commands.

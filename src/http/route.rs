@@ -47,7 +47,7 @@ pub struct Route<S: 'static = Node> {
 /// A handler that is called without the router, after the gate has admitted the request.
 pub type DirectHandler = fn(Node, Request) -> BoxFuture<'static, Response>;
 
-/// The path prefixes of the rows that have [`Route::find_direct`], each with whether its key may span several segments.
+/// The path prefixes of the rows that have [`Route::direct`], each with whether its key may span several segments.
 const DIRECT_PREFIXES: [(&str, bool); 2] = [("/v1/kv/", true), (path::REGISTER_PREFIX, false)];
 
 impl<S: Clone + Send + Sync> Route<S> {

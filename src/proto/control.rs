@@ -333,7 +333,7 @@ pub enum Command {
         old: Box<restore::Unfinished>,
         new: Box<restore::Unfinished>,
     },
-    /// [`Command::Ordered`] with a record for its audit entry. [`Command::audited`] chooses between the two.
+    /// [`Command::Ordered`] with a record for its audit entry. [`Command::with_audit`] chooses between the two.
     Audited {
         by: Attribution,
         what: String,

@@ -1,7 +1,6 @@
 //! Files with one event id in each line, as psql, a spreadsheet or PowerShell saves them.
 
 use std::collections::BTreeSet;
-use std::io::Read;
 use std::path::Path;
 
 use crate::output::Failure;

@@ -163,7 +163,7 @@ pub enum Reply {
     /// The idempotency key belongs to a job with a different body.
     NameReused,
     Unreadable,
-    /// Like [`Self::LeasedJob`], for a job with saved progress or with a device.
+    /// Like [`Self::Taken`], for a job with saved progress or with a device.
     TakenWith {
         taken: LeasedJob,
         progress: Progress,

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use hyper::Method;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::proto::access::audit::AUDIT_ENTRIES_MAX;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -149,7 +149,7 @@ async fn a_flood_of_other_changes_leaves_those_of_users_and_says_what_it_pushed_
         let mut flood = client.open().await.map_err(|failure| failure.message).unwrap();
         for round in 0..(AUDIT_ENTRIES_MAX + 100) / writers {
             let definition = json!({ "w": round % 2 + 1 }).to_string();
-            let sent = flood.send(Method::PUT, &format!("/v1/buckets/b{bucket}"), &[], full(definition)).await;
+            let sent = flood.send(Method::PUT, &format!("/v1/buckets/b{bucket}"), &[], full_body(definition)).await;
             let reply = Reply::read(sent.map_err(|failure| failure.message).unwrap()).await;
             assert!(reply.status < 300, "{reply:?}");
         }

@@ -11,7 +11,7 @@ use ringfort::base::codec;
 use ringfort::base::id::NodeId;
 use ringfort::cli::client::Client;
 use ringfort::cli::trust::Trust;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::net::peer::{LaneState, Peers, Settings, guest};
 use ringfort::net::tls::PeerIdentity;
 use ringfort::proto::cluster::join::JoinResponse;
@@ -195,7 +195,7 @@ async fn write(devices: &[Client], writer: usize, written: &Cell<usize>, stops: 
         let nth = written.replace(written.get() + 1);
         let put = async |at: usize| {
             let answer =
-                devices[at % 3].send(Method::PUT, &format!("/v1/kv/b/{nth}"), &[], full(nth.to_string())).await?;
+                devices[at % 3].send(Method::PUT, &format!("/v1/kv/b/{nth}"), &[], full_body(nth.to_string())).await?;
             answer.bytes().await
         };
         if let Err(first) = put(writer + nth).await {

@@ -413,7 +413,7 @@ async fn what_is_not_in_the_table_is_not_served() {
     let opened = node::open_in_process(dir.path()).await;
     let layers =
         |_: &Node, router: axum::Router<Node>| router.route("/listed", post("in")).route("/forgotten", get("in"));
-    let face = RouteSet { rows, layers, refuse: route::refuse_as_document, under: "/" };
+    let face = RouteSet { rows, layers, refuse: route::refuse_as_json, under: "/" };
     let (address, stop, serving) = serve(&opened.node, vec![face]).await;
     let keys = Keys::make(&opened.node).await;
     let admin = [keys.admin_token.clone()];

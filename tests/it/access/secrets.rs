@@ -265,7 +265,7 @@ async fn fail_twice(house: &House) {
             let path = format!("/v1/kv/{CONTROL}/pl4nted-k3y-t");
             let headers = [("x-planted", "pl4nted-he4der-e")];
             let body = hyper::body::Bytes::from_static(b"pl4nted-v4lue-w");
-            let put = node.owner().send(Method::PUT, &path, &headers, ringfort::net::client::full(body)).await;
+            let put = node.owner().send(Method::PUT, &path, &headers, ringfort::net::client::full_body(body)).await;
             drop(put);
             (reports().await >= number).then_some(())
         })

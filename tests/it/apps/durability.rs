@@ -106,7 +106,8 @@ async fn a_backup_during_a_migration_has_the_package_objects_and_files_of_one_mo
     let noise: Vec<u8> = (0..1 << 19).flat_map(|_| random.below(u64::MAX).to_le_bytes()).collect();
     assert_eq!(call(&owner, "PUT", "/v1/files/f/noise", &[], noise).await.status, 200);
     assert_eq!(call(&owner, "PUT", "/v1/files/f/upload", &[], "invoice").await.status, 200);
-    let waiting = owner.send(hyper::Method::GET, "/v1/backup", &[], ringfort::net::client::full("")).await.unwrap();
+    let waiting =
+        owner.send(hyper::Method::GET, "/v1/backup", &[], ringfort::net::client::full_body("")).await.unwrap();
 
     assert_eq!(call(&owner, "DELETE", "/v1/files/f/upload", &[], "").await.status, 204);
     apply(&owner, vendor.pack_setup("2", &format!("{ACCOUNTS}objects.Account.format = 2"))).await;

@@ -20,13 +20,13 @@ fn with_package(backup: &[u8], package: &[u8]) -> Vec<u8> {
     let mut writer = Writer::default();
     while let Some(line) = reader.next_line().unwrap() {
         match line {
-            Line::Part(part) if matches!(*part, Part::App(_)) => writer.part(&Part::App(codec::base64(package))),
-            Line::Part(part) => writer.part(&part),
-            Line::Value(text) => writer.lines(&[text, b"\n"].concat()),
+            Line::Part(part) if matches!(*part, Part::App(_)) => writer.write_part(&Part::App(codec::base64(package))),
+            Line::Part(part) => writer.write_part(&part),
+            Line::Value(text) => writer.write_lines(&[text, b"\n"].concat()),
         }
         .unwrap();
     }
-    writer.end().unwrap()
+    writer.finish().unwrap()
 }
 
 #[tokio::test]

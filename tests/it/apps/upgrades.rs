@@ -95,7 +95,7 @@ async fn an_interrupted_deployment_is_finished_elsewhere_and_late_machines_follo
         vendor.pack_setup("1", &(100..200).fold(SETUP.to_owned(), |all, it| format!("{all}buckets.b{it} = {{}}\n")));
     let admin = cluster.client(0);
     let dying = cluster.client(2);
-    let interrupted = dying.send(hyper::Method::PUT, "/v1/app", &[], ringfort_net::client::full(package.clone()));
+    let interrupted = dying.send(hyper::Method::PUT, "/v1/app", &[], ringfort_net::client::full_body(package.clone()));
     let _no_answer = tokio::join!(interrupted, async {
         poll_fast("its first step", async || (get(&admin, "/v1/buckets/b100").await.status == 200).then_some(())).await;
         cluster.signal(2, Signal::KILL);

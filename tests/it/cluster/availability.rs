@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use ringfort::base::time::WallTime;
 use ringfort::cli::client::{Answer, Client};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
@@ -112,7 +112,7 @@ async fn write_on(
             at_victim.fetch_add(usize::from(at == victim), Ordering::Relaxed);
             let name = [("idempotency-key", key.as_str()), ("content-type", "text/plain")];
             let path = format!("/v1/kv/t/{key}");
-            let asked = clients[at].send(Method::PUT, &path, &name, full(value.clone()));
+            let asked = clients[at].send(Method::PUT, &path, &name, full_body(value.clone()));
             let sent = Instant::now();
             let answer = tokio::time::timeout(timeout, asked).await;
             at_victim.fetch_sub(usize::from(at == victim), Ordering::Relaxed);

@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use hyper::Method;
 use ringfort::base::units;
 use ringfort::cli::client::Client;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -280,7 +280,7 @@ async fn change_on(admin: Client, number: usize, stop: Arc<AtomicBool>, done: Ar
         let path = format!("/v1/buckets/w{number}");
         let definition = json!({ "ttl": format!("{ttl}s") }).to_string();
         // A node that was killed or stands still does not answer; the change may take effect.
-        let asked = admin.send(Method::PUT, &path, &[], full(definition));
+        let asked = admin.send(Method::PUT, &path, &[], full_body(definition));
         let answer = tokio::time::timeout(TIMEOUT_OF_A_WRITER, asked).await;
         let status = answer.ok().and_then(Result::ok).map(|answer| answer.head.status.as_u16());
         if status.is_some_and(|status| [200, 201].contains(&status)) {

@@ -50,7 +50,8 @@ impl Writer {
                 let value = format!("value {number} of {name}");
                 let at = &clients[number % clients.len()];
                 let path = format!("/v1/kv/t/{key}");
-                let sent = at.send(hyper::Method::PUT, &path, &[], ringfort::net::client::full(value.clone())).await;
+                let sent =
+                    at.send(hyper::Method::PUT, &path, &[], ringfort::net::client::full_body(value.clone())).await;
                 if sent.is_ok_and(|answer| answer.head.status == 200) {
                     acked.lock().unwrap().insert(key, value);
                 }
@@ -72,7 +73,7 @@ impl Writer {
 }
 
 async fn get(client: &Client, path: &str) -> Option<Value> {
-    let answer = client.send(hyper::Method::GET, path, &[], ringfort::net::client::full("")).await.ok()?;
+    let answer = client.send(hyper::Method::GET, path, &[], ringfort::net::client::full_body("")).await.ok()?;
     let reply = support::Reply::read(answer).await;
     (reply.status == 200).then(|| reply.json())
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::limits::OPERATION_BUDGET;
 use ringfort::cli::client::Client;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::runtime::admission::{REQUEST_WAIT_MAX, REQUESTS_MAX};
 use rustix::process::{Pid, Signal};
 use serde_json::{Value, json};
@@ -298,7 +298,8 @@ mod root {
             tokio::spawn(async move {
                 for value in 0_u64.. {
                     let path = format!("/v1/kv/b/{device}");
-                    let _late_or_refused = client.send(hyper::Method::PUT, &path, &[], full(value.to_string())).await;
+                    let _late_or_refused =
+                        client.send(hyper::Method::PUT, &path, &[], full_body(value.to_string())).await;
                 }
             })
         });

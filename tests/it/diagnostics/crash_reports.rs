@@ -114,7 +114,8 @@ async fn ready(cluster: &Cluster, before: Option<Pid>) -> Pid {
     let client = cluster.client(VICTIM);
     eventually("the victim is tried again", async || {
         rescue::wake(&cluster.data(VICTIM)).await;
-        let answer = client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full("")).await.ok()?;
+        let answer =
+            client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full_body("")).await.ok()?;
         (answer.head.status == 200).then_some(())
     })
     .await;
@@ -137,7 +138,7 @@ async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Opt
             let client = cluster.client(VICTIM);
             eventually("a write meets the fault", async || {
                 let put =
-                    client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full("x")).await;
+                    client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full_body("x")).await;
                 put.is_err().then_some(())
             })
             .await;

@@ -215,7 +215,8 @@ async fn ends_by_its_disk(cluster: &Cluster, disk: &Failing) {
     let client = cluster.client(VICTIM);
     let pid = cluster.pid(VICTIM).as_raw_nonzero().get();
     eventually("it ends", async || {
-        let _fails = client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full("x")).await;
+        let _fails =
+            client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full_body("x")).await;
         (!process::is_alive(pid)).then_some(())
     })
     .await;
@@ -450,7 +451,8 @@ mod root {
         let frozen = disk.freeze();
         let client = cluster.client(VICTIM);
         let write = tokio::spawn(async move {
-            let _hangs = client.send(hyper::Method::PUT, "/v1/kv/t/k", &[], ringfort::net::client::full("x")).await;
+            let _hangs =
+                client.send(hyper::Method::PUT, "/v1/kv/t/k", &[], ringfort::net::client::full_body("x")).await;
         });
         let told = eventually("another one tells it", async || {
             let all = call(&cluster.client(0), "GET", "/v1/alarms", &[], "").await.json();

@@ -64,7 +64,7 @@ fn row(name: &str) -> Row {
 /// What is told of it, or what is missing.
 async fn is_told(row: &Row, client: &Client, since: &str, about: Option<u64>) -> Result<String, String> {
     let get = async |path: &str| -> Value {
-        match client.send(hyper::Method::GET, path, &[], ringfort::net::client::full("")).await {
+        match client.send(hyper::Method::GET, path, &[], ringfort::net::client::full_body("")).await {
             Ok(answer) => Reply::read(answer).await.json(),
             Err(_) => Value::Null,
         }
@@ -152,7 +152,7 @@ async fn at_rest(cluster: &Cluster) {
         eventually("it is tried again", async || {
             rescue::wake(&cluster.data(node)).await;
             let client = cluster.client(node);
-            let ready = client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full("")).await;
+            let ready = client.send(hyper::Method::GET, "/readyz", &[], ringfort::net::client::full_body("")).await;
             ready.is_ok_and(|answer| answer.head.status == 200).then_some(())
         })
         .await;
@@ -442,7 +442,7 @@ mod root {
                     strace = Some(faults::fail_syncs(pid));
                     let victim = cluster.client(VICTIM);
                     eventually("a write meets the fault", async || {
-                        let full = ringfort::net::client::full("x");
+                        let full = ringfort::net::client::full_body("x");
                         victim.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], full).await.is_err().then_some(())
                     })
                     .await;
@@ -477,7 +477,7 @@ mod root {
             let mut key = 0;
             while !*stopped.borrow() {
                 key += 1;
-                let full = ringfort::net::client::full("x");
+                let full = ringfort::net::client::full_body("x");
                 let _slow = writer.send(hyper::Method::PUT, &format!("/v1/kv/t/{key}"), &[], full).await;
             }
         });

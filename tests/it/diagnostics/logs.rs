@@ -420,7 +420,7 @@ async fn p99(node: &Node, seconds: u64) -> Duration {
     let mut took = Vec::new();
     while time::mono() < end {
         let began = time::mono();
-        let body = ringfort::net::client::full("1");
+        let body = ringfort::net::client::full_body("1");
         let answer = connection.send(Method::PUT, "/v1/kv/b/k", &[], body).await.unwrap();
         assert_eq!(answer.head.status, 200);
         answer.bytes().await.unwrap();

@@ -87,7 +87,7 @@ async fn a_limit_of_file_sizes_that_comes_while_a_node_runs_is_the_reason_that_o
     eventually("it ends", async || {
         let path = format!("/v1/kv/t/k{count}");
         count += 1;
-        let value = ringfort::net::client::full("x".repeat(30_000));
+        let value = ringfort::net::client::full_body("x".repeat(30_000));
         let _fails = client.send(hyper::Method::PUT, &path, &[("content-type", "text/plain")], value).await;
         // Of `dev`, which collects it.
         (ended(supervisor) || !told(&cluster, NUMBER)[0].is_empty()).then_some(())

@@ -81,7 +81,7 @@ async fn answers(client: &Client, moments: &[u64]) -> Vec<(u16, Option<String>, 
         for at_ms in some {
             let path = format!("{TARIFF}?at={}", time::rfc3339(*at_ms));
             let reply = Reply::read(
-                connection.send(hyper::Method::GET, &path, &[], ringfort::net::client::full("")).await.unwrap(),
+                connection.send(hyper::Method::GET, &path, &[], ringfort::net::client::full_body("")).await.unwrap(),
             )
             .await;
             assert_eq!(reply.header("ringfort-final"), Some("true"), "{reply:?}");

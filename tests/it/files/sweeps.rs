@@ -135,7 +135,7 @@ async fn lost_chunks_raise_an_alarm_until_each_damaged_file_is_gone() {
     cluster.ready(2).await;
     let mut damaged = Vec::new();
     for path in &paths {
-        let answer = client.send(hyper::Method::GET, path, &[], ringfort_net::client::full("")).await;
+        let answer = client.send(hyper::Method::GET, path, &[], ringfort_net::client::full_body("")).await;
         let is_damaged = match answer {
             Ok(answer) => answer.head.status == 500 || files::rest_of(answer).await.is_none(),
             Err(_broke_off) => true,

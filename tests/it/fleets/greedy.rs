@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use ringfort::cli::client::Client;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
@@ -72,7 +72,7 @@ async fn keep_asking(device: Client, first: u64, statuses: Arc<Mutex<BTreeMap<u1
     for number in (first..).step_by(usize::try_from(LOOPS).unwrap()) {
         let mut all = requests("greedy", number);
         let (method, path, headers, body) = all.swap_remove(usize::try_from(number).unwrap() % all.len());
-        let sent = device.send(method.parse().unwrap(), &path, &headers, full(body));
+        let sent = device.send(method.parse().unwrap(), &path, &headers, full_body(body));
         // The node may close the connection while a refused body is on its way.
         let Ok(answer) = sent.await else { continue };
         *statuses.lock().entry(answer.head.status.as_u16()).or_default() += 1;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use ringfort::api::endpoint::is_empty_key;
-use ringfort::api::routes::{build, route_set};
+use ringfort::api::endpoint::is_empty_key_path;
+use ringfort::api::routes::{openapi_document, route_set};
 use ringfort::base::id::NodeId;
 use ringfort::observe::crash::{CrashId, Kind, Report};
 use ringfort::store::crashes::Crashes;
@@ -108,15 +108,15 @@ async fn answers_are_what_the_document_says() {
 #[test]
 fn no_two_types_have_one_name() {
     // The generator would number the second.
-    for name in build()["components"]["schemas"].as_object().unwrap().keys() {
+    for name in openapi_document()["components"]["schemas"].as_object().unwrap().keys() {
         assert!(!name.ends_with(|last: char| last.is_ascii_digit()), "{name} needs `#[schemars(rename)]`");
     }
 }
 
 #[test]
 fn every_route_is_described_in_full() {
-    let document = build();
-    for route in route_set().rows.iter().filter(|route| !is_empty_key(route.path)) {
+    let document = openapi_document();
+    for route in route_set().rows.iter().filter(|route| !is_empty_key_path(route.path)) {
         let name = format!("{} {}", route.method, route.path);
         let path = route.path.replace("{*", "{");
         let operation = &document["paths"][&path][route.method.to_ascii_lowercase()];
@@ -161,7 +161,7 @@ fn every_reference_leads_somewhere_and_every_name_is_unique() {
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
     }
-    let document = build();
+    let document = openapi_document();
     let mut used = BTreeSet::new();
     references(&document, &mut used);
     for reference in &used {

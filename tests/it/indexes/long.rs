@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use hyper::Method;
 use ringfort::cli::client::Client;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use serde_json::json;
 
 use crate::support::cluster::Cluster;
@@ -74,7 +74,7 @@ async fn rate(cluster: &Cluster, bucket: &str, round: u64) -> f64 {
             let number = (round << 40) + count * 64 + lane;
             let path = format!("/v1/kv/{bucket}/k{}", xxhash_rust::xxh3::xxh3_64(&(!number).to_le_bytes()) % 100_000);
             connection
-                .send(Method::PUT, &path, &[], full(reading(number, number % 997)))
+                .send(Method::PUT, &path, &[], full_body(reading(number, number % 997)))
                 .await
                 .unwrap()
                 .bytes()

@@ -340,7 +340,7 @@ async fn what_the_node_says_of_itself_is_so() {
             }
         }
     }
-    let served = routes::route_set().rows.iter().filter(|route| !endpoint::is_empty_key(route.path));
+    let served = routes::route_set().rows.iter().filter(|route| !endpoint::is_empty_key_path(route.path));
     let served: BTreeSet<_> =
         served.map(|route| format!("{} {}", route.method, route.path.replace("{*", "{"))).collect();
     assert_eq!(described, served);

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use hyper::Method;
 use ringfort::base::time::{self, WallTime};
 use ringfort::cli::client::{Answer, Client, Connection};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -43,7 +43,7 @@ struct Watcher {
 
 impl Watcher {
     async fn open(client: &Client, query: &str) -> Self {
-        let answer = client.send(Method::GET, &format!("/v1/changes/online{query}"), &[], full("")).await.unwrap();
+        let answer = client.send(Method::GET, &format!("/v1/changes/online{query}"), &[], full_body("")).await.unwrap();
         assert_eq!(answer.head.status, 200);
         let mut watcher = Self { answer, lines: Default::default(), rest: String::new() };
         assert_eq!(watcher.next().await, json!({}));
@@ -96,7 +96,7 @@ impl Fleet {
             None => self.clients[node].open().await.ok()?,
         };
         let path = format!("{ONLINE}/{device}?ttl={}s", self.ttl.as_secs());
-        open.send(Method::PUT, &path, &[], full("")).await.ok()?.bytes().await.ok()?;
+        open.send(Method::PUT, &path, &[], full_body("")).await.ok()?.bytes().await.ok()?;
         *connection = Some(open);
         Some(())
     }

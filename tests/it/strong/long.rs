@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use hyper::Method;
 use hyper::body::Bytes;
 use ringfort::cli::client::{Client, Connection};
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort_bench::Channel;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
@@ -35,7 +35,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
 }
 
 async fn put(connection: &mut Connection, key: &str, headers: &[(&str, &str)]) -> Option<Reply> {
-    let answer = connection.send(Method::PUT, &format!("/v1/kv/b/{key}"), headers, full(VALUE)).await.ok()?;
+    let answer = connection.send(Method::PUT, &format!("/v1/kv/b/{key}"), headers, full_body(VALUE)).await.ok()?;
     Some(Reply::read(answer).await)
 }
 

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 
 use crate::support::cli::run;
 use crate::support::update::{ends, release, required_release, trusted};
@@ -34,7 +34,7 @@ async fn a_machine_is_updated_and_goes_back_without_refusing_a_connection() {
         while !is_stopped || (answered <= 100 && failed.is_empty()) {
             is_stopped |= stopped.try_recv().is_ok();
             // As a device does: a connection that breaks off is made anew, once.
-            let ask = async || client.send(Method::GET, "/v1/kv/b/k", &[], full("")).await;
+            let ask = async || client.send(Method::GET, "/v1/kv/b/k", &[], full_body("")).await;
             let mut answer = ask().await;
             if answer.as_ref().is_err_and(|failure| failure.message.contains("broke the connection")) {
                 answer = ask().await;
@@ -115,7 +115,7 @@ async fn a_machine_that_loses_power_at_any_moment_comes_back_with_one_of_both_re
         let file = release(dir.path(), &name, "");
         let owner = node.owner();
         let sending =
-            tokio::spawn(async move { owner.send(Method::POST, "/v1/update", &[], full(file)).await.is_ok() });
+            tokio::spawn(async move { owner.send(Method::POST, "/v1/update", &[], full_body(file)).await.is_ok() });
         // Over everything from the first byte to the end of the probation, in uneven steps.
         tokio::time::sleep(Duration::from_millis(u64::from(round) * 617 % 6000)).await;
         node.kill();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hyper::Method;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use ringfort::runtime::program::TARGET;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -105,7 +105,7 @@ async fn a_silent_vendor_and_a_stalled_relay_hold_up_neither_an_upload_nor_a_sto
     let mut node = machine(dir.path(), &outside).await;
     for path in ["/v1/update/fetch", "/v1/mail/test"] {
         let owner = node.owner();
-        tokio::spawn(async move { owner.send(Method::POST, path, &[], full("")).await.is_ok() });
+        tokio::spawn(async move { owner.send(Method::POST, path, &[], full_body("")).await.is_ok() });
     }
     eventually("both wait", async || (calls.load(Ordering::Relaxed) >= 2).then_some(())).await;
     let looked = call(&node.owner(), "POST", "/v1/update?wait=true", &[], release(dir.path(), "9.0.0", "")).await;

@@ -10,7 +10,7 @@ use hyper::Method;
 use parking_lot::Mutex;
 use ringfort::base::codec::{base64, from_base64};
 use ringfort::cli::client::Client;
-use ringfort::net::client::full;
+use ringfort::net::client::full_body;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, free_ports};
@@ -33,7 +33,10 @@ async fn measure(name: &str, client: &Client, request: fn(u32) -> (Method, Strin
             tokio::time::sleep_until((began + Duration::from_millis(number.into())).into()).await;
             let (method, path, body) = request(number);
             let sent = Instant::now();
-            assert_eq!(Reply::read(connection.send(method, &path, &[], full(body)).await.unwrap()).await.status, 200);
+            assert_eq!(
+                Reply::read(connection.send(method, &path, &[], full_body(body)).await.unwrap()).await.status,
+                200
+            );
             times.push((number, sent, Instant::now()));
         }
         times
@@ -89,7 +92,7 @@ async fn measure_etcd(program: &str) {
     })
     .await;
     let wish = json!({ "create_request": { "key": base64(b"0"), "range_end": base64(b":") } });
-    let mut stream = watcher.send(Method::POST, "/v3/watch", &[], full(wish.to_string())).await.unwrap();
+    let mut stream = watcher.send(Method::POST, "/v3/watch", &[], full_body(wish.to_string())).await.unwrap();
     let mut unread = stream.piece().await.unwrap().unwrap().to_vec();
     let noted = heard.clone();
     tokio::spawn(async move {

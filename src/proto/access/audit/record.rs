@@ -92,7 +92,7 @@ pub enum Detail {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AuditRecord {
     pub action: AuditAction,
-    /// The subject, followed by the resources that it uses.
+    /// The resource that was acted on, followed by the resources that it uses.
     pub resources: Vec<Resource>,
     pub node: Option<NodeId>,
     pub detail: Option<Detail>,
