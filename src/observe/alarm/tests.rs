@@ -6,6 +6,7 @@ use super::judge::{
 };
 use super::{Board, CODES, Code, Finding, Moment, Severity, Subject};
 use ringfort_base::id::NodeId;
+use ringfort_proto::resource::ResourceKind;
 
 fn found(code: Code, subject: Subject) -> Finding {
     Finding::new(code, subject, "Something is wrong.".to_owned(), "Do something.")
@@ -294,7 +295,7 @@ fn machines_share_an_alarm_only_for_the_same_cause() {
     let raised = |(node, sink): (u64, &str)| {
         let finding =
             Finding::new(Code::SinkBehind, Subject::Node(NodeId(node)), format!("Changes for sink `{sink}` wait."), "");
-        super::Alarm::new(finding, 0)
+        super::Alarm::new(finding.about([ResourceKind::Sink.named(sink)]), 0)
     };
     let merged = super::merge_shared([(1, "erp"), (2, "crm"), (3, "erp")].map(raised).into());
     assert_eq!(Vec::from_iter(merged.into_iter().map(|alarm| alarm.also_on)), [vec![NodeId(3)], vec![]]);
