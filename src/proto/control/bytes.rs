@@ -2,14 +2,17 @@
 //! would overflow the reader's stack.
 
 use crate::access::audit::Attribution;
+use crate::access::audit::record::AuditRecord;
 use crate::control::Command;
 use ringfort_base::codec::DecodeError;
 use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 
 /// The variant number of [`Command::Ordered`].
 const ORDERED: u32 = 13;
-/// The limit on nested [`Command::Ordered`]. A node that forwards a command adds none.
-const ORDERS_MAX: usize = 2;
+/// The variant number of [`Command::Audited`].
+const AUDITED: u32 = 39;
+/// How many such wrappers a command may have. A node that forwards a command adds none.
+const NESTING_MAX: usize = 2;
 
 impl Command {
     #[must_use]
@@ -22,7 +25,7 @@ impl Command {
 
     /// Decodes untrusted bytes.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        if bytes.len() > CONTROL_COMMAND_BYTES_MAX || orders(bytes) > ORDERS_MAX {
+        if bytes.len() > CONTROL_COMMAND_BYTES_MAX || nesting_depth(bytes) > NESTING_MAX {
             return Err(DecodeError::Content);
         }
         match postcard::take_from_bytes(bytes) {
@@ -33,13 +36,17 @@ impl Command {
 }
 
 /// The nesting depth of the encoded command, counted only up to one above the limit.
-fn orders(mut bytes: &[u8]) -> usize {
-    for orders in 0..=ORDERS_MAX {
-        let Ok((ORDERED, rest)) = postcard::take_from_bytes::<u32>(bytes) else { return orders };
-        let Ok((_, rest)) = postcard::take_from_bytes::<(Attribution, String)>(rest) else { return orders };
-        bytes = rest;
+fn nesting_depth(bytes: &[u8]) -> usize {
+    std::iter::successors(inner_command(bytes), |bytes| inner_command(bytes)).take(NESTING_MAX + 1).count()
+}
+
+/// The bytes of the command that this one wraps. `None` if it wraps none or is invalid.
+fn inner_command(bytes: &[u8]) -> Option<&[u8]> {
+    match postcard::take_from_bytes::<u32>(bytes).ok()? {
+        (ORDERED, rest) => Some(postcard::take_from_bytes::<(Attribution, String)>(rest).ok()?.1),
+        (AUDITED, rest) => Some(postcard::take_from_bytes::<(Attribution, String, AuditRecord)>(rest).ok()?.1),
+        _ => None,
     }
-    ORDERS_MAX + 1
 }
 
 #[cfg(test)]
@@ -69,5 +76,17 @@ mod tests {
         assert_eq!(Command::from_bytes(&[Command::Note.to_bytes(), vec![0]].concat()), Err(DecodeError::Content));
         let long = Command::RemoveBucket { name: "a".repeat(CONTROL_COMMAND_BYTES_MAX) };
         assert_eq!(Command::from_bytes(&long.to_bytes()), Err(DecodeError::Content));
+    }
+
+    #[test]
+    fn an_audited_command_counts_towards_the_nesting_limit() {
+        let audited = |command| {
+            let by = Attribution { name: "ops".into(), via: Via::Local, from: None, at_ms: 1 };
+            Command::Audited { by, what: "notes".into(), record: Box::default(), command: Box::new(command) }
+        };
+        let deepest = audited(ordered(Command::Note));
+
+        assert_eq!(Command::from_bytes(&deepest.to_bytes()), Ok(deepest.clone()));
+        assert_eq!(Command::from_bytes(&audited(deepest).to_bytes()), Err(DecodeError::Content));
     }
 }
