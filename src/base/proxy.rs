@@ -33,9 +33,14 @@ impl FromStr for Proxy {
                 "write the login as USER:PASSWORD, and percent-encode its signs: %40 for an at sign, %5C for a backslash",
             );
         }
-        let basic = |login| format!("Basic {}", codec::base64(&percent_decode_str(login).collect::<Vec<_>>()));
-        Ok(Self { host: host.to_owned(), port, authorization: login.map(basic).map(Redacted::new) })
+        Ok(Self { host: host.to_owned(), port, authorization: login.map(basic_authorization).map(Redacted::new) })
     }
+}
+
+/// The header value for the percent-encoded `USER:PASSWORD` of a URL.
+#[must_use]
+pub fn basic_authorization(login: &str) -> String {
+    format!("Basic {}", codec::base64(&percent_decode_str(login).collect::<Vec<_>>()))
 }
 
 impl std::fmt::Display for Proxy {

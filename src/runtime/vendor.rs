@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::program::TARGET;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::proxy::{self, Proxy};
-use ringfort_base::{codec, compressed, redact, release, time};
+use ringfort_base::{compressed, redact, release, time};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
@@ -148,7 +148,7 @@ impl Vendor {
                 return copy_body(response, bytes_max, writer).map(|()| url);
             }
 
-            match call::location(&url, &response) {
+            match absolute_location(&response).or_else(|| call::location(&url, &response)) {
                 Some(next) if call::is_redirect(&response) => url = next,
                 _ => return Err(format!("{url} answers {}", response.head.status)),
             }
@@ -159,7 +159,9 @@ impl Vendor {
     /// Blocks until the head of the response has arrived.
     fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, String> {
         let (endpoint, login) = split_login(url)?;
-        let mut headers = Vec::from_iter(login.map(|login| ("authorization", login)));
+        // Web application firewalls refuse a request without `Accept`.
+        let mut headers = vec![("accept", "*/*".to_owned())];
+        headers.extend(login.map(|login| ("authorization", login)));
         if method == Method::PUT {
             // Azure refuses a PUT without this header, and other servers ignore it.
             headers.push(("x-ms-blob-type", "BlockBlob".to_owned()));
@@ -193,7 +195,7 @@ impl Vendor {
     }
 }
 
-/// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`, which are sent as written.
+/// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`.
 fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -201,9 +203,16 @@ fn split_login(url: &str) -> Result<(Endpoint, Option<String>), String> {
 
     let basic = login.map(|login| {
         let (user, password) = login.split_once(':').unwrap_or((login, ""));
-        format!("Basic {}", codec::base64(format!("{user}:{password}").as_bytes()))
+        proxy::basic_authorization(&format!("{user}:{password}"))
     });
     Ok((Endpoint::from_admin_url(&format!("{scheme}://{host}{path}"))?, basic))
+}
+
+/// A `Location` that is a complete URL, as written. Normalizing it could invalidate a signature over its query.
+fn absolute_location(response: &Response) -> Option<String> {
+    let location = response.head.headers.get(http::header::LOCATION)?.to_str().ok()?;
+    let is_absolute = location.starts_with("https://") || location.starts_with("http://");
+    (is_absolute && !location.contains([' ', '#'])).then(|| location.to_owned())
 }
 
 fn copy_body(mut response: Response, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
@@ -231,6 +240,7 @@ mod tests {
         for (url, address, login) in [
             ("https://a:b@vendor.example/list?c@d", "vendor.example:443", Some("Basic YTpi")),
             ("http://a@[fd00::1]:3128", "[fd00::1]:3128", Some("Basic YTo=")),
+            ("http://u:p%40w@proxy.example", "proxy.example:80", Some("Basic dTpwQHc=")),
             ("http://proxy.example/a@b", "proxy.example:80", None),
         ] {
             let (endpoint, basic) = super::split_login(url).unwrap();

@@ -22,7 +22,11 @@ pub(super) fn auth_required_message(proxy: &Proxy) -> String {
 /// Sends `CONNECT` to the proxy on `stream`. On success, `stream` is a tunnel to `target`.
 pub(super) async fn open(stream: &mut impl Stream, proxy: &Proxy, target: &str) -> Result<(), String> {
     let login = proxy.authorization.as_ref().map(|it| format!("Proxy-Authorization: {}\r\n", it.reveal()));
-    let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", login.unwrap_or_default());
+    let request = format!(
+        "CONNECT {target} HTTP/1.1\r\nHost: {target}\r\nUser-Agent: ringfort/{}\r\n{}\r\n",
+        ringfort_base::release::own(),
+        login.unwrap_or_default()
+    );
 
     let status = timeout(TIMEOUT, exchange(stream, &request)).await.unwrap_or(Err("does not answer"));
     match status.map_err(|why| format!("the proxy {proxy} {why}"))? {
