@@ -106,10 +106,8 @@ fn bare(text: &str) -> String {
     while let Some((before, behind)) = rest.split_once("://") {
         shown.push_str(before);
         shown.push_str("://");
-        let end = behind.find(|c: char| c.is_whitespace() || matches!(c, '/' | '`' | '"')).unwrap_or(behind.len());
-        let user = behind.get(..end).and_then(|authority| authority.rfind('@'));
         rest = behind;
-        if let Some(at) = user {
+        if let Some(at) = login_end(behind) {
             shown.push('…');
             rest = behind.get(at..).unwrap_or_default();
         }
@@ -124,6 +122,17 @@ fn bare(text: &str) -> String {
     shown + rest
 }
 
+/// The position of the `@` that ends the login, in the text that follows `://`.
+fn login_end(text: &str) -> Option<usize> {
+    let url = text.split(|c: char| c.is_whitespace() || matches!(c, '`' | '"')).next()?;
+    let authority = url.split('/').next()?;
+
+    // A colon that no port follows begins a password with an unescaped slash.
+    let after_ipv6 = authority.rsplit([']', '@']).next()?;
+    let is_cut = after_ipv6.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_err());
+    if is_cut { url.rfind('@') } else { authority.rfind('@') }
+}
+
 #[cfg(test)]
 mod tests {
     use super::addresses;
@@ -135,6 +144,8 @@ mod tests {
             ("ann:se:cret@host:1", "…@host:1"),
             ("a, https://b:c@d, e:f@g", "a, https://…@d, …@g"),
             ("http://site:pa=s,s(@proxy:3128", "http://…@proxy:3128"),
+            ("http://site:a/b#c@proxy:3128", "http://…@proxy:3128"),
+            ("http://[::1]:80/a@b", "http://[::1]:80/a@b"),
             ("https://token@host/x", "https://…@host/x"),
             ("`https://host/x?sig=a://b@c` or http://d?e f", "`https://host/x?…` or http://d?… f"),
             ("ann@host and 12:30 @ noon", "ann@host and 12:30 @ noon"),

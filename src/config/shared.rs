@@ -193,6 +193,9 @@ impl Config {
                 "a part of this address is hidden; type all of it again, with its password or signature".to_owned()
             );
         }
+        if key == "update_proxy" && has_unescaped_login(value) {
+            return Err("percent-encode the signs of its login, such as %2F for a slash".to_owned());
+        }
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key) || key.ends_with("_ca") && !is_text;
         if is_path && !Path::new(value).is_absolute() && (key, value) != ("backup_dir", BACKUPS_INSIDE) {
             let other = match key {
@@ -234,6 +237,12 @@ impl Config {
     }
 }
 
+/// Whether the login of a proxy URL has a character that ends it early, both for parsing and for redaction.
+fn has_unescaped_login(url: &str) -> bool {
+    let login = url.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
+    login.is_some_and(|(login, _)| login.contains(['/', '?', '#', ' ', '"', '`']))
+}
+
 #[cfg(test)]
 mod tests {
     use super::{keys, public};
@@ -268,6 +277,7 @@ mod tests {
     fn no_message_and_no_public_value_has_a_secret() {
         for (key, value) in [
             ("update_proxy", "ftp://ann:s3cret@proxy"),
+            ("update_proxy", "http://plant:a/s3cret@proxy"),
             ("support_url", "htps://in.example/x?sig=s3cret"),
             ("support_key", "AGE-SECRET-KEY-1s3cret"),
             ("mail_ca", "-----BEGIN PRIVATE KEY-----s3cret"),
