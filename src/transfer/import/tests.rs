@@ -86,7 +86,9 @@ fn another_encoding_is_read_by_its_name_or_refused_with_the_place() {
     assert_eq!(read(file, &named("Windows-1252")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
     assert_eq!(read(b"id;ort\r\n1;K\x94ln\r\n", &named("cp850")).unwrap(), [r#"2 1={"id":"1","ort":"Köln"}"#]);
     assert_eq!(Encoding::from_name("klingon"), None);
-    for (begin, word) in [(&b"PK\x03\x04"[..], "workbook"), (b"\x1f\x8b\x08", "gunzip")] {
+    for (begin, word) in
+        [(&b"PK\x03\x04"[..], "workbook"), (b"\x1f\x8b\x08", "gunzip"), (b"\xff\xfe\0\0a\0\0\0", "UTF-32")]
+    {
         assert!(csv(begin).unwrap_err().contains(word));
     }
 }

@@ -38,11 +38,14 @@ pub(super) const NOT_A_WORKBOOK_MESSAGE: &str =
     "this is a zip archive, not an .xlsx workbook; unpack it first (`unzip`)";
 pub(super) const UNSUPPORTED_SPREADSHEET_MESSAGE: &str =
     "Ringfort does not read .ods or .xlsb; open the file and save it as .xlsx or \"CSV UTF-8\"";
+const UTF_32_MESSAGE: &str = "this file is in UTF-32; save it as UTF-8";
 const WEB_PAGE_MESSAGE: &str = "this is a web page (HTML or XML), not a file of rows; a download that needs a login often \
                         gives such a page";
 
-/// Signatures of binary files, with advice for each.
-const BINARY_SIGNATURES: [(&[u8], &str); 2] = [
+/// Signatures of files that cannot be read as text, with advice for each.
+const BINARY_SIGNATURES: [(&[u8], &str); 4] = [
+    (b"\xff\xfe\0\0", UTF_32_MESSAGE),
+    (b"\0\0\xfe\xff", UTF_32_MESSAGE),
     (ZIP_MAGIC, NOT_A_WORKBOOK_MESSAGE),
     (
         b"\xd0\xcf\x11\xe0",
