@@ -351,12 +351,10 @@ impl Version {
             Ok(response) => response.status() == StatusCode::INTERNAL_SERVER_ERROR,
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
+        // An uncaught error of a nested request does not count towards a rollback, but the call did not succeed.
+        let result = if has_failed || outcome.is_err() { "failed" } else { OK };
         let took = call.began.elapsed();
-        let counted = outcomes::Outcome::new(
-            call.work.activity(),
-            (EXPORT, call.work.export()),
-            if has_failed { "failed" } else { OK },
-        );
+        let counted = outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
         self.shared.outcomes.add(&outcomes::Outcome { took, ..counted }, 1);
 
         let mut record = self.record.lock();

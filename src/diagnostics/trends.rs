@@ -147,18 +147,20 @@ impl Trends {
                 "ringfort_outcomes_total",
                 "counter",
                 "What clients got, by activity, object, token and result.",
+                false,
             ),
-            (&self.times, "ringfort_outcome_milliseconds_total", "counter", "The time that those outcomes took."),
+            (&self.times, "ringfort_outcome_seconds_total", "counter", "The time that those outcomes took.", true),
             (
                 &self.history,
                 "ringfort_level",
                 "gauge",
                 "Present devices, watchers, waiting jobs and changes, by object.",
+                false,
             ),
         ];
 
         let mut text = String::new();
-        for (history, name, metric_type, help) in metrics {
+        for (history, name, metric_type, help, is_time) in metrics {
             let history = history.lock();
             let _infallible = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}");
             for (series, value) in
@@ -169,6 +171,8 @@ impl Trends {
                 let labels = format!(
                     r#"activity="{activity}",object="{object}",token="{token}",result="{result}",detail="{detail}""#
                 );
+                // Times are kept in milliseconds.
+                let value = if is_time { format!("{}.{:03}", value / 1000, value % 1000) } else { value.to_string() };
                 let _infallible = writeln!(text, "{name}{{{labels}}} {value}");
             }
         }

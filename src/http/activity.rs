@@ -71,6 +71,11 @@ impl Activity {
     pub(super) fn for_route(method: &str, path: &str, need: Need) -> Option<Self> {
         let is_for_data =
             matches!(need, Need::ReadValues | Need::WriteValues | Need::AnyValues | Need::Data | Need::ReadData);
+        // Following the log polls it, and says nothing about what devices get.
+        if path == "/v1/app/logs" {
+            return None;
+        }
+
         let path = if path == "/app" { crate::path::APP_PREFIX } else { path };
         let is_match = |row_method: &str, prefix: &str| {
             (row_method.is_empty() || row_method == method) && path.starts_with(prefix)

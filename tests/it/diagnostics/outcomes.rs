@@ -255,3 +255,15 @@ async fn the_work_of_the_app_is_counted_with_its_time() {
         assert!(eventually(activity, mean_ms).await >= least_ms, "{activity}");
     }
 }
+
+#[tokio::test]
+async fn an_uncaught_error_of_a_method_fails_its_handler_too() {
+    let code = r#"export const Box = { open() { throw new Error("stuck"); } };
+        export default { fetch: (_request, ctx) => ctx.call("Box", "a", "open") };"#;
+    let (vendor, node, _owner) = start_app(&format!("{SETUP}objects.Box.bucket = 'boxes'"), code).await;
+    assert_eq!(call(&vendor.device(&node.url().await, "a"), "POST", "/app/", &[], "").await.status, 500);
+
+    let is_handler = |it: &&Value| it["activity"] == "handler calls";
+    let series = async || get(&node, "/v1/outcomes").await["series"].as_array()?.iter().find(is_handler).cloned();
+    assert_eq!(eventually("the handler's series", series).await["result"], "failed");
+}
