@@ -16,7 +16,7 @@ use ringfort_base::units;
 /// `ringfort bucket`.
 #[derive(Subcommand, Debug)]
 pub enum BucketCommand {
-    /// Make a bucket; the same again changes nothing
+    /// Create a bucket, or set the given options of an existing one
     Create(DefinitionArguments),
     /// List all buckets
     #[command(visible_alias = "list")]

@@ -150,7 +150,7 @@ async fn a_flood_of_other_changes_leaves_those_of_users_and_says_what_it_pushed_
         for round in 0..(AUDIT_ENTRIES_MAX + 100) / writers {
             let definition = json!({ "w": round % 2 + 1 }).to_string();
             let sent = flood.send(Method::PUT, &format!("/v1/buckets/b{bucket}"), &[], full_body(definition)).await;
-            let reply = Reply::read(sent.map_err(|failure| failure.message).unwrap()).await;
+            let reply = Reply::read(sent.unwrap_or_else(|failure| panic!("{}\n{}", failure.message, node.log()))).await;
             assert!(reply.status < 300, "{reply:?}");
         }
     };
