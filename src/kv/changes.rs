@@ -12,6 +12,7 @@ use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{Request, Response, Why};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS, Page};
 use ringfort_runtime::cluster::view::Lane;
+use ringfort_store::partition::StoreError;
 use ringfort_store::partition::feeds::Polled;
 
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
@@ -34,7 +35,9 @@ impl Keys {
                 Ok(Some(held)) if is_strong => page.changes.extend(cell::report(&held).map(|context| (key, context))),
                 Ok(held) => page.add(key, held.map(|held| held.context.clone())),
                 // The other owners report the same write.
-                Err(_damaged) => {}
+                Err(StoreError::Corrupt { .. }) => {}
+                // The cursor passes this change, so the poller must resynchronize.
+                Err(_) => page.has_gap = true,
             }
         }
         Some(Page { layout: self.view().state.layout.version, ..page })

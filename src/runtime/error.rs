@@ -93,7 +93,7 @@ pub enum NodeError {
     #[error("this machine is no longer in the cluster and accepts no token or sign-in; use another machine")]
     NotAMember,
     /// The storage index cannot be read.
-    #[error("{detail}; nothing was changed; the node restarts and rebuilds it")]
+    #[error("{detail}; nothing was changed; try again, and check the disk of this machine if it persists")]
     IndexFailed { detail: String },
     /// The outcome is unknown, because the node or the operation stopped before it was confirmed.
     #[error("the node stopped before this was confirmed; whether it took effect is unknown")]

@@ -60,7 +60,7 @@ impl SinkService {
                 (backlog.waiting, backlog.parked) = (backlog.waiting + count.waiting, backlog.parked + count.parked);
                 oldest.extend(count.oldest);
             }
-            backlog.oldest_ms = oldest.into_iter().filter_map(|id| Some(self.entry_here(id)?.logged_ms)).min();
+            backlog.oldest_ms = oldest.into_iter().filter_map(|id| Some(self.read_entry(id).ok()??.logged_ms)).min();
             let since = backlog
                 .oldest_ms
                 .filter(|since| wall_ms.saturating_sub(*since) >= FORECAST_AFTER_MS.min(sink.definition.behind_ms));

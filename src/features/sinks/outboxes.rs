@@ -27,6 +27,7 @@ use ringfort_runtime::error::NodeError;
 
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
+use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(250);
 /// Most outboxes are empty by then.
@@ -136,9 +137,13 @@ impl Outboxes {
                 keys.extend(outbox::keeps(&cell).then(|| Blob(key.user_key().to_vec().into())));
                 ControlFlow::Continue(())
             });
-            // Repair restores damaged cells, and they then come as changes.
-            if let Err(error) = scanned {
-                tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
+            match scanned {
+                Ok(()) => {}
+                // Repair restores damaged cells, and they then come as changes.
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
+                }
+                Err(error) => return Err(error.into()),
             }
         }
         for key in keys {
@@ -148,10 +153,10 @@ impl Outboxes {
         Ok(())
     }
 
-    fn oldest_version(&self, key: &IndexKey) -> Option<Dot> {
+    fn oldest_version(&self, key: &IndexKey) -> Result<Option<Dot>, StoreError> {
         // A damaged cell raises its own alarm, and the other owners have its outbox.
-        let cell = self.store.read(key).ok()?.filter(|cell| outbox::keeps(cell) && self.keys.owns(key))?;
-        Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)
+        let cell = skip_damaged(self.store.read(key))?.filter(|cell| outbox::keeps(cell) && self.keys.owns(key));
+        Ok(cell.and_then(|cell| Some(Cell::of(Some(&cell)).state.outbox.0.first()?.dot)))
     }
 
     fn look(&self, buckets: &[BucketId]) -> Result<(), NodeError> {
@@ -166,7 +171,9 @@ impl Outboxes {
             followed.suspects.retain(|key, (known, since)| {
                 let age_ms = time::millis(now.since(*since));
                 let Some(key) = index_key(*bucket, key).filter(|_| age_ms >= LOOK_AFTER_MS) else { return true };
-                let Some(oldest) = self.oldest_version(&key) else { return false };
+                // After a failed read the key is checked again in the next round.
+                let Ok(oldest) = self.oldest_version(&key) else { return true };
+                let Some(oldest) = oldest else { return false };
                 let [as_first, as_other] = LEFT_AFTER_MS;
                 if known.replace(oldest) != Some(oldest) {
                     *since = now;
@@ -192,7 +199,9 @@ impl Outboxes {
                 return Err(NodeError::Busy);
             }
             let later = followed.suspects.keys().filter(|key| **key > after);
-            let held = later.filter(|key| index_key(bucket, key).and_then(|key| this.oldest_version(&key)).is_some());
+            // An unreadable key is listed, because it may have an outbox.
+            let may_have_outbox = |key: IndexKey| !matches!(this.oldest_version(&key), Ok(None));
+            let held = later.filter(|key| index_key(bucket, key).is_some_and(may_have_outbox));
             Ok(held.take(PAGE_KEYS).cloned().collect())
         })
         .await

@@ -25,6 +25,7 @@ use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::outcomes;
+use ringfort_store::partition::{StoreError, skip_damaged};
 
 /// How often a waiting consumer's node asks the others.
 const ASK_EVERY: Duration = Duration::from_millis(200);
@@ -202,7 +203,9 @@ impl SinkService {
         let mut items = self.backlog().leased(name, lease).unwrap_or_default().to_vec();
         let keys: BTreeSet<_> = keys.iter().cloned().collect();
         items.retain(|(_, id)| {
-            self.entry_here(*id).is_none_or(|change| keys.contains(&(id.segment.bucket, change.key)))
+            // An unreadable entry may have one of the keys.
+            let Ok(Some(change)) = self.read_entry(*id) else { return true };
+            keys.contains(&(id.segment.bucket, change.key))
         });
         self.backlog().withhold(name, lease, &items, SteadyTime::now().as_millis());
         SinkResponse::Done
@@ -229,10 +232,19 @@ impl SinkService {
         let mut found = Vec::with_capacity(items.len());
         let mut bytes = 0;
         for (feed, id) in items {
-            let Some(change) = self.entry_here(id) else {
+            let change = match self.read_entry(id) {
+                Ok(Some(change)) => change,
                 // Repair restores a damaged entry.
-                self.backlog().removed(id);
-                continue;
+                Ok(None) => {
+                    self.backlog().removed(id);
+                    continue;
+                }
+                // Ends the batch, so that a failing disk logs one line for it.
+                Err(error) => {
+                    tracing::warn!(%error, "an entry of a change log cannot be read; it is retried");
+                    self.backlog().postpone((feed, id), SteadyTime::now().as_millis());
+                    break;
+                }
             };
             bytes += change.bytes();
             found.push(((feed, id), id, change));
@@ -250,8 +262,9 @@ impl SinkService {
         filled
     }
 
-    pub(super) fn entry_here(&self, id: EntryId) -> Option<Change> {
-        Change::of(&*self.store.read(&id.index_key()).ok()??)
+    /// Reads the local replica of an entry. `None` if it is missing or damaged.
+    pub(super) fn read_entry(&self, id: EntryId) -> Result<Option<Change>, StoreError> {
+        Ok(skip_damaged(self.store.read(&id.index_key()))?.and_then(|stored| Change::of(&stored)))
     }
 
     pub(super) async fn lease_here(&self, name: &str, limit: usize, bytes_max: usize, lease_ms: u64) -> SinkResponse {
@@ -322,6 +335,6 @@ impl SinkService {
             ids.extend(needed.iter().take(WAITING_KEYS_MAX + 1).map(|number| EntryId { segment, number }));
             (ids.len() <= WAITING_KEYS_MAX).then_some(())?;
         }
-        ids.into_iter().map(|id| Some(self.entry_here(id)?.key.0.to_vec())).collect()
+        ids.into_iter().map(|id| Some(self.read_entry(id).ok()??.key.0.to_vec())).collect()
     }
 }

@@ -18,7 +18,7 @@ use ringfort_proto::log::entry::{EntryId, LOG_BIT, Segment, Slot};
 use ringfort_proto::log::progress::Progress;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-use ringfort_store::partition::skip_damaged;
+use ringfort_store::partition::{StoreError, skip_damaged};
 
 const TICK: Duration = Duration::from_millis(100);
 /// What a sender delivered in this time is sent again if it dies.
@@ -95,9 +95,13 @@ impl SinkService {
                 }
                 if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             });
-            // Repair restores damaged entries, and the backlog then gets them as events.
-            if let Err(error) = scanned {
-                tracing::warn!(%partition, %error, "a part of a change log cannot be read");
+            match scanned {
+                Ok(()) => {}
+                // Repair restores damaged entries, and the backlog then gets them as events.
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    tracing::warn!(%partition, %error, "a part of a change log cannot be read");
+                }
+                Err(error) => return Err(error.into()),
             }
         }
         Ok(())

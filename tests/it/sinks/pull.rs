@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::process::Child;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
-use crate::support::faults::{delay_syncs, worker};
+use crate::support::faults::{delay_syncs, fail_reads, worker};
 use crate::support::receiver::table;
 use crate::support::sinks::{Shop, create, files, id, next, post, put, put_many, settled, sum, totals, until};
 use crate::support::{self, Node, eventually};
@@ -146,5 +146,37 @@ mod root {
         eventually("the slow disk", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
         assert_eq!(post(&client, "queue/park", json!({ "ids": waiting })).await["events"], 60);
         assert_eq!(post(&client, "queue/next?wait=0s", Value::Null).await["events"], json!([]));
+    }
+}
+
+#[tokio::test]
+async fn a_transient_read_error_skips_no_change() {
+    // The log is several times as large as the caches, so a pull must read the disk.
+    let changes = 200;
+    let shop = Shop::start_with(&[("RINGFORT_TEST_SMALL_CACHES", "1")]).await;
+    create(&shop.client, "queue", "pull", Value::Null).await;
+    for number in 0..changes {
+        put(&shop.client, &format!("k{number}"), json!("x".repeat(200_000))).await;
+    }
+
+    let worker = shop.node.status().await["worker_pid"].as_i64().unwrap();
+    let mut strace = Running(fail_reads(Pid::from_raw(worker.try_into().unwrap()).unwrap()));
+    let mut keys = (0..changes).cycle();
+    eventually("a failed read", async || {
+        let path = format!("kv/orders/k{}", keys.next()?);
+        (ask(&shop.client, "GET", &path, Value::Null).await.status >= 500).then_some(())
+    })
+    .await;
+    for _ in 0..10 {
+        post(&shop.client, "queue/next?lease=1s", Value::Null).await;
+    }
+    kill_process(Pid::from_child(&strace.0), Signal::TERM).unwrap();
+    strace.0.wait().unwrap();
+
+    let mut delivered = BTreeSet::new();
+    while delivered.len() < changes {
+        let batch = next(&shop.client, "queue", "").await;
+        delivered.extend(ids(&batch).into_iter().map(str::to_owned));
+        post(&shop.client, "queue/done", receipt(&batch)).await;
     }
 }

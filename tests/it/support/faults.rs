@@ -19,6 +19,13 @@ pub fn fail_syncs(worker: Pid) -> Child {
     Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
+/// Every positioned read of a running process fails until the returned process ends.
+pub fn fail_reads(worker: Pid) -> Child {
+    let pid = worker.as_raw_nonzero().to_string();
+    let words = ["-f", "-p", &pid, "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
+    Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+}
+
 /// The machine that something happens to, and its number.
 pub const VICTIM: usize = 1;
 
