@@ -199,8 +199,10 @@ fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
 
 fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
-        SinkCommand::Put { name, .. } | SinkCommand::PutAuthorized { name, .. } => {
-            create_or_change(state.sections.sinks.by_name.contains_key(name)).on(Sink, name)
+        SinkCommand::Put { name, buckets, .. } | SinkCommand::PutAuthorized { name, buckets, .. } => {
+            create_or_change(state.sections.sinks.by_name.contains_key(name))
+                .on(Sink, name)
+                .with_resources(buckets.iter().map(|bucket| Bucket.named(bucket)))
         }
         SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
         SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),
