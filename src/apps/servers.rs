@@ -126,7 +126,15 @@ impl Servers {
         let refuse = |(status, code, detail): FetchError| problem_response(status, code, &detail);
         let outgoing = match self.prepare(manifest, method, target, content) {
             Ok(outgoing) => outgoing,
-            Err(refused) => return Box::pin(future::ready(refuse(refused))),
+            Err(refused) => {
+                // Only declared names may label a series.
+                if let Some((server, _path)) = target.split_once(' ')
+                    && manifest.servers.contains_key(server)
+                {
+                    self.record_outcome(server, &Err(refused.clone()), Duration::ZERO);
+                }
+                return Box::pin(future::ready(refuse(refused)));
+            }
         };
 
         let servers = Arc::clone(self);

@@ -8,6 +8,7 @@ pub(super) const ROUTED_REQUESTS: &str = "routed requests";
 pub(super) const TASK_POLLS: &str = "requests for a run";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
+pub(super) const OBJECT_CALLS: &str = "calls of objects";
 pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 
@@ -49,7 +50,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("", "/v1/programs/", "heartbeats of programs", ""),
     ("", "/v1/buckets/{name}/import", "imports", "bucket"),
     ("", "/v1/buckets/{name}/export", "exports", "bucket"),
-    ("", "/v1/app/call", "calls of objects", ""),
+    ("", "/v1/app/call", OBJECT_CALLS, ""),
     ("", "/app/", APP_CALLS, ""),
     ("", "/v1/", OTHER_REQUESTS, ""),
 ];

@@ -15,7 +15,9 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::Response;
 
-use crate::activity::{Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, READS, ROUTED_REQUESTS, TASK_POLLS};
+use crate::activity::{
+    Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, OBJECT_CALLS, READS, ROUTED_REQUESTS, TASK_POLLS,
+};
 use crate::count::download::DownloadTracker;
 use crate::path;
 use crate::peer::{self, Peer};
@@ -229,7 +231,11 @@ impl<'r> RequestTracker<'r> {
         }
 
         // An app call releases its slot like a long poll, but it waits for the app to run, so that time is latency.
-        let took = if self.is_long_poll && activity.name == APP_CALLS { self.started.elapsed() } else { took };
+        let took = if self.is_long_poll && [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
+            self.started.elapsed()
+        } else {
+            took
+        };
         // A poll for a task run waits inside its handler on purpose, so it is never reported as slow.
         if node.outcomes.extremes.may_be_slow(took) && activity.name != TASK_POLLS {
             self.record_slow_request(&without_unknown_object(node, &outcome), took);
@@ -237,7 +243,7 @@ impl<'r> RequestTracker<'r> {
 
         if activity.name == DOWNLOADS && status.is_success() && !summary.is_head {
             let series = outcome.series();
-            return DownloadTracker::track(node, series, response);
+            return DownloadTracker::track(node, series, took, response);
         }
         record_outcome(node, &Outcome { took, ..outcome });
     }
@@ -246,7 +252,7 @@ impl<'r> RequestTracker<'r> {
     fn classify<'t>(&self, outcome: &mut Outcome<'t>, response: &'t Response, status: &'t StatusCode) {
         outcome.result = match (response.extensions().get::<ProblemNote>(), status.as_u16()) {
             (_, 304 | 404)
-                if self.is_long_poll && outcome.activity != APP_CALLS && outcome.activity != CACHE_LOOKUPS =>
+                if self.is_long_poll && ![APP_CALLS, OBJECT_CALLS, CACHE_LOOKUPS].contains(&outcome.activity) =>
             {
                 NOTHING_NEW
             }

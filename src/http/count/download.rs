@@ -1,5 +1,7 @@
 //! Counts a download when its body ends, which may be hours after its headers were sent.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::http::header;
 use axum::response::Response;
@@ -14,14 +16,16 @@ use ringfort_runtime::outcomes::Outcome;
 pub(super) struct DownloadTracker {
     node: Node,
     series: Series,
+    /// The time until the head of the response.
+    took: Duration,
     bytes_left: usize,
 }
 
 impl DownloadTracker {
     /// Wraps the response body, so that the download is counted as complete or unfinished when the body is dropped.
-    pub(super) fn track(node: &Node, series: Series, response: &mut Response) {
+    pub(super) fn track(node: &Node, series: Series, took: Duration, response: &mut Response) {
         let length = response.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
-        let mut download = Self { node: node.clone(), series, bytes_left: length.unwrap_or(0) };
+        let mut download = Self { node: node.clone(), series, took, bytes_left: length.unwrap_or(0) };
         if download.bytes_left > 0 {
             *response.body_mut() = Body::new(std::mem::take(response.body_mut()).map_frame(move |frame| {
                 download.advance(frame.data_ref().map_or(0, bytes::Bytes::len));
@@ -39,6 +43,6 @@ impl Drop for DownloadTracker {
     fn drop(&mut self) {
         let result = if self.bytes_left == 0 { OK } else { "unfinished" };
         let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
-        record_outcome(&self.node, &Outcome { token: &self.series.token, ..outcome });
+        record_outcome(&self.node, &Outcome { token: &self.series.token, took: self.took, ..outcome });
     }
 }
