@@ -93,10 +93,17 @@ async function receive(request, ctx) {
   const station = await ctx.get("stations", stationId);
   if (!station) return 404;
 
+  // An import keeps each cell as text. The meter repeats its reading until the file has a valid fee.
+  const fee = station.value.grid_cents_per_kwh;
+  if (!/^\d+$/.test(fee)) {
+    console.error("the grid fee is not a whole number for station", stationId);
+    return 503;
+  }
+
   await ctx.request("PUT", `/v1/presence/online/${encodeURIComponent(meter)}?ttl=30s`);
 
   // The fee stays with the reading, so that it is billed even if the station is removed.
-  return ctx.call("Meter", meter, "report", { ...reading, gridCents: Number(station.value.grid_cents_per_kwh) });
+  return ctx.call("Meter", meter, "report", { ...reading, gridCents: Number(fee) });
 }
 
 /** @type {(body: Record<string, unknown>) => Reading | null} */
