@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Map, Value};
+use serde_json::value::RawValue;
 
 use ringfort_base::sort;
 use ringfort_proto::kv::key::Key;
+use ringfort_proto::kv::map::patch::compact;
 use ringfort_runtime::error::NodeError;
 
 /// The most columns that a spreadsheet can hold.
@@ -26,15 +27,15 @@ pub struct Columns {
 impl Columns {
     /// Records the fields of a value. Fails if CSV cannot hold the key or the value, or there are too many columns.
     pub fn add_fields(&mut self, key: &Key, body: &[u8]) -> Result<(), NodeError> {
-        key_text(key)?;
-        let object = parse_object(key, body)?;
+        let key_text = key_text(key)?;
+        let object = parse_cells(key, body)?;
         for (name, is_key) in &mut self.known {
-            *is_key &= object.get(name).is_some_and(|value| equals_key(key, value));
+            *is_key &= object.get(name).is_some_and(|value| value == key_text);
         }
         for (name, value) in object {
             if !self.known.contains_key(&name) {
                 self.names.push(name.clone());
-                self.known.insert(name, self.rows == 0 && equals_key(key, &value));
+                self.known.insert(name, self.rows == 0 && value == key_text);
             }
         }
 
@@ -74,16 +75,12 @@ impl Columns {
     /// The cells of one row. Strings are written as they are, other values as JSON, and missing fields as empty. Fails
     /// if the value is not a JSON object or has a field that is not a column.
     pub fn row(&self, key: &Key, body: &[u8]) -> Result<Vec<String>, NodeError> {
-        let mut object = parse_object(key, body)?;
+        let mut object = parse_cells(key, body)?;
         let mut row: Vec<String> = Vec::with_capacity(self.names.len() + 1);
         if self.key.is_some() {
             row.push(key_text(key)?.to_owned());
         }
-        row.extend(self.names.iter().map(|name| match object.remove(name) {
-            None => String::new(),
-            Some(Value::String(text)) => text,
-            Some(other) => other.to_string(),
-        }));
+        row.extend(self.names.iter().map(|name| object.remove(name).unwrap_or_default()));
 
         match object.keys().next() {
             None => Ok(row),
@@ -96,16 +93,15 @@ impl Columns {
     }
 }
 
-fn equals_key(key: &Key, value: &Value) -> bool {
-    match value {
-        Value::String(text) => text.as_bytes() == key.as_bytes(),
-        Value::Number(number) => number.to_string().as_bytes() == key.as_bytes(),
-        Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => false,
-    }
-}
+/// The fields of a JSON object, each as the text of its cell. Numbers keep their digits, because they are never parsed.
+fn parse_cells(key: &Key, body: &[u8]) -> Result<BTreeMap<String, String>, NodeError> {
+    let to_cell = |(name, value): (String, &RawValue)| {
+        let json = value.get();
+        Ok((name, if json.starts_with('"') { serde_json::from_str(json)? } else { compact(json) }))
+    };
 
-fn parse_object(key: &Key, body: &[u8]) -> Result<Map<String, Value>, NodeError> {
-    serde_json::from_slice(body).map_err(|error| {
+    let fields = serde_json::from_slice::<BTreeMap<String, &RawValue>>(body);
+    fields.and_then(|fields| fields.into_iter().map(to_cell).collect()).map_err(|error| {
         let key = key.as_bytes().escape_ascii();
         NodeError::Unsuitable(format!("the value of `{key}` is not a JSON object ({error}); export as NDJSON"))
     })
@@ -129,5 +125,15 @@ mod tests {
 
         assert!(matches!(columns.add_fields(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
         assert!(matches!(columns.into_ordered(&[]).row(&binary, b"{}"), Err(NodeError::Unsuitable(_))));
+    }
+
+    #[test]
+    fn numbers_keep_their_digits() {
+        let key = Key::new(b"a".to_vec()).unwrap();
+        let body = br#"{"iccid": 89490200001234567890, "id": "a", "prices": [1.50, 2]}"#;
+        let mut columns = Columns::default();
+        columns.add_fields(&key, body).unwrap();
+
+        assert_eq!(columns.into_ordered(&[]).row(&key, body).unwrap(), ["89490200001234567890", "a", "[1.50,2]"]);
     }
 }

@@ -71,7 +71,8 @@ pub fn named(path: &[String]) -> String {
 }
 
 /// Valid JSON without the spaces between its tokens. Numbers keep their digits.
-fn compact(json: &str) -> String {
+#[must_use]
+pub fn compact(json: &str) -> String {
     let mut in_text = false;
     let mut is_escaped = false;
     let mut compact = json.to_owned();
