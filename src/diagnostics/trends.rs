@@ -86,10 +86,11 @@ impl Trends {
         const STEP_MS: u64 = STEP_S * 1000;
         let mut phase_ms = None;
         for tick_count in 1_u64.. {
-            tokio::select! {
-                () = tick::next(Duration::from_secs(STEP_S)) => {}
-                () = self.stopping.begun() => break,
-            }
+            // A stop ends the step early, so that its outcomes are saved too.
+            let is_last = tokio::select! {
+                () = tick::next(Duration::from_secs(STEP_S)) => false,
+                () = self.stopping.begun() => true,
+            };
 
             // Round relative to the first tick, so that a late tick still gets its own step.
             let now_ms = SteadyTime::now().as_millis();
@@ -107,6 +108,9 @@ impl Trends {
                 self.permits.connections_now() as u64,
             ));
             self.history.lock().add(step, samples);
+            if is_last {
+                break;
+            }
 
             if tick_count.is_multiple_of(EXTREMES_PERIOD_STEPS) {
                 self.outcomes.extremes.begin_period();

@@ -99,12 +99,13 @@ impl Trends {
         let now_ms = WallTime::now().as_millis();
         let compare = move || {
             let merged = Merged::of(&histories);
+            // A machine that was just updated has counts from before it recorded durations.
+            let timed_s =
+                times.iter().map(|part| Merged::of(std::slice::from_ref(part)).known_s()).fold(MEAN_TIME_S, u64::min);
             let times = Merged::of(&times);
             let series: Vec<_> = merged
                 .curves()
-                .map(|(series, curve)| {
-                    SeriesView::of(series, &curve, merged.mean_ms(&times, series, MEAN_TIME_S), now_ms)
-                })
+                .map(|(series, curve)| SeriesView::of(series, &curve, merged.mean_ms(&times, series, timed_s), now_ms))
                 .collect();
             Ok((trends::find(&merged), series, merged.known_s()))
         };
