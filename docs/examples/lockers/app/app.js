@@ -219,6 +219,9 @@ function doorWithCommand(me, commandId) {
 function isOpenAt({ opens, closes }, now) {
   const time = new Date(now).toISOString().slice(11, 16);
 
+  // The times are compared as text, so any other form keeps the locker closed.
+  if (![opens, closes].every((text) => /^\d\d:\d\d$/.test(text))) return false;
+
   const spansMidnight = closes < opens;
   if (spansMidnight) return opens <= time || time < closes;
   return opens <= time && time < closes;
@@ -226,7 +229,7 @@ function isOpenAt({ opens, closes }, now) {
 
 /** @type {(order: Order) => boolean} */
 function isOrder(order) {
-  if (!isName(order?.parcel)) return false;
+  if (!isName(order?.parcel) || order.parcel === "") return false;
   return Number.isInteger(order.seconds) && order.seconds > 0 && order.seconds <= WAIT_SECONDS_MAX;
 }
 
