@@ -62,9 +62,22 @@ impl Command {
     /// The level that the cluster must have before this command enters its log.
     #[must_use]
     pub fn level(&self) -> Level {
+        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(THREE)` into a loop and then assumes that
+        // every result is at least three, so a new cluster refuses its first command.
+        let mut level = self.own_level();
+        let mut current = self;
+        while let Self::Ordered { command, .. } | Self::Audited { command, .. } = current {
+            level = level.max(command.own_level());
+            current = command;
+        }
+        level
+    }
+
+    /// The level of this command alone, without the command that it wraps.
+    fn own_level(&self) -> Level {
         match self {
-            Self::Ordered { command, .. } => command.level(),
-            Self::Audited { command, .. } => command.level().max(Level::THREE),
+            Self::Ordered { .. } => Level::BASE,
+            Self::Audited { .. } => Level::THREE,
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
                 Kind::Strong | Kind::Register | Kind::Map => Level::ONE,
