@@ -66,14 +66,14 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
     pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
     let mut signals = Signals::listen()?;
 
-    let told = RescueHandover::parse(handover).unwrap_or_default();
-    let ends = told.ends;
+    let handover = RescueHandover::parse(handover).unwrap_or_default();
+    let ends = handover.ends;
     let data = config.data();
     let name = config.name();
     let names = config.names();
     let reserve = config.disk_reserve();
     let age_key = config.support_key().or_else(|| support::kept_key(&data));
-    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, told, age_key });
+    let rescue = Rescue::open(RescueOptions { data, name, names, reserve, handover, age_key });
     let rescue = rescue.map_err(|error| Failure::new(Exit::Internal, error.to_string()))?;
     rescue.keep_log(logs);
 

@@ -55,7 +55,7 @@ pub struct RescueOptions {
     pub name: String,
     /// Bytes of the disk that are kept free.
     pub reserve: u64,
-    pub told: RescueHandover,
+    pub handover: RescueHandover,
     /// Bundles are encrypted to this key.
     pub age_key: Option<AgeKey>,
 }
@@ -66,7 +66,7 @@ pub struct Rescue(Arc<Inner>);
 
 struct Inner {
     place: DataLocation,
-    told: RescueHandover,
+    handover: RescueHandover,
     names: Vec<String>,
     name: String,
     node: Option<NodeId>,
@@ -84,11 +84,11 @@ impl Rescue {
     /// Reads the node's identity, and opens without it if it is unreadable. Fails only if the kernel has no entropy
     /// yet.
     pub fn open(options: RescueOptions) -> Result<Self, NodeError> {
-        let RescueOptions { data, names, name, reserve, told, age_key } = options;
+        let RescueOptions { data, names, name, reserve, handover, age_key } = options;
         let who = identity::read(&data.join("identity")).inspect_err(|error| tracing::error!(%error, "who is this?"));
         let who = who.ok().flatten();
         Ok(Self(Arc::new(Inner {
-            told,
+            handover,
             names,
             name: who.as_ref().map_or(name, |who| who.name.clone()),
             node: who.as_ref().map(|who| who.node),
@@ -138,15 +138,15 @@ impl Rescue {
     }
 
     #[must_use]
-    pub fn told(&self) -> &RescueHandover {
-        &self.0.told
+    pub fn handover(&self) -> &RescueHandover {
+        &self.0.handover
     }
 
     /// Fails if the disk does not answer.
     pub async fn overview(&self) -> Result<Overview, NodeError> {
-        let told = self.0.told.clone();
+        let handover = self.0.handover.clone();
         let own = self.examined().is_some_and(|view| view.running);
-        let mut seen = self.look("looking at the node", move |place| Ok(place.overview(Some(&told)))).await?;
+        let mut seen = self.look("looking at the node", move |place| Ok(place.overview(Some(&handover)))).await?;
         // This console's own examination holds the lock while it runs.
         seen.checks.retain(|check| !own || check.name != LOCK);
         Ok(seen)

@@ -166,8 +166,8 @@ impl Cache {
     }
 
     /// Reads all sources, and returns a digest of their versions.
-    async fn source_state(&self, question: &CacheQuery) -> Result<State, NodeError> {
-        let reads = question.sources.iter().map(|(bucket, key)| async move {
+    async fn source_state(&self, query: &CacheQuery) -> Result<State, NodeError> {
+        let reads = query.sources.iter().map(|(bucket, key)| async move {
             let index_key = self.index_key(bucket, &Key::new(key.clone())?).await?;
             let object = self.keys.read_key(&index_key, None).await?;
             let mut parts = vec![(index_key.clone(), object)];
@@ -185,9 +185,9 @@ impl Cache {
     }
 
     /// The hit, or else the basis for a computation.
-    async fn read(&self, question: &CacheQuery) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
+    async fn read(&self, query: &CacheQuery) -> Result<ControlFlow<Lookup, ComputationBasis>, NodeError> {
         let (state, stored) =
-            Box::pin(try_join(self.source_state(question), self.keys.read_key(&question.key, None))).await?;
+            Box::pin(try_join(self.source_state(query), self.keys.read_key(&query.key, None))).await?;
         let stored = stored.unwrap_or_default();
         let now_ms = WallTime::now().as_millis();
         let hit = stored.siblings.iter().find_map(|sibling| {
@@ -203,40 +203,39 @@ impl Cache {
         Ok(match hit {
             Some(hit) => ControlFlow::Break(hit),
             None => {
-                ControlFlow::Continue(ComputationBasis { state, last_drop: Box::pin(self.last_drop(question)).await? })
+                ControlFlow::Continue(ComputationBasis { state, last_drop: Box::pin(self.last_drop(query)).await? })
             }
         })
     }
 
     /// Looks up a result. On a miss, a caller that may write gets a ticket, unless another caller holds it. Never waits
     /// for a computation.
-    pub async fn look_up(&self, question: &CacheQuery) -> Result<Lookup, NodeError> {
-        let job = match self.read(question).await? {
+    pub async fn look_up(&self, query: &CacheQuery) -> Result<Lookup, NodeError> {
+        let job = match self.read(query).await? {
             ControlFlow::Break(hit) => return Ok(hit),
-            ControlFlow::Continue(basis) => question.job(basis),
+            ControlFlow::Continue(basis) => query.job(basis),
         };
-        if !self.ask(question, job, if question.may_compute { Ask::Take } else { Ask::Look }).await? {
+        if !self.ask(query, job, if query.may_compute { Ask::Take } else { Ask::Look }).await? {
             return Ok(Lookup::Computing(job));
         }
         // The lease is also free when its holder has stored the result since the first read.
-        let again = self.read(question).await;
-        let is_unchanged = matches!(&again, Ok(ControlFlow::Continue(basis)) if question.job(*basis) == job);
-        if question.may_compute && !is_unchanged {
-            self.release(question, job).await;
+        let again = self.read(query).await;
+        let is_unchanged = matches!(&again, Ok(ControlFlow::Continue(basis)) if query.job(*basis) == job);
+        if query.may_compute && !is_unchanged {
+            self.release(query, job).await;
         }
         Ok(match again? {
             ControlFlow::Break(hit) => hit,
-            ControlFlow::Continue(_) if !question.may_compute => Lookup::Miss(None),
+            ControlFlow::Continue(_) if !query.may_compute => Lookup::Miss(None),
             ControlFlow::Continue(basis) => {
                 // Try only once more, or constantly changing sources would keep this caller looping.
-                let job = question.job(basis);
-                if !is_unchanged && !self.ask(question, job, Ask::Take).await? {
+                let job = query.job(basis);
+                if !is_unchanged && !self.ask(query, job, Ask::Take).await? {
                     return Ok(Lookup::Computing(job));
                 }
                 self.tickets.fetch_add(1, Ordering::Relaxed);
-                let ticket =
-                    Ticket { sources: question.sources.clone(), state: basis.state, last_drop: basis.last_drop };
-                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &question.key)))
+                let ticket = Ticket { sources: query.sources.clone(), state: basis.state, last_drop: basis.last_drop };
+                Lookup::Miss(Some(ticket.encode(self.secret()?.reveal(), &query.key)))
             }
         })
     }
@@ -244,30 +243,30 @@ impl Cache {
     /// Stores the result of a ticket. Returns `None` if its sources have changed or it was dropped.
     pub async fn store(
         &self,
-        (question, basis): (CacheQuery, ComputationBasis),
+        (query, basis): (CacheQuery, ComputationBasis),
         found: CachedResult,
         ttl_ms: Option<u64>,
     ) -> Result<Option<Receipt>, NodeError> {
         let content_type = coding::join(&basis.state.mark(&found.content_type), &found.coding)
             .map_err(|bad| NodeError::OutOfRange { field: "Content-Encoding", reason: bad.to_string() })?;
         let store = async {
-            if self.source_state(&question).await? != basis.state || self.was_dropped(&question, basis).await? {
+            if self.source_state(&query).await? != basis.state || self.was_dropped(&query, basis).await? {
                 return Ok(None);
             }
             let action = Action::Put { content_type, body: found.body, ttl_ms: None };
             let options = WriteOptions { ttl_ms, ..WriteOptions::default() };
-            let stored = self.keys.put(&question.bucket, question.id.clone(), action, options).await;
-            if self.undo_if_dropped(&question, basis).await? { Ok(None) } else { stored.map(Some) }
+            let stored = self.keys.put(&query.bucket, query.id.clone(), action, options).await;
+            if self.undo_if_dropped(&query, basis).await? { Ok(None) } else { stored.map(Some) }
         };
         let stored = Box::pin(store).await;
         self.outdated.fetch_add(matches!(stored, Ok(None)).into(), Ordering::Relaxed);
-        self.release(&question, question.job(basis)).await;
+        self.release(&query, query.job(basis)).await;
         stored
     }
 
     /// Releases a ticket without storing a result, so that the next caller can compute it.
-    pub async fn release_ticket(&self, (question, basis): (CacheQuery, ComputationBasis)) {
-        self.release(&question, question.job(basis)).await;
+    pub async fn release_ticket(&self, (query, basis): (CacheQuery, ComputationBasis)) {
+        self.release(&query, query.job(basis)).await;
     }
 }
 

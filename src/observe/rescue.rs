@@ -103,11 +103,11 @@ impl RescueHandover {
     /// The value of the environment variable.
     #[must_use]
     pub fn encode(&self) -> String {
-        let mut told = self.clone();
-        if let Some(last) = &mut told.last {
+        let mut handover = self.clone();
+        if let Some(last) = &mut handover.last {
             last.reason = cut(std::mem::take(&mut last.reason), RESCUE_REASON_BYTES_MAX);
         }
-        serde_json::to_string(&told).unwrap_or_default()
+        serde_json::to_string(&handover).unwrap_or_default()
     }
 
     /// `None` if the value is invalid or too long.
@@ -302,12 +302,12 @@ mod tests {
     fn what_is_told_fits_into_a_word_and_is_read_as_it_was() {
         let last =
             LastEnd { exit_status: None, id: None, kind: Kind::Exit, reason: "\u{0}é\"".repeat(10_000), at_ms: 3 };
-        let told = RescueHandover { ends: 5, since_ms: 1, next_ms: 2, last: Some(last) };
-        let word = told.encode();
+        let handover = RescueHandover { ends: 5, since_ms: 1, next_ms: 2, last: Some(last) };
+        let word = handover.encode();
         assert!(word.len() <= RESCUE_WORD_BYTES_MAX, "{}", word.len());
         let read = RescueHandover::parse(&word).unwrap();
         assert_eq!((read.ends, read.since_ms, read.next_ms), (5, 1, 2));
-        assert!(told.last.unwrap().reason.starts_with(read.last.unwrap().reason.trim_end_matches('…')));
+        assert!(handover.last.unwrap().reason.starts_with(read.last.unwrap().reason.trim_end_matches('…')));
         assert_eq!(RescueHandover::parse(""), None);
         assert_eq!(RescueHandover::parse(&" ".repeat(RESCUE_WORD_BYTES_MAX + 1)), None);
     }

@@ -145,13 +145,13 @@ impl DataLocation {
         chosen.ok_or_else(|| NodeError::Unsuitable(closed.to_owned()))
     }
 
-    pub(super) fn overview(&self, told: Option<&RescueHandover>) -> Overview {
+    pub(super) fn overview(&self, handover: Option<&RescueHandover>) -> Overview {
         let dir = self.data.join("identity");
         let who = identity::read(&dir).ok().flatten();
         let node = who.as_ref().map(|who| who.node);
         let crashes = self.crashes_of(node);
-        let last = match told {
-            Some(told) => told.last.clone(),
+        let last = match handover {
+            Some(handover) => handover.last.clone(),
             None => crashes.iter().find(|short| short.fatal).map(end_of),
         };
         let cause = Cause::judge(last.as_ref(), self.lacks_room());
@@ -168,14 +168,14 @@ impl DataLocation {
         };
         let steps = cause.steps().iter();
         Overview {
-            state: if told.is_some() { State::Rescue } else { State::Stopped },
+            state: if handover.is_some() { State::Rescue } else { State::Stopped },
             node,
             release: release::own().to_owned(),
             way_back: slots::way_back(&self.data),
             build: COMMIT.to_owned(),
-            ends: told.map_or(0, |told| told.ends),
-            since: told.map(|told| time::rfc3339(told.since_ms)),
-            next_try: told.map(|told| time::rfc3339(told.next_ms)),
+            ends: handover.map_or(0, |handover| handover.ends),
+            since: handover.map(|handover| time::rfc3339(handover.since_ms)),
+            next_try: handover.map(|handover| time::rfc3339(handover.next_ms)),
             means: cause.means().to_owned(),
             steps: steps.map(|step| StepView { words: step.words.to_owned(), command: filled(step.command) }).collect(),
             last: last.map(|last| LastView {

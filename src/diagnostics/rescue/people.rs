@@ -157,8 +157,8 @@ mod tests {
     fn rescue(data: &Path) -> Rescue {
         let name = "n1".to_owned();
         let names = Vec::new();
-        let told = RescueHandover::default();
-        Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, told, age_key: None }).unwrap()
+        let handover = RescueHandover::default();
+        Rescue::open(RescueOptions { data: data.to_owned(), names, name, reserve: 0, handover, age_key: None }).unwrap()
     }
 
     async fn with_ann(data: &Path) -> Rescue {

@@ -149,7 +149,7 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
 mod tests {
     use super::{differences, parse};
 
-    fn told(old: &str, new: &str) -> Option<String> {
+    fn drift(old: &str, new: &str) -> Option<String> {
         let [old, new] = [old, new].map(|row| vec![parse(row.as_bytes()).unwrap(); 10]);
         differences(&old, &new, &["city".to_owned()])
     }
@@ -157,11 +157,11 @@ mod tests {
     #[test]
     fn renamed_emptied_and_retyped_columns_are_named_and_values_are_not() {
         let old = r#"{"id":"1","city":"Ulm","price":"1.5","zip":"89073"}"#;
-        assert_eq!(told(old, r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#), None);
+        assert_eq!(drift(old, r#"{"id":"1","city":"Bonn","price":"20","zip":"53111"}"#), None);
         let expected = "“city” is gone, “price” holds numbers with a comma instead of numbers, \
                         “zip” holds nothing instead of numbers, “town” is new";
-        assert_eq!(told(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(), expected);
-        assert_eq!(told(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(), "all columns have other names");
-        assert_eq!(told(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(), "a field is gone");
+        assert_eq!(drift(old, r#"{"id":"1","town":"Ulm","price":"1,5","zip":""}"#).unwrap(), expected);
+        assert_eq!(drift(old, r#"{"1":"2","Ulm":"Bonn"}"#).unwrap(), "all columns have other names");
+        assert_eq!(drift(r#"{"id":"1","of a device":1}"#, r#"{"id":"1"}"#).unwrap(), "a field is gone");
     }
 }
