@@ -47,7 +47,8 @@ pub async fn timeline(State(node): State<Node>, uri: Uri) -> Result<Json<Timelin
 
     let kind = query.text("kind")?.map(str::to_owned);
     if let Some(unknown) = kind.as_ref().filter(|kind| Kind::named(kind).is_none()) {
-        let detail = format!("`kind` {} is not one that this release tells of", unknown.escape_default());
+        let kinds = KINDS.map(Kind::name).join(", ");
+        let detail = format!("`kind` {} is unknown; the kinds are {kinds}", unknown.escape_default());
         return Err(Problem::bad_request("bad_parameter", detail));
     }
 

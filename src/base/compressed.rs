@@ -174,7 +174,10 @@ struct Layer<R> {
 impl<R: Read> Read for Layer<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let len = self.decoder.read(to).map_err(|error| {
-            let causes = [(io::ErrorKind::UnexpectedEof, "cut off"), (io::ErrorKind::InvalidInput, "damaged")];
+            let causes = [
+                (io::ErrorKind::UnexpectedEof, "cut off"),
+                (io::ErrorKind::InvalidInput, "damaged, or followed by other bytes"),
+            ];
             match causes.into_iter().find(|(kind, _)| *kind == error.kind()) {
                 Some((kind, cause)) => io::Error::new(kind, format!("the gzip data is {cause}; copy the file again")),
                 None => error,

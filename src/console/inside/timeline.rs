@@ -67,7 +67,7 @@ impl Choice {
             Filter::period(time).map_err(|why| Problem::bad_request("bad_parameter", format!("`{name}` is {why}")))?;
         }
         if !kind.is_empty() && Kind::named(&kind).is_none() {
-            return Err(Problem::bad_request("bad_parameter", "`kind` is not one that this release tells of"));
+            return Err(Problem::bad_request("bad_parameter", "`kind` is unknown"));
         }
         let node = match query.text("node")? {
             None | Some("") => None,
