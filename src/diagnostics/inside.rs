@@ -376,6 +376,11 @@ fn task(looked: &TaskStats, busy_percent: f64) -> TaskView {
     }
 }
 
+// Values of `ThreadView::state`.
+const RUNNING: &str = "running";
+const DISK_WAIT: &str = "waits for a disk";
+const SLEEPING: &str = "sleeping";
+
 fn threads() -> Vec<ThreadView> {
     let mut threads: BTreeMap<String, ThreadView> = BTreeMap::new();
     for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten().take(INSIDE_FILES_MAX) {
@@ -386,7 +391,7 @@ fn threads() -> Vec<ThreadView> {
         known.count += 1;
         known.cpu_ms += cpu_ms;
         // Report the most active state among threads of one name.
-        if known.state.is_empty() || state == "running" || (state == "waits for a disk" && known.state == "sleeping") {
+        if known.state.is_empty() || state == RUNNING || (state == DISK_WAIT && known.state == SLEEPING) {
             known.state = state.to_owned();
         }
     }
@@ -404,10 +409,10 @@ fn thread_of(stat: &str) -> Option<(String, &'static str, u64)> {
     let words: Vec<&str> = rest.split_whitespace().collect();
     let number = |at: usize| words.get(at).and_then(|word| word.parse::<u64>().ok());
     let state = match *words.first()? {
-        "R" => "running",
-        "D" => "waits for a disk",
+        "R" => RUNNING,
+        "D" => DISK_WAIT,
         "T" | "t" => "stopped",
-        _ => "sleeping",
+        _ => SLEEPING,
     };
     // Fields 14 and 15 of the line; the state is the third.
     Some((name, state, (number(11)? + number(12)?).saturating_mul(TICK_MS)))
