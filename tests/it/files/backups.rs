@@ -29,7 +29,12 @@ async fn each_restored_file_is_one_whole_version_however_often_it_was_replaced()
 
     // The backup waits for its reader in the middle of the first version, and then of the second.
     let mut answer = send(&owner, Method::GET, "/v1/backup", &[], "").await;
-    eventually("the backup reads", async || (read().await > 0).then_some(())).await;
+    eventually("a blocked backup", async || {
+        let before = read().await;
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        (before > 0 && read().await == before).then_some(())
+    })
+    .await;
     replace_often().await;
     let second = noise(8 * MIB);
     put(&owner, FILE, &second).await;
