@@ -235,6 +235,11 @@ fn block_on<T>(limit: Duration, future: impl Future<Output = Result<T, impl ToSt
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+
+    use super::Vendor;
+
     #[test]
     fn a_login_in_a_url_becomes_basic_credentials() {
         for (url, address, login) in [
@@ -246,5 +251,28 @@ mod tests {
             let (endpoint, basic) = super::split_login(url).unwrap();
             assert_eq!((endpoint.address().as_str(), basic.as_deref()), (address, login));
         }
+    }
+
+    #[tokio::test]
+    async fn a_redirect_keeps_its_query_as_written() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        let responses = [format!("302 Found\r\nlocation: {url}?f=UTF-8''a"), "200 OK".to_owned()];
+        let server = tokio::task::spawn_blocking(move || {
+            responses.map(|response| {
+                let (mut stream, _) = listener.accept().unwrap();
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+                write!(stream, "HTTP/1.1 {response}\r\ncontent-length: 0\r\n\r\n").unwrap();
+                head
+            })
+        });
+
+        let vendor = Vendor { url, proxy: None, authorities: None, ignored: None };
+        tokio::task::spawn_blocking(move || vendor.get(&vendor.url, 1, &mut Vec::new())).await.unwrap().unwrap();
+
+        let [_, redirected] = server.await.unwrap();
+        assert_eq!(redirected[0], "GET /?f=UTF-8''a HTTP/1.1");
+        assert!(redirected.iter().any(|line| line.eq_ignore_ascii_case("accept: */*")), "{redirected:?}");
     }
 }

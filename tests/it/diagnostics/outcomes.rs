@@ -263,7 +263,45 @@ async fn an_uncaught_error_of_a_method_fails_its_handler_too() {
     let (vendor, node, _owner) = start_app(&format!("{SETUP}objects.Box.bucket = 'boxes'"), code).await;
     assert_eq!(call(&vendor.device(&node.url().await, "a"), "POST", "/app/", &[], "").await.status, 500);
 
-    let is_handler = |it: &&Value| it["activity"] == "handler calls";
-    let series = async || get(&node, "/v1/outcomes").await["series"].as_array()?.iter().find(is_handler).cloned();
-    assert_eq!(eventually("the handler's series", series).await["result"], "failed");
+    assert_eq!(series_of(&node, "handler calls").await["result"], "failed");
+}
+
+async fn series_of(node: &Node, activity: &str) -> Value {
+    let is_wanted = |series: &&Value| series["activity"] == activity;
+    let find = async || get(node, "/v1/outcomes").await["series"].as_array()?.iter().find(is_wanted).cloned();
+    eventually(activity, find).await
+}
+
+#[tokio::test]
+async fn a_call_of_a_server_without_an_address_is_counted() {
+    let code = r#"export default { fetch: (_request, ctx) => ctx.fetch("erp", "/") };"#;
+    let (vendor, node, _owner) = start_app(&format!("{SETUP}servers.erp = {{}}"), code).await;
+    call(&vendor.device(&node.url().await, "a"), "POST", "/app/", &[], "").await;
+
+    let series = series_of(&node, "outgoing calls").await;
+    assert!(series["object"] == "erp" && series["result"] != "ok", "{series}");
+}
+
+#[tokio::test]
+async fn a_stop_saves_the_outcomes_of_its_last_seconds() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::start(dir.path()).await;
+    create(&node, "buckets/seats", json!({})).await;
+    create(&node, "kv/seats/a", json!(1)).await;
+    node.stop();
+
+    let node = Node::start(dir.path()).await;
+    assert_eq!(series_of(&node, "writes").await["object"], "seats");
+}
+
+#[tokio::test]
+async fn the_timeline_links_a_sink_to_its_buckets() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    create(&node, "buckets/orders", json!({})).await;
+    create(&node, "sinks/erp", json!({ "buckets": ["orders"], "to": "pull" })).await;
+
+    let timeline = get(&node, "/v1/timeline").await;
+    let mut resources = timeline["entries"].as_array().unwrap().iter().map(|it| it["facts"]["resources"].to_string());
+    assert!(resources.any(|names| names.contains("erp") && names.contains("orders")), "{timeline}");
 }
