@@ -1,4 +1,4 @@
-//! `/v1/files` uploads, deletes and lists files. Downloads are in [`download`].
+//! `/v1/files` uploads, deletes and lists files. Downloads are in `download`.
 
 pub(crate) mod download;
 

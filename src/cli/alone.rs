@@ -1,5 +1,5 @@
 //! `ringfort alone NAME -- COMMAND`: of all machines that run this line, one runs the command. It waits for its turn, renews
-//! the lease while the command runs, and stops the command before the lease ends. [`guard`] makes sure of the last part.
+//! the lease while the command runs, and stops the command before the lease ends. `guard` makes sure of the last part.
 
 use std::cell::Cell;
 use std::ffi::OsString;

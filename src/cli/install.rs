@@ -1,5 +1,5 @@
 //! `ringfort install` makes this program a service of systemd, `ringfort uninstall` takes it away again. Whatever was made is
-//! listed in [`LIST`], so that nothing of somebody else's is removed. With the Debian package, see [`package`].
+//! listed in `LIST`, so that nothing of somebody else's is removed. With the Debian package, see `package`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -92,7 +92,7 @@ pub struct Global {
     /// Say more: which machine is asked; every alarm in full; with dev the logs
     #[arg(short, long, global = true)]
     pub verbose: bool,
-    /// The address of a machine, such as https://host.example:7480
+    /// The address of a machine, such as `https://host.example:7480`
     #[arg(long, global = true, value_name = "URL")]
     pub url: Option<String>,
     /// A file with the token in its first line; `-` reads standard input, `credential:NAME` a systemd credential

@@ -1,5 +1,5 @@
-//! `ringfort load`: what a node does under a given number of requests a second. [`plan`] says when which device asks for
-//! what, [`lanes`] asks, [`tally`] counts; docs/operation/load-testing.md is the page for users.
+//! `ringfort load`: what a node does under a given number of requests a second. `plan` says when which device asks for
+//! what, `lanes` asks, `tally` counts; docs/operation/load-testing.md is the page for users.
 
 use std::time::Duration;
 

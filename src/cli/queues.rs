@@ -1,4 +1,4 @@
-//! `ringfort queue`: enqueues, lists, retries and removes jobs. [`work`] runs a command for each job. A dead job has
+//! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job. A dead job has
 //! failed for good or has expired, and runs again only on request.
 
 mod work;

@@ -176,7 +176,7 @@ impl Handoff {
         self.control.state().pause.clone().filter(|pause| pause.until_ms > WallTime::now().as_millis())
     }
 
-    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than [`HANDOFF_PAUSE_MAX`].
+    /// Pauses handoff on all nodes, or resumes it with `None`. Refuses a pause longer than `HANDOFF_PAUSE_MAX`.
     pub async fn set_pause(&self, caller: &Caller, pause: Option<(String, Duration)>) -> Result<(), NodeError> {
         let since = WallTime::now();
         let pause = pause.map(|(reason, lasts)| {

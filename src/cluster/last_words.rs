@@ -36,7 +36,7 @@ pub fn speaks(ends: &Arc<Ends>) {
     let _first_counts = SPEAKER.set(ends.clone());
 }
 
-/// Tells all peers why this process exits, and returns within [`LAST_WORDS`]. It sends from its own thread, which can
+/// Tells all peers why this process exits, and returns within `LAST_WORDS`. It sends from its own thread, which can
 /// hang on a lock without blocking the exit.
 pub fn last_words(reason: &str) {
     let Some(ends) = SPEAKER.get() else { return };

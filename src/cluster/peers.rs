@@ -34,7 +34,7 @@ impl Membership {
         before.is_none_or(|(seen, _)| seen.elapsed() > TWIN_ALARM)
     }
 
-    /// The duplicate nodes seen within [`TWIN_ALARM`].
+    /// The duplicate nodes seen within `TWIN_ALARM`.
     pub fn twins(&self) -> Vec<(NodeId, DuplicateNode)> {
         let twins = self.twins.lock();
         let lately = twins.iter().filter(|(_, (seen, _))| seen.elapsed() <= TWIN_ALARM);

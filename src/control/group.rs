@@ -1,6 +1,6 @@
 //! Runs this node's part of the Raft group, with openraft. A single node is a group of one voter from its first start,
-//! so nothing is converted when others join. This file opens the group and reports its status. [`propose`] submits
-//! commands, [`ticker`] runs elections and periodic work, and [`membership`] changes the voters.
+//! so nothing is converted when others join. This file opens the group and reports its status. `propose` submits
+//! commands, `ticker` runs elections and periodic work, and `membership` changes the voters.
 
 use std::collections::BTreeMap;
 use std::path::Path;

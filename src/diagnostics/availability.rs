@@ -205,7 +205,7 @@ impl Availability {
         }
     }
 
-    /// Like [`Self::view`], but up to [`CACHE_TTL`] old.
+    /// Like [`Self::view`], but up to `CACHE_TTL` old.
     pub async fn recent_view(&self) -> AvailabilityView {
         if let Some((_, view)) = self.cached.lock().clone().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return view;

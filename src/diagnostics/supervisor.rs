@@ -3,7 +3,7 @@
 //!
 //! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next worker starts (ADR 26).
 //! If every start fails, the previous release takes over while the way back is open. Otherwise a rescue console replaces
-//! the worker (see [`rescue`]).
+//! the worker (see `rescue`).
 
 use std::ffi::OsString;
 use std::io;

@@ -1,6 +1,6 @@
 //! The cache serves results while their sources are unchanged, and issues one ticket at a time for a missing result.
 //! Sources are the keys from which a result is computed. A ticket is the signed permission to store that result.
-//! [`ringfort_proto::cache`] has the rules, [`leases`] makes the other callers wait, and [`drops`] invalidates tickets.
+//! [`ringfort_proto::cache`] has the rules, `leases` makes the other callers wait, and `drops` invalidates tickets.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,5 +1,5 @@
 //! The presence service handles arrivals, renewals and departures. [`ringfort_proto::presence`] explains the parts, the
-//! [`sweeper`] does the background work, and [`view`] serves queries.
+//! `sweeper` does the background work, and [`view`] serves queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a [`driver`] on this node
+//! The watch service: streams of changed keys, and requests that wait for one key. A bucket has a `driver` on this node
 //! while somebody here watches it. [`ringfort_proto::watch`] explains the promise.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
 //! Counts each request once, when the gate (the middleware in front of every handler) has its response.
-//! [`RequestTracker::finish`] feeds every view of that count: the latency histogram, the outcome series, the table of
+//! `RequestTracker::finish` feeds every view of that count: the latency histogram, the outcome series, the table of
 //! refusals and the busiest clients.
 //!
 //! A bucket or other name from a request becomes the label of a series only if the cluster has an object of that name.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use ringfort_base::time;
 
-/// PING and SETTINGS frames that a client may send within [`H2_CONTROL_FRAMES_EVERY`] before its connection is closed.
+/// PING and SETTINGS frames that a client may send within `H2_CONTROL_FRAMES_EVERY` before its connection is closed.
 /// Each costs a reply and requests nothing. A normal client sends one every few seconds. A proxy sends one with each
 /// request that it cancels, which is about 1,300 if it cancels all streams every second. A flood is a hundred thousand.
 pub const H2_CONTROL_FRAMES_MAX: u32 = 4000;

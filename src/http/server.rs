@@ -169,7 +169,7 @@ impl Listeners {
         bound.map(|(address, tls)| Listen { address, tls }).collect()
     }
 
-    /// Serves until `stop` is true, then gives requests in flight [`SHUTDOWN_GRACE`] to finish. Connections that are
+    /// Serves until `stop` is true, then gives requests in flight `SHUTDOWN_GRACE` to finish. Connections that are
     /// refused before their first request are reported to `node`.
     pub async fn serve(self, served: impl Into<Served>, node: Option<Node>, stop: watch::Receiver<bool>) {
         let connections = node

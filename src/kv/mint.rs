@@ -1,5 +1,5 @@
 //! Creates every new version of a key. Single-node writes, coordinated writes, their second rounds and imported rows
-//! all go through [`Keys::mint`].
+//! all go through `Keys::mint`.
 
 use std::sync::Arc;
 

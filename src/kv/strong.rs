@@ -1,6 +1,6 @@
 //! Reads and writes strong keys with the cores of [`ringfort_proto::kv::strong`]. A key that has requests on this node
-//! has a [`queue`], which proposes them. The [`batcher`] sends the messages of all keys to their owners, where the
-//! [`acceptor`] answers.
+//! has a `queue`, which proposes them. The `batcher` sends the messages of all keys to their owners, where the
+//! `acceptor` answers.
 
 mod acceptor;
 mod batcher;

@@ -70,9 +70,9 @@ pub struct Settings {
     pub listener: std::net::TcpListener,
     /// Differs from [`VERSIONS`] only in tests.
     pub versions: Versions,
-    /// Differs from [`ARRIVAL_TIMEOUT`] only in tests.
+    /// Differs from `ARRIVAL_TIMEOUT` only in tests.
     pub arrival_timeout: Duration,
-    /// Differs from [`TWIN_REMEMBERED`] only in tests.
+    /// Differs from `TWIN_REMEMBERED` only in tests.
     pub twin_remembered: Duration,
     pub incarnation: Option<Incarnation>,
 }

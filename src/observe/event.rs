@@ -469,7 +469,7 @@ pub struct NumberedEvent {
     pub event: Event,
 }
 
-/// The tail of the timeline in memory: the last [`EVENTS_KEPT`] events of any kind, and the last [`EVENTS_KEPT`]
+/// The tail of the timeline in memory: the last `EVENTS_KEPT` events of any kind, and the last `EVENTS_KEPT`
 /// persistent events.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecentEvents {

@@ -1,5 +1,5 @@
 //! Time series of outcomes: the results that clients got for their requests. Each machine keeps a [`history`].
-//! [`shift`] compares one series of the whole cluster with its own past, and [`trends`] chooses which shifts to report.
+//! `shift` compares one series of the whole cluster with its own past, and [`trends`] chooses which shifts to report.
 
 pub mod history;
 mod shift;

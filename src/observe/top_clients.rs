@@ -1,5 +1,5 @@
 //! Finds the clients with the most requests lately, such as a runaway device. Memory is bounded for any number of clients.
-//! The count of a heavy client misses at most one in [`ASKERS_KEPT`] requests.
+//! The count of a heavy client misses at most one in `ASKERS_KEPT` requests.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};

@@ -311,7 +311,7 @@ pub enum Command {
     Set(settings::Changes),
     Fleet(fleets::FleetCommand),
     /// Records that a full backup was restored at `at_ms`, so that new fencing tokens and version numbers exceed those
-    /// of the lost cluster. See [`floors`].
+    /// of the lost cluster. See `floors`.
     RaiseFloors {
         at_ms: u64,
     },

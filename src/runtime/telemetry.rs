@@ -57,7 +57,7 @@ fn bucket_of(us: u64) -> usize {
     usize::try_from(bucket).map_or(LATENCY_BUCKETS - 1, |bucket| bucket.min(LATENCY_BUCKETS - 1))
 }
 
-/// The least latency of a bucket in microseconds: the inverse of [`bucket_of`].
+/// The least latency of a bucket in microseconds: the inverse of `bucket_of`.
 #[must_use]
 pub fn bucket_floor_us(bucket: usize) -> u64 {
     let power = bucket / BUCKETS_PER_POWER;

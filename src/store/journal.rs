@@ -2,7 +2,7 @@
 //! One group is in flight at a time, and it is acked after the fdatasync that covers it. The caller defines what
 //! records mean.
 //!
-//! - [`format`]: the byte layout of segments and groups.
+//! - [`mod@format`]: the byte layout of segments and groups.
 //! - [`superblock`]: the journal's owner and the checkpoint (the "proven" position) where replay starts.
 //! - [`log`]: append, sync, rotate, purge.
 //! - [`recovery`]: opens a log from its files, or refuses them.

@@ -1,6 +1,6 @@
 //! Two sites whose operators link, unlink and recreate buckets, over a line that is cut and that loses, repeats and reorders
 //! parcels. It has the shipped control state, objects, merges, floors and rules of a link. Inside a site a write and a purge are
-//! one step each; the other worlds test those. [`model`] says what each key must hold.
+//! one step each; the other worlds test those. `model` says what each key must hold.
 
 mod model;
 mod site;

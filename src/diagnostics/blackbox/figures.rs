@@ -62,7 +62,7 @@ struct LogFile {
 }
 
 impl BlackBox {
-    /// Takes a sample every [`FIGURES_EVERY`] until the node stops.
+    /// Takes a sample every `FIGURES_EVERY` until the node stops.
     pub async fn run_figures(self: Arc<Self>) {
         if self.logs().is_none() {
             return;

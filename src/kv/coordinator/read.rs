@@ -1,4 +1,4 @@
-//! A read that this node coordinates. The request's task reads the local copy. A [`batch`] then carries the messages to
+//! A read that this node coordinates. The request's task reads the local copy. A `batch` then carries the messages to
 //! the other owners, until the read has answered and repaired those that are behind.
 
 mod batch;

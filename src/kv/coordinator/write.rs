@@ -1,5 +1,5 @@
 //! A write that this node coordinates. It first fetches any version that the client has read and this node lacks, then creates
-//! the new version, sends it to all owners at once, and answers when enough of them hold it. [`batch`](super::batch) carries
+//! the new version, sends it to all owners at once, and answers when enough of them hold it. `batch` carries
 //! the messages.
 
 use std::sync::Arc;

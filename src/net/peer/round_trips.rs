@@ -15,7 +15,7 @@ const PING_LATE: Duration = Duration::from_millis(180);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Pings {
     pub answered: usize,
-    /// How many of the answered pings were late. See [`PING_LATE`].
+    /// How many of the answered pings were late. See `PING_LATE`.
     pub late: usize,
 }
 

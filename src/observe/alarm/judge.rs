@@ -164,7 +164,7 @@ impl Stall {
     }
 }
 
-/// How long a CPU limit throttled this process within [`STARVED_WINDOW`].
+/// How long a CPU limit throttled this process within `STARVED_WINDOW`.
 #[derive(Debug, Clone, Default)]
 pub struct CpuThrottling {
     /// The time of each sample, and the total throttled time until then.
@@ -173,7 +173,7 @@ pub struct CpuThrottling {
 
 impl CpuThrottling {
     /// Takes the total throttled time and returns its percentage of the window, or 0 while the samples are too few.
-    /// Calls within [`THROTTLING_SAMPLE_EVERY`] add no sample.
+    /// Calls within `THROTTLING_SAMPLE_EVERY` add no sample.
     pub fn look(&mut self, now_ms: u64, held_back_ms: u64) -> u64 {
         if self.samples.back().is_some_and(|(_, last)| *last > held_back_ms) {
             // The counter has gone down, so it belongs to a different CPU limit now.
@@ -204,7 +204,7 @@ pub struct RefusedThreads {
 }
 
 impl RefusedThreads {
-    /// Whether the count rose within [`THREAD_REFUSAL_WINDOW`]. Refusals before the first call are ignored.
+    /// Whether the count rose within `THREAD_REFUSAL_WINDOW`. Refusals before the first call are ignored.
     pub fn look(&mut self, now_ms: u64, refused: u64) -> bool {
         if self.last_count.replace(refused).is_some_and(|last_count| refused > last_count) {
             self.rose_ms = Some(now_ms);
@@ -221,7 +221,7 @@ pub struct PageFaults {
 }
 
 impl PageFaults {
-    /// Takes the total and returns the lowest rate per second of the last [`FAULTS_STEPS`] steps, or 0 while the
+    /// Takes the total and returns the lowest rate per second of the last `FAULTS_STEPS` steps, or 0 while the
     /// samples are too few. The minimum ignores the short burst in which a start loads the program.
     pub fn look(&mut self, now_ms: u64, faults: u64) -> u64 {
         if self.samples.back().is_none_or(|(at_ms, _)| now_ms.saturating_sub(*at_ms) >= millis(FAULTS_STEP)) {
@@ -252,7 +252,7 @@ pub enum TokenRefusal {
     NotEnough,
 }
 
-/// Requests refused because of their token within [`ACCESS_REFUSED_WINDOW`].
+/// Requests refused because of their token within `ACCESS_REFUSED_WINDOW`.
 #[derive(Debug, Clone, Default)]
 pub struct RefusedTokens {
     steps: VecDeque<WindowStep>,

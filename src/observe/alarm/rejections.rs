@@ -47,7 +47,7 @@ pub struct Rejection<'t> {
     pub counted: bool,
 }
 
-/// The rejections within [`REJECTED_WINDOW`].
+/// The rejections within `REJECTED_WINDOW`.
 #[derive(Debug, Clone, Default)]
 pub struct Rejections {
     steps: VecDeque<WindowStep>,

@@ -6,7 +6,7 @@
 //! - No machine restarts before all have the release.
 //! - The first failure stops the rollout.
 //!
-//! Two releases apply these commands side by side, and replay each other's log. So a rule of [`State::update`] may
+//! Two releases apply these commands side by side, and replay each other's log. So a rule of `State::update` may
 //! change only together with the format level. A rule of [`Rollout::next_action`] may change in any release.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! A key of a `map` bucket holds a [`record`] whose fields merge. A [`patch`] changes it, and it is stored as an ordinary object:
+//! A key of a `map` bucket holds a `record` whose fields merge. A [`patch`] changes it, and it is stored as an ordinary object:
 //!
 //! ```text
 //! siblings = [the record as JSON, or a tombstone] [its items, as a value that expired at time 0]

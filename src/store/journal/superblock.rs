@@ -82,7 +82,7 @@ pub fn write<F: DiskFile>(file: &F, first: &mut u64, superblock: &Superblock) ->
     Ok(())
 }
 
-/// Like [`write`], for a file that was just opened. Its slots may differ, one may be damaged, and after a failed sync
+/// Like [`write()`], for a file that was just opened. Its slots may differ, one may be damaged, and after a failed sync
 /// the page cache may hold data that never reached the disk. So this first rewrites the trusted slot unchanged, then
 /// updates the other, and updates the trusted one last. At least one slot is always intact. Retry after `NoSpace`.
 pub fn renew<F: DiskFile>(file: &F, found: &Found, superblock: &Superblock) -> Result<(), JournalError> {

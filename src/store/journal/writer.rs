@@ -1,4 +1,4 @@
-//! The journal as its writers see it: a bounded queue of records, each with an ack. [`threads`] writes them.
+//! The journal as its writers see it: a bounded queue of records, each with an ack. `threads` writes them.
 
 pub(super) mod threads;
 
@@ -80,7 +80,7 @@ pub struct Stats {
     pub bytes: AtomicU64,
     /// Nanoseconds spent in write and sync.
     pub busy_ns: AtomicU64,
-    /// Groups by how long they took, see [`sync_bucket`].
+    /// Groups by how long they took, see `sync_bucket`.
     pub took: [AtomicU64; SYNC_BUCKETS],
     /// When the writer began its current work on the disk, in steady milliseconds, or 0 if it has none.
     pub began_ms: AtomicU64,

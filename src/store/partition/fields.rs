@@ -1,5 +1,5 @@
 //! The rows of the indexes on fields (`proto::kv::index`), in a tree of their own that exists only while there is an index.
-//! Queries read it here, and [`indexer`] writes it.
+//! Queries read it here, and `indexer` writes it.
 //!
 //! ```text
 //! [0: u64]                         → version · the indexes, each with the partitions that are built

@@ -1,5 +1,5 @@
 //! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change of the index passes
-//! through [`Summaries::apply`]. Both are caches: the scrub rebuilds them when they are missing or in doubt.
+//! through `Summaries::apply`. Both are caches: the scrub rebuilds them when they are missing or in doubt.
 //!
 //! They are saved with their journal position before each memtable is sealed, so the tables are never ahead of them. A replay
 //! up to that position therefore restores exactly the index that they describe, and only later groups are counted.
