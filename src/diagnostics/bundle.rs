@@ -252,7 +252,8 @@ impl Bundles {
         let _alone = self.making.lock().await;
         let parts = self.bundle_parts(options).await;
         let state = self.control.state();
-        let names = if options.hide_names { Names::hidden(&state) } else { Names::Shown };
+        let documents = parts.iter().filter_map(|part| part.said.as_ref().ok());
+        let names = if options.hide_names { Names::hidden(&state, documents) } else { Names::Shown };
         let password = self.configuration.now().mail.as_ref().and_then(|mail| mail.password().ok().flatten());
         let secrets = Secrets::of(self.disk.dir(), &state, password.as_deref());
         let me = self.cluster.who.name.clone();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use aho_corasick::{AhoCorasick, MatchKind};
+use serde_json::Value;
 
 use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
@@ -13,7 +14,8 @@ use ringfort_proto::legacy::TOKEN_AREAS;
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
-/// Text that precedes a name in a sentence. It also finds the names of removed things.
+/// Text that precedes a name in a sentence. This is a fallback for log lines and older releases, whose texts come
+/// without typed resources.
 const NAMED: [&str; 14] = [
     "document `",
     "index `",
@@ -46,8 +48,8 @@ pub struct Hidden {
 }
 
 impl Names {
-    /// Hides every name that the cluster knows.
-    pub fn hidden(state: &State) -> Self {
+    /// Hides every name that the cluster knows, and those that typed fields of the bundle's `documents` hold.
+    pub fn hidden<'d>(state: &State, documents: impl Iterator<Item = &'d Value>) -> Self {
         let members = state.members.values().flat_map(|member| {
             let host =
                 member.url.as_deref().and_then(|url| url.split_once("://")).map(|(_, rest)| rest.split(':').next());
@@ -72,6 +74,8 @@ impl Names {
                 .flat_map(|schema| &schema.strong)
                 .map(|field| field.trim_start_matches('/').to_owned()),
         );
+        documents.for_each(|document| collect_names(document, &mut known));
+
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
         for entry in state.audit_chain(Chain::All).entries() {
             known.extend(entry.record.resources.iter().map(|resource| resource.name.clone()));
@@ -120,6 +124,18 @@ impl Names {
     /// What the pseudonyms stand for.
     pub fn table(&self) -> BTreeMap<String, String> {
         if let Self::Hidden(hidden) = self { hidden.table.clone() } else { BTreeMap::new() }
+    }
+}
+
+/// Finds the resources of alarms and events, and the buckets of refused requests. They need not exist in the cluster.
+fn collect_names(value: &Value, names: &mut Vec<String>) {
+    if let Some(fields) = value.as_object() {
+        let resources = fields.get("resources").and_then(Value::as_array).into_iter().flatten();
+        let found = resources.filter_map(|resource| resource.get("object")).chain(fields.get("bucket"));
+        names.extend(found.filter_map(Value::as_str).map(str::to_owned));
+        fields.values().for_each(|field| collect_names(field, names));
+    } else if let Some(items) = value.as_array() {
+        items.iter().for_each(|item| collect_names(item, names));
     }
 }
 
@@ -224,13 +240,20 @@ mod tests {
     use ringfort_proto::control::{ClusterIdentity, Command, NO_PASSWORD, State, User};
 
     #[test]
+    fn the_resource_of_an_alarm_is_hidden_in_any_wording() {
+        let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
+        let mut names = Names::hidden(&State::default(), [alarms].iter());
+        assert_eq!(names.show("raedings is unknown"), format!("{} is unknown", names.replace("raedings")));
+    }
+
+    #[test]
     fn names_and_addresses_are_hidden_and_words_are_not() {
         let mut state = State::default();
         let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
         state.apply(Command::Begin(birth)).unwrap();
         let user = User { password_hash: NO_PASSWORD.to_owned(), scopes: Vec::new(), made_ms: 1 };
         state.apply(Command::PutUser { name: "anna".to_owned(), user }).unwrap();
-        let mut names = Names::hidden(&state);
+        let mut names = Names::hidden(&state, [].iter());
         let shown =
             names.show("anna signs in from 10.1.2.3:7480, and annabel from 127.0.0.1 at 12:30:01. See fd00::7.");
         assert!(!shown.contains("anna ") && !shown.contains("10.1.2.3") && !shown.contains("fd00"), "{shown}");
