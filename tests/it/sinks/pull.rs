@@ -163,8 +163,8 @@ async fn a_transient_read_error_skips_no_change() {
     let mut strace = Running(fail_reads(Pid::from_raw(worker.try_into().unwrap()).unwrap()));
     let mut keys = (0..changes).cycle();
     eventually("a failed read", async || {
-        let path = format!("kv/orders/k{}", keys.next()?);
-        (ask(&shop.client, "GET", &path, Value::Null).await.status >= 500).then_some(())
+        let path = format!("/v1/kv/orders/k{}", keys.next()?);
+        (support::call(&shop.client, "GET", &path, &[], "").await.status >= 500).then_some(())
     })
     .await;
     for _ in 0..10 {

@@ -19,10 +19,16 @@ pub fn fail_syncs(worker: Pid) -> Child {
     Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// Every positioned read of a running process fails until the returned process ends.
+/// Every positioned read of a request fails until the returned process ends. The store's own threads are spared, because
+/// a failed compaction restarts the node.
 pub fn fail_reads(worker: Pid) -> Child {
-    let pid = worker.as_raw_nonzero().to_string();
-    let words = ["-f", "-p", &pid, "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
+    let threads = std::fs::read_dir(format!("/proc/{}/task", worker.as_raw_nonzero())).unwrap().map(Result::unwrap);
+    let ids: Vec<_> = threads
+        .filter(|thread| std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"worker\n"))
+        .map(|thread| thread.file_name().into_string().unwrap())
+        .collect();
+
+    let words = ["-p", &ids.join(","), "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
     Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
