@@ -69,7 +69,9 @@ impl Browser {
 
 /// Reads a stream until some text came; the rest is kept for the next call.
 pub async fn until_it_says(stream: &mut Answer, text: &mut String, wanted: &str) {
+    let began = std::time::Instant::now();
     while !text.contains(wanted) {
+        assert!(began.elapsed() < 3 * support::TIMEOUT, "timed out waiting for {wanted}: {text}");
         let piece = stream.piece().await.map_err(|f| f.message).unwrap();
         let piece = piece.unwrap_or_else(|| panic!("the stream ended before {wanted}: {text}"));
         // A piece may end within a letter.
