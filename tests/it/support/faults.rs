@@ -28,8 +28,8 @@ pub fn fail_reads(worker: Pid) -> Child {
         .map(|thread| thread.file_name().into_string().unwrap())
         .collect();
 
-    let words = ["-p", &ids.join(","), "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
-    Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+    let args = ["-p", &ids.join(","), "-o", "/dev/null", "-e", "trace=pread64", "-e", "inject=pread64:error=EIO"];
+    Command::new("strace").args(args).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
 /// The machine that something happens to, and its number.
