@@ -7,8 +7,9 @@ import { Loss } from "./loss.js";
 import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
 import { noContent } from "./readers.js";
-import { checked, duration, target } from "./target.js";
+import { checked, duration, target, termOf } from "./target.js";
 import { Lifetime, Stopwatch, sleep } from "./time.js";
+import { type Row, hasValue, valueIn } from "./values.js";
 
 /** One try of a job. Its methods throw `Refused` with `stale_receipt` if the job is no longer yours. */
 export interface Job<T = unknown> {
@@ -35,12 +36,15 @@ export interface Taken<T> extends Pick<Job<T>, "id" | "group" | "try" | "tries" 
   start_within_ms: number;
 }
 
-type Report = () => Promise<void>;
+/** Gives the next job if it has leased one. */
+type Report<T> = () => Promise<Lease<T> | void>;
 
 /** A node keeps no more of an error. */
 const ERROR_BYTES_MAX = 1024;
 /** Keeps a loop slow if its requests fail at once. */
 const PAUSE_MS_MIN = 100;
+/** An old node costs one refused request in this time, and an updated one is soon noticed. */
+const NEXT_PAUSE_MS = 300_000;
 
 function textOf(error: unknown): string {
   try {
@@ -51,6 +55,49 @@ function textOf(error: unknown): string {
     return new TextDecoder().decode(bytes.subarray(0, ERROR_BYTES_MAX), { stream: true });
   } catch {
     return "an error that has no text";
+  }
+}
+
+export async function takenIn<T>(response: Response): Promise<Taken<T>[]> {
+  const { jobs } = (await response.json()) as { jobs?: (Row & Taken<unknown>)[] };
+  if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row)))
+    throw new Error("the answer has no list of jobs, so it is not from Ringfort");
+  return Promise.all(
+    jobs.map(async (row) => ({ ...row, group: row.group ?? undefined, value: (await valueIn(row)) as T })),
+  );
+}
+
+/** Reads the answer to a report with `next`. */
+async function nextIn<T>(response: Response): Promise<Taken<T> | void> {
+  if (response.status !== 200) return noContent(response);
+
+  const jobs = await takenIn<T>(response);
+  if (jobs.length !== 1) throw new Error(`the answer has ${jobs.length} jobs, so it is not from Ringfort`);
+  return jobs[0];
+}
+
+/** The take that a worker adds to its reports, as their field `next`. */
+export class NextTake {
+  #pausedUntil = 0;
+
+  constructor(
+    readonly group: string | undefined,
+    readonly lease: number,
+  ) {}
+
+  get isPaused(): boolean {
+    return performance.now() < this.#pausedUntil;
+  }
+
+  asField(): object {
+    // The same text as in the query of a take, which also accepts a number.
+    const group = this.group === undefined ? undefined : termOf(this.group, "group");
+    return { next: { group, lease: duration(this.lease) } };
+  }
+
+  noteRefusal({ status }: Refused): void {
+    // Ringfort 0.4.0 does not know the field.
+    if (status === 400 || status === 422) this.#pausedUntil = performance.now() + NEXT_PAUSE_MS;
   }
 }
 
@@ -67,6 +114,7 @@ export class Lease<T> {
     { receipt, id, group, try: nth, tries, value }: Taken<T>,
     ms: number,
     readonly start: Lifetime,
+    readonly origin: "take" | "report" = "take",
   ) {
     this.#receipt = receipt;
     this.#lifetime = new Lifetime(new Stopwatch(), ms);
@@ -84,18 +132,24 @@ export class Lease<T> {
     };
   }
 
-  async run(handle: Handler<T>, onError: (error: unknown) => void, stop?: AbortSignal): Promise<void> {
+  /** Returns the next job if the report has leased one. */
+  async run(
+    handle: Handler<T>,
+    onError: (error: unknown) => void,
+    next: NextTake,
+    stop?: AbortSignal,
+  ): Promise<Lease<T> | undefined> {
     const ended = new AbortController();
     void this.#keep(ended.signal, onError);
     void this.#watch(ended.signal);
 
     try {
-      const report = await this.#attempt(handle, onError, stop);
+      const report = await this.#attempt(handle, onError, next, stop);
       if (!report) return;
 
       do {
         try {
-          return await report();
+          return (await report()) ?? undefined;
         } catch (error) {
           onError(error);
           if (error instanceof Refused) return;
@@ -111,15 +165,19 @@ export class Lease<T> {
   async #attempt(
     handle: Handler<T>,
     onError: (error: unknown) => void,
+    next: NextTake,
     stop?: AbortSignal,
-  ): Promise<Report | undefined> {
+  ): Promise<Report<T> | undefined> {
+    if (this.origin === "report" && stop?.aborted)
+      return () => this.#releaseOrFail("the job reached its worker after the stop");
+
     if (!this.start.isCertain()) {
       const error = new Error("the job reached its worker after its TTL or its lease");
       onError(error);
       return () => this.#releaseOrFail(error);
     }
 
-    let report = this.job.done;
+    let report = () => this.#finish("done", {}, next, stop);
     try {
       const result = await handle(this.job, this.#loss.signalFor(handle));
       if (kindOf(result).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
@@ -131,7 +189,7 @@ export class Lease<T> {
 
       // Even if the outage has outlasted the lease: the receipt is valid until the next take.
       if (isTransient(error, { queue: this.queue, group: this.job.group })) return () => this.#releaseOrFail(error);
-      report = () => this.job.fail(error);
+      report = () => this.#finish("fail", { error: textOf(error === undefined ? "" : error) }, next, stop);
     }
 
     if (this.#loss.reasonToGiveUp) {
@@ -140,6 +198,36 @@ export class Lease<T> {
     }
 
     return report;
+  }
+
+  async #finish(verb: string, fields: object, next: NextTake, stop?: AbortSignal): Promise<Lease<T> | void> {
+    // Only the first attempt asks for a job, because a lost answer may have leased one.
+    if (!this.#isReported && !next.isPaused && !stop?.aborted) {
+      try {
+        return await this.#reportAndTake(verb, fields, next);
+      } catch (error) {
+        if (!(error instanceof Refused) || error.code === "stale_receipt") throw error;
+        next.noteRefusal(error);
+      }
+    }
+
+    await this.#report(verb, fields);
+  }
+
+  async #reportAndTake(verb: string, fields: object, next: NextTake): Promise<Lease<T> | undefined> {
+    this.#isReported = true;
+    const plain = { receipt: this.#receipt, ...fields };
+    const request: Request = {
+      method: "POST",
+      target: target(["queue", this.queue, verb]),
+      retry: "repeat",
+      ...(await encode(plain)),
+      firstBody: (await encode({ ...plain, ...next.asField() })).body,
+    };
+
+    const { body: taken, sent } = await this.nodes.send(request, nextIn<T>);
+    if (!taken) return undefined;
+    return new Lease(this.nodes, this.queue, taken, next.lease, new Lifetime(sent, taken.start_within_ms), "report");
   }
 
   /** Ringfort 0.4.0 lacks the route. Without a report, the job would wait there for the end of its lease. */

@@ -20,6 +20,8 @@ export interface Request {
   retry: Retry;
   headers?: Record<string, string>;
   body?: BodyInit | StreamedBody;
+  /** Replaces `body` in the first try only. */
+  firstBody?: BodyInit;
   /** Milliseconds for each try. */
   each?: number;
   /** Milliseconds for which a node may hold each try back, on top of `each`. */
@@ -217,7 +219,7 @@ export class Nodes {
         return await this.#try(
           token,
           url,
-          request,
+          tries === 1 && request.firstBody ? { ...request, body: request.firstBody } : request,
           read,
           Math.max(600, Math.min(request.each ?? 5000, deadline - began)),
         );

@@ -3,7 +3,7 @@
 import { noteRefusedPut } from "./blame.js";
 import { encode } from "./encode.js";
 import { TokenError, Unavailable, retryAfter } from "./errors.js";
-import { type Handler, type Job, Lease, type Taken } from "./jobs.js";
+import { type Handler, type Job, Lease, NextTake, takenIn } from "./jobs.js";
 import { rowsOf } from "./lists.js";
 import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
@@ -11,7 +11,7 @@ import { jsonWith } from "./readers.js";
 import { checked, duration, target } from "./target.js";
 import { Lifetime, sleep } from "./time.js";
 import { uuid7 } from "./uuid.js";
-import { type Row, hasValue, valueIn } from "./values.js";
+import { type Row, valueIn } from "./values.js";
 
 export interface JobOptions {
   group?: string;
@@ -73,6 +73,8 @@ interface Changed {
 
 /** Keeps a worker slow if something answers at once and names no pause. */
 const ROUND_MS = 500;
+/** The same default as a node's. */
+const LEASE_MS = 60_000;
 
 /** A mistyped `group` would give a job to the wrong worker. */
 function only<T extends object>(options: T, names: (keyof T & string)[]): T {
@@ -83,15 +85,6 @@ function only<T extends object>(options: T, names: (keyof T & string)[]): T {
       throw new TypeError(`\`${name}\` is a number of milliseconds`);
   }
   return options;
-}
-
-async function takenIn<T>(response: Response): Promise<Taken<T>[]> {
-  const { jobs } = (await response.json()) as { jobs?: (Row & Taken<unknown>)[] };
-  if (!Array.isArray(jobs) || !jobs.every((row) => row.receipt && hasValue(row)))
-    throw new Error("the answer has no list of jobs, so it is not from Ringfort");
-  return Promise.all(
-    jobs.map(async (row) => ({ ...row, group: row.group ?? undefined, value: (await valueIn(row)) as T })),
-  );
 }
 
 /** A bucket of kind `queue`. */
@@ -165,11 +158,13 @@ export class Queue<T = unknown> {
     const {
       group,
       wait = 5000,
-      lease,
+      lease = LEASE_MS,
       signal,
       onError = console.error,
     } = only(options, ["group", "wait", "lease", "signal", "onError"]);
     if (typeof handle !== "function") throw new TypeError("give the function for each job first, and then the options");
+
+    const next = new NextTake(group, lease);
     while (!signal?.aborted) {
       const began = performance.now();
       const { leases, pause } = await this.#take({ group, wait, lease }, signal).catch((error: unknown) => {
@@ -177,8 +172,10 @@ export class Queue<T = unknown> {
         onError(error);
         return { leases: [], pause: pauseAfter(error) };
       });
-      await (leases[0]?.run(handle, onError, signal) ??
-        sleep(Math.max(pause, began + ROUND_MS - performance.now()), signal));
+
+      let current = leases[0];
+      if (!current) await sleep(Math.max(pause, began + ROUND_MS - performance.now()), signal);
+      while (current) current = await current.run(handle, onError, next, signal);
     }
   }
 
@@ -225,7 +222,7 @@ export class Queue<T = unknown> {
   }
 
   async #take(
-    { group, wait, lease = 60_000, limit }: TakeOptions,
+    { group, wait, lease = LEASE_MS, limit }: TakeOptions,
     signal?: AbortSignal,
   ): Promise<{ leases: Lease<T>[]; pause: number }> {
     const path = target(["queue", this.name, "take"], { group, wait: duration(wait), lease: duration(lease), limit });

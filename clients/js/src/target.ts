@@ -21,7 +21,7 @@ function textOf(given: unknown, name: string): string {
   return wellFormed(String(value), name);
 }
 
-function termOf(value: unknown, name: string): string {
+export function termOf(value: unknown, name: string): string {
   if (kindOf(value) !== "Date") return textOf(value, `\`${name}\``);
   if (Number.isNaN(Number(value))) throw new TypeError(`\`${name}\` is an invalid Date`);
   // A stored value has its dates in this form.

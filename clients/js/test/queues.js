@@ -12,9 +12,9 @@ const noted = () => new Response(null, { status: 204 });
 const refusing = (status, code) => () =>
   Response.json({ code }, { status, headers: { "Content-Type": "application/problem+json" } });
 
-/** Runs `work(queue)` while `answer(verb)` stands in for the nodes. Each failed try is an outage. */
-function withAnswers({ urls, token }, answer, work) {
-  const queue = new Client({ url: urls[0], token, discover: false, timeout: 0 }).queue("jobs");
+/** Runs `work(queue)` while `answer(verb)` stands in for the nodes. Without a `timeout`, each failed try is an outage. */
+function withAnswers({ urls, token, timeout = 0 }, answer, work) {
+  const queue = new Client({ url: urls[0], token, discover: false, timeout }).queue("jobs");
   return withFetch(
     (url, init, real) =>
       url.includes("/v1/queue/") ? answer(new URL(url).pathname.split("/").at(-1), init) : real(url, init),
@@ -41,6 +41,25 @@ async function workOnce(setup, handle, { answers = {}, lease, stop = new AbortCo
     queue.work(handle, { lease, signal: stop.signal, onError: (error) => errors.push(error) }),
   );
   return { reports, errors };
+}
+
+/** Runs a worker that gets these answers in turn, and is stopped before the last. */
+async function workThrough(setup, answers, { handle = () => {}, stop = new AbortController(), ...options } = {}) {
+  const [asked, bodies, errors] = [[], [], []];
+
+  const answer = (verb, init) => {
+    const body = JSON.parse(init.body ?? "{}");
+    bodies.push(body);
+    asked.push(body.next ? `${verb}+next` : verb);
+
+    if (asked.length >= answers.length) stop.abort();
+    return (answers[asked.length - 1] ?? noted)();
+  };
+
+  await withAnswers(setup, answer, (queue) =>
+    queue.work(handle, { ...options, signal: stop.signal, onError: (error) => errors.push(error) }),
+  );
+  return { asked, bodies, errors };
 }
 
 export const cases = {
@@ -271,5 +290,83 @@ export const cases = {
     const [last] = await queue.take({ group, wait: 30_000 });
     same([last.id, last.try], [id, 1]);
     await last.done();
+  },
+
+  async "queues: a busy worker needs fewer takes than jobs, and keeps their order"({ db }) {
+    const [queue, group, stop, seen] = [db.queue("jobs"), "busy/a +é", new AbortController(), []];
+    const numbers = [...Array(10).keys()];
+    for (const number of numbers) await queue.put(number, { group });
+
+    let takes = 0;
+    const counting = (url, init, real) => {
+      if (url.includes("/take?")) takes++;
+      return real(url, init);
+    };
+    const handle = ({ value }) => {
+      seen.push(value);
+      if (value === numbers.at(-1)) stop.abort();
+    };
+
+    await withFetch(counting, () => queue.work(handle, { group, signal: stop.signal }));
+    same([seen, takes > 0 && takes < numbers.length, await queue.cancel({ group })], [numbers, true, 0]);
+  },
+
+  async "queues: a report brings the next job, and a take follows if it does not"(setup) {
+    const answers = [taken, () => taken({ receipt: "s", value: 0 }), noted, taken, noted];
+    const handle = ({ value }) => value || Promise.reject(new Error("jammed"));
+    const { asked, bodies } = await workThrough(setup, answers, { handle, group: 7, lease: 90_000 });
+
+    same(asked, ["take", "done+next", "fail+next", "take", "done+next"]);
+    same(bodies[2], { receipt: "s", error: "Error: jammed", next: { group: "7", lease: "90000ms" } });
+  },
+
+  async "queues: an old node gets plain reports"(setup) {
+    for (const status of [400, 422]) {
+      const { asked, errors } = await workThrough(setup, [taken, refusing(status, "bad_request"), noted, taken, noted]);
+      same([asked, errors], [["take", "done+next", "done", "take", "done"], []]);
+    }
+  },
+
+  async "queues: only the first attempt of a report asks for a job"(setup) {
+    const lost = () => Promise.reject(new TypeError("fetch failed"));
+    const unreadable = [{}, { jobs: [] }, { jobs: [{}] }].map((body) => () => Response.json(body));
+    const refusals = [refusing(403, "forbidden"), refusing(503, "no_quorum"), refusing(504, "outcome_unknown")];
+
+    for (const answer of [lost, page, ...unreadable, ...refusals]) {
+      // With time left the transport repeats the report, and without it the worker does.
+      for (const timeout of [30_000, 0]) {
+        const { asked } = await workThrough({ ...setup, timeout }, [taken, answer, noted, taken, noted]);
+        same(asked, ["take", "done+next", "done", "take", "done+next"]);
+      }
+    }
+  },
+
+  async "queues: a stale receipt is not sent again"(setup) {
+    const { asked, errors } = await workThrough(setup, [taken, refusing(409, "stale_receipt")]);
+    same([asked, errors.length], [["take", "done+next"], 1]);
+  },
+
+  async "queues: a stopping worker asks for no job, and releases one that a report brings"(setup) {
+    same((await workThrough(setup, [taken])).asked, ["take", "done"]);
+
+    let runs = 0;
+    const { asked, bodies } = await workThrough(setup, [taken, () => taken({ receipt: "s" })], {
+      handle: () => runs++,
+    });
+    same([asked, bodies[2], runs], [["take", "done+next", "release"], { receipt: "s" }, 1]);
+  },
+
+  async "queues: a next job whose answer is late is released"(setup) {
+    const late = () => new Promise((resolve) => setTimeout(resolve, 100, taken({ start_within_ms: 50 })));
+    same((await workThrough(setup, [taken, late, noted])).asked, ["take", "done+next", "release"]);
+  },
+
+  async "queues: a next job is extended by the lease of the worker"(setup) {
+    const stop = new AbortController();
+    const answers = [taken, noted, () => taken({ id: "2", receipt: "s" }), noted];
+    const handle = (job) => (job.id === "1" ? job.extend(600_000) : until(() => stop.signal.aborted));
+
+    const { asked, bodies } = await workThrough(setup, answers, { handle, stop, lease: 3000 });
+    same([asked[3], bodies[3]], ["extend", { receipt: "s", lease: "3000ms" }]);
   },
 };

@@ -70,7 +70,7 @@ def serve(test, answer):
 
     class Handler(BaseHTTPRequestHandler):
         def do(self):
-            self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            self.body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             status, headers, body = (404, {}, b"") if self.path == "/v1/nodes" else answer(self)
             self.send_response_only(status)
             for name, value in headers.items():

@@ -4,6 +4,7 @@ import asyncio
 import json
 import threading
 import time
+from unittest import mock
 
 from support import Case, ClusterCase, Relay, serve, until
 
@@ -21,6 +22,11 @@ ROW = {
 }
 TAKEN = 200, {}, json.dumps({"jobs": [ROW]}).encode()
 PAGE = 200, {}, b"<h1>Sign in</h1>"
+NOTED = 204, {}, b""
+
+
+def taken(**fields):
+    return 200, {}, json.dumps({"jobs": [ROW | fields]}).encode()
 
 
 def problem(status, code):
@@ -59,6 +65,29 @@ class OneJob:
 
         self.db.queue("q").work(handle, stop=self.stop)
         return self.reports
+
+
+class Script:
+    """A worker whose two servers give these answers in turn. It is stopped before the last. An answer may be a function."""
+
+    def __init__(self, test, *answers, timeout=30):
+        self.answers, self.stop, self.asked, self.bodies = list(answers), threading.Event(), [], []
+        self.queue = test.client([serve(test, self.answer) for _ in range(2)], timeout=timeout).queue("q")
+
+    def answer(self, request):
+        body = json.loads(request.body or "{}")
+        self.bodies.append(body)
+        self.asked.append(request.path.split("?")[0].split("/")[-1] + ("+next" if "next" in body else ""))
+
+        if len(self.answers) <= 1:
+            self.stop.set()
+        answer = self.answers.pop(0) if self.answers else NOTED
+        return answer() if callable(answer) else answer
+
+    def run(self, handle=lambda _: None, **options):
+        """Returns the verbs of the requests."""
+        self.queue.work(handle, stop=self.stop, **options)
+        return self.asked
 
 
 class QueuesTest(ClusterCase):
@@ -116,6 +145,34 @@ class QueuesTest(ClusterCase):
         self.assertEqual(seen, ["raise", "raise", "refuse", "stop"])
         self.assertEqual([job.error[:17] for job in queue.dead()], ["no", "OSError: \\udcff\0😀"])
         self.assertEqual((queue.retry(ids[0]), queue.drop(all=True), queue.cancel(group="g")), ((1, 0), 1, 1))
+
+    def test_a_busy_worker_needs_fewer_takes_than_jobs_and_keeps_their_order(self):
+        for name, group in ("busy-any", None), ("busy-one", "a/b +é"):
+            queue, relay, stop, seen = self.queue(name), Relay(self.urls[0]), threading.Event(), []
+            relay.writes_with = b"/take?"
+            for number in range(10):
+                queue.put(number, group="a/b +é")
+
+            def handle(job, seen=seen, stop=stop):
+                seen.append((job.value, job.try_))
+                if job.value == 9:
+                    stop.set()
+
+            self.client(relay.url, discover=False).queue(name).work(handle, group=group, stop=stop)
+            self.assertEqual(seen, [(number, 1) for number in range(10)])
+            self.assertIn(relay.writes, range(1, 10))
+            self.assertEqual(self.listed(queue, "a/b +é"), [])
+
+    def test_a_lost_answer_to_a_report_leases_at_most_one_job(self):
+        queue, relay, stop = self.queue("lost"), Relay(self.urls[0]), threading.Event()
+        relay.writes_with, relay.lose, relay.on_loss = b"/done", 1, stop.set
+        for group in "abc":
+            queue.put(1, group=group)
+
+        self.client(relay.url, discover=False).queue(queue.name).work(lambda _: None, stop=stop)
+        states = sorted(row["state"] for group in "abc" for row in self.listed(queue, group))
+        self.assertIn(states, (["ready", "running"], ["ready", "ready"]))
+        self.assertGreaterEqual(relay.writes, 2)
 
     def test_a_worker_extends_its_lease_and_hears_of_a_cancel(self):
         queue, stop = self.queue("leases"), threading.Event()
@@ -242,3 +299,66 @@ class WorkerTest(Case):
         ]:
             with self.assertLogs("ringfort"):
                 self.assertEqual(OneJob(self, {"release": answer}).run(raising(ringfort.Unavailable())), wanted)
+
+
+class NextJobTest(Case):
+    def test_a_report_brings_the_next_job_and_a_take_follows_if_it_does_not(self):
+        worker = Script(self, TAKEN, taken(receipt="s", value=0), NOTED, TAKEN, NOTED)
+        with self.assertLogs("ringfort"):
+            asked = worker.run(lambda job: 1 / job.value, group=7, lease=90)
+
+        self.assertEqual(asked, ["take", "done+next", "fail+next", "take", "done+next"])
+        self.assertEqual(
+            worker.bodies[2],
+            {
+                "receipt": "s",
+                "error": "ZeroDivisionError: division by zero",
+                "next": {"group": "7", "lease": "90000ms"},
+            },
+        )
+
+    def test_an_old_node_gets_plain_reports_for_a_while(self):
+        for status, pause, last in (400, 300, "done"), (422, 300, "done"), (422, 0, "done+next"):
+            worker = Script(self, TAKEN, problem(status, "bad_request"), NOTED, TAKEN, NOTED)
+            with mock.patch("ringfort.jobs.NEXT_PAUSE_S", pause), self.assertNoLogs("ringfort"):
+                self.assertEqual(worker.run(), ["take", "done+next", "done", "take", last])
+
+    def test_only_the_first_attempt_of_a_report_asks_for_a_job(self):
+        cut = 200, {"Content-Length": "999"}, TAKEN[2]
+        unreadable = [(200, {}, body) for body in (PAGE[2], b"{}", b'{"jobs":[]}', b'{"jobs":[{}]}')]
+        refusals = problem(403, "forbidden"), problem(503, "no_quorum"), problem(504, "outcome_unknown")
+
+        for answer in cut, *unreadable, *refusals:
+            # With time left the transport repeats the report, and without it the worker does.
+            for timeout in 30, 1e-6:
+                with self.subTest(answer=answer, timeout=timeout), mock.patch("ringfort.jobs.log"):
+                    worker = Script(self, TAKEN, answer, NOTED, TAKEN, NOTED, timeout=timeout)
+                    self.assertEqual(worker.run(), ["take", "done+next", "done", "take", "done+next"])
+
+    def test_a_stale_receipt_is_not_sent_again(self):
+        with self.assertLogs("ringfort"):
+            self.assertEqual(Script(self, TAKEN, problem(409, "stale_receipt")).run(), ["take", "done+next"])
+
+    def test_a_worker_that_ends_asks_for_no_job(self):
+        self.assertEqual(Script(self, TAKEN).run(), ["take", "done"])
+
+        worker = Script(self, TAKEN, NOTED)
+        self.assertRaises(TypeError, worker.run, lambda _: (yield))
+        self.assertEqual(worker.asked, ["take", "fail"])
+
+    def test_a_next_job_that_arrives_after_the_stop_is_released(self):
+        worker, ran = Script(self, TAKEN, taken(receipt="s")), []
+        self.assertEqual(worker.run(ran.append), ["take", "done+next", "release"])
+        self.assertEqual((len(ran), worker.bodies[-1]), (1, {"receipt": "s"}))
+
+    def test_a_next_job_whose_answer_is_late_is_released(self):
+        def late():
+            time.sleep(0.1)
+            return taken(start_within_ms=50)
+
+        self.assertEqual(Script(self, TAKEN, late, NOTED).run(), ["take", "done+next", "release"])
+
+    def test_a_next_job_is_extended_by_the_lease_of_the_worker(self):
+        worker = Script(self, TAKEN, NOTED, taken(id="2", receipt="s"), NOTED)
+        worker.run(lambda job: job.extend(600) if job.id == "1" else until(worker.stop.is_set), lease=3)
+        self.assertEqual((worker.asked[3], worker.bodies[3]), ("extend", {"receipt": "s", "lease": "3000ms"}))

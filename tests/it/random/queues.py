@@ -13,6 +13,7 @@ from values import some_value
 from world import AFTER_RESTART, AFTER_RESTORE, AFTER_STEP, AT_END, TRAITS, brief, loosely, value_in
 
 TRAITS["queues"] = "jobs, and the removal and restore of their queues"
+TRAITS["next-jobs"] = "reports that also take the next job"
 NAME = "chores"
 PATH = f"/v1/queue/{NAME}"
 GROUPS = ["plain", "../a b+grüß", "g" * 256]
@@ -97,20 +98,31 @@ def put(world, site) -> None:
     require(again == {"id": earlier.id, "duplicate": True}, f"a repeated put of {earlier.id} gives {again}")
 
 
+def due_jobs(site, group: str | None) -> dict[str, Job]:
+    return {job.id: job for job in jobs_of(site)
+            if job.state == "ready" and group in (None, job.group) and not ahead_of(site, job)}
+
+
+def note_taken(node, due: dict[str, Job], row: dict) -> None:
+    require(row["id"] in due, f"{node.name} hands out {row['id']}, but only {list(due)} are due")
+    job = due.pop(row["id"])
+    job.state, job.taken = "running", job.taken + 1
+    job.receipts.append(row["receipt"])
+    job.check(row)
+
+
 def take(world, site) -> None:
+    take_all(world, site, world.via(site), world.random.choice([*GROUPS, None, None, None]))
+
+
+def take_all(world, site, node, group: str | None) -> None:
     """Until none is left, because the choice among groups is chance."""
-    node, group = world.via(site), world.random.choice([*GROUPS, None, None, None])
-    due = {job.id: job for job in jobs_of(site)
-           if job.state == "ready" and group in (None, job.group) and not ahead_of(site, job)}
+    due = due_jobs(site, group)
     world.say(f"queue: take {len(due)} of group {group!r:.20} through {node.name}")
     terms = query(group=group, lease="12h", limit=world.random.choice([1, 64]))
     while rows := ask_once(node, f"take?{terms}")["jobs"]:
         for row in rows:
-            require(row["id"] in due, f"{node.name} hands out {row['id']}, but only {list(due)} are due")
-            job = due.pop(row["id"])
-            job.state, job.taken = "running", job.taken + 1
-            job.receipts.append(row["receipt"])
-            job.check(row)
+            note_taken(node, due, row)
     require(not due, f"{node.name} hands out nothing, but {list(due)} are due")
 
 
@@ -126,14 +138,44 @@ def report(world, site) -> None:
         more = {"error": job.error, "delay": "0s", "retry": world.random.random() < 0.8}
         if job.taken == job.tries or not more["retry"]:
             move_to_end(site, job, "dead")
-    world.say(f"queue: {verb} {job.id:.24} {more or ''}")
+
+    asks_next = {}
+    if world.has("next-jobs") and world.random.random() < 0.4:
+        group = world.random.choice([job.group, world.random.choice(GROUPS), None])
+        asks_next = {"next": {"lease": "12h"} | ({"group": group} if group else {})}
+
+    world.say(f"queue: {verb} {job.id:.24} {more | asks_next or ''!s:.140}")
     for stale in job.receipts[-2:-1]:
-        world.via(site).ask("POST", f"{PATH}/{verb}", {"receipt": stale}, expect=(409,))
+        world.via(site).ask("POST", f"{PATH}/{verb}", {"receipt": stale} | asks_next, expect=(409,))
     world.via(site).ask("POST", f"{PATH}/extend", receipt, expect=(204,))
-    for _ in range(2):
+
+    if asks_next:
+        report_and_take(world, site, verb, receipt | more | asks_next)
+    else:
         world.via(site).ask("POST", f"{PATH}/{verb}", receipt | more, expect=(204,))
+
+    # A repeat is plain. Its receipt is stale if the failed job has been taken again.
+    is_stale = job.receipts[-1] != receipt["receipt"]
+    world.via(site).ask("POST", f"{PATH}/{verb}", receipt | more, expect=(409 if is_stale else 204,))
     world.via(site).ask("POST", f"{PATH}/extend", receipt, expect=(409,))
     world.counts[f"(jobs: {verb})"] += 1
+
+
+def report_and_take(world, site, verb: str, body: dict) -> None:
+    """The model has applied the report already."""
+    node, group = world.via(site), body["next"].get("group")
+    answer = node.ask("POST", f"{PATH}/{verb}", body, expect=(200, 204, 504), retry=(503,))
+    if answer.status == 504:
+        raise InDoubt
+
+    if answer.status == 200:
+        rows = parse(answer.body)["jobs"]
+        require(len(rows) == 1, f"{node.name} answers a report with {len(rows)} jobs")
+        note_taken(node, due_jobs(site, group), rows[0])
+        world.counts["(jobs: taken by a report)"] += 1
+
+    # The node may lease any due job, or none. Taking the rest leads to one state, so that the seed replays.
+    take_all(world, site, node, group)
 
 
 def order(world, site) -> None:

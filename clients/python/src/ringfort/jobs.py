@@ -7,25 +7,51 @@ import time
 import traceback
 from collections.abc import AsyncGenerator, Callable, Generator
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, TypeVar
 
 import httpx
 
-from .answers import read, sent_at
+from .answers import object_in, read, sent_at
 from .blame import Place, is_planned_stop, is_transient
 from .errors import Fenced, Refused, TokenError, Unavailable, UnknownOutcome
 from .nodes import Nodes, Retry
 from .process import this_process
-from .urls import duration
+from .urls import duration, spelled
 from .values import encode_json, value_in
+
+T = TypeVar("T")
 
 log = logging.getLogger("ringfort")
 
 # A node keeps no more of an error.
 ERROR_BYTES_MAX = 1024
+# An old node costs one refused request in this time, and an updated one is soon noticed.
+NEXT_PAUSE_S = 300.0
 NOT_PLAIN = (
     "the function must finish its job before it returns; wrap an async one: lambda job: asyncio.run(handle(job))"
 )
+
+
+class NextTake:
+    """The take that a worker adds to its reports, as their field `next`."""
+
+    def __init__(self, group: str | None, lease: float) -> None:
+        self.group, self.lease = group, lease
+        self._paused_until = 0.0
+
+    @property
+    def is_paused(self) -> bool:
+        return time.monotonic() < self._paused_until
+
+    def as_field(self) -> dict[str, Any]:
+        # The same text as in the query of a take, which also accepts a number or a UUID.
+        group = {} if self.group is None else {"group": spelled(self.group).decode()}
+        return {"next": group | {"lease": duration(self.lease)}}
+
+    def note_refusal(self, refused: Refused) -> None:
+        # Ringfort 0.4.0 does not know the field.
+        if refused.status in (400, 422):
+            self._paused_until = time.monotonic() + NEXT_PAUSE_S
 
 
 class Job:
@@ -71,19 +97,34 @@ class Job:
         response = self._report("extend", "safe", {"lease": duration(lease)}, each=min(5, self._lease / 3))
         self._leased_at, self._lease = sent_at(response), lease
 
-    def _report(self, verb: str, retry: Retry, fields: dict[str, Any], each: float = 5) -> httpx.Response:
-        body, headers = encode_json({"receipt": self._receipt} | fields)
-        path = f"{self._path}/{verb}"
+    def _report(
+        self,
+        verb: str,
+        retry: Retry,
+        fields: dict[str, Any],
+        each: float = 5,
+        *,
+        next_take: NextTake | None = None,
+        reader: Callable[[httpx.Response, float], httpx.Response] | None = None,
+    ) -> httpx.Response:
+        plain = {"receipt": self._receipt} | fields
+        body, headers = encode_json(plain)
+        first_body = encode_json(plain | next_take.as_field())[0] if next_take else None
+
+        path, reader = f"{self._path}/{verb}", reader or read_no_content
         try:
-            return self._nodes.send("POST", path, retry, headers=headers, body=body, each=each, reader=read_no_content)
+            return self._nodes.send(
+                "POST", path, retry, headers=headers, body=body, first_body=first_body, each=each, reader=reader
+            )
         except Fenced:
             self._is_lost = True
             raise
 
-    def _run(self, handle: Callable[["Job"], object], stop: threading.Event) -> None:
+    def _run(self, handle: Callable[["Job"], object], stop: threading.Event, next_take: NextTake) -> "Job | None":
+        """Returns the next job if the report has leased one."""
         if time.monotonic() >= self._latest_start:
             self._give_back(TimeoutError("the job reached its worker after its TTL or its lease"), stop.is_set)
-            return
+            return None
 
         ended, process = threading.Event(), this_process()
         threading.Thread(target=self._keep, args=(ended,), daemon=True).start()
@@ -104,8 +145,7 @@ class Job:
                 self._finish(TypeError(NOT_PLAIN), stop)
                 # Going on would fail every job of the queue.
                 raise TypeError(NOT_PLAIN)
-            if this_process() == process:
-                self._finish(failure, stop)
+            return self._finish(failure, stop, next_take) if this_process() == process else None
         finally:
             ended.set()
 
@@ -123,21 +163,63 @@ class Job:
             except Refused:
                 self._is_lost = True
 
-    def _finish(self, failure: Exception | None, stop: threading.Event) -> None:
+    def _finish(
+        self, failure: Exception | None, stop: threading.Event, next_take: NextTake | None = None
+    ) -> "Job | None":
         if failure is None and self._is_reported:
-            return
+            return None
 
         # Even if the outage has outlasted the lease: the receipt is valid until the next take.
         if failure is not None and is_transient(failure, Place(self._path, self.group)):
             self._give_back(failure, stop.is_set)
-            return
+            return None
 
         # A function that has seen `is_lost` may have returned early. One that has not is done, however late.
         if self._is_lost:
             log.warning("the worker has lost the job %s", self.id)
-            return
+            return None
 
-        self._deliver(self.done if failure is None else lambda: self.fail(failure), stop.is_set)
+        def report() -> Job | None:
+            # Only the first attempt asks for a job, because a lost answer may have leased one.
+            if next_take and not (self._is_reported or next_take.is_paused or stop.is_set()):
+                try:
+                    return self._report_and_take(failure, next_take)
+                except Fenced:
+                    raise
+                except Refused as refused:
+                    next_take.note_refusal(refused)
+
+            if failure is None:
+                self.done()
+            else:
+                self.fail(failure)
+            return None
+
+        return self._deliver(report, stop.is_set)
+
+    def _report_and_take(self, failure: Exception | None, next_take: NextTake) -> "Job | None":
+        offset = time.time() - time.monotonic()
+        following: Job | None = None
+
+        def reader(streamed: httpx.Response, sent: float) -> httpx.Response:
+            nonlocal following
+            if streamed.status_code != 200:
+                return read_no_content(streamed, sent)
+
+            response = read(streamed, sent)
+            # The monotonic clock stands still while a device sleeps.
+            slept = max(0.0, time.time() - time.monotonic() - offset)
+            try:
+                (row,) = (object_in(response.content) or {})["jobs"]
+                following = Job(self._nodes, self._path, row, next_take.lease, sent - slept)
+            except (KeyError, TypeError, ValueError, AttributeError) as error:
+                raise httpx.RemoteProtocolError(f"the answer is not a node's: {response.text[:200]!r}") from error
+            return response
+
+        verb, fields = ("done", {}) if failure is None else ("fail", {"error": text_of(failure)})
+        self._is_reported = True
+        self._report(verb, "repeat", fields, next_take=next_take, reader=reader)
+        return following
 
     def _give_back(self, reason: BaseException | str, is_over: Callable[[], bool]) -> None:
         def release_or_fail() -> None:
@@ -151,7 +233,7 @@ class Job:
 
         self._deliver(release_or_fail, is_over)
 
-    def _deliver(self, report: Callable[[], None], is_over: Callable[[], bool]) -> None:
+    def _deliver(self, report: Callable[[], T], is_over: Callable[[], bool]) -> T | None:
         """Repeats a report through an outage."""
         while True:
             try:
@@ -159,10 +241,10 @@ class Job:
             except (Refused, TokenError, Unavailable, UnknownOutcome) as error:
                 log.warning("the report of the job %s has failed: %s", self.id, error)
                 if isinstance(error, Refused):
-                    return
+                    return None
                 self._nodes.pause(error.retry_after, is_over)
                 if is_over() or self._nodes.is_closed:
-                    return
+                    return None
 
 
 def text_of(error: BaseException | str) -> str:

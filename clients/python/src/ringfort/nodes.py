@@ -159,6 +159,7 @@ class Nodes:
         query: Query | None = None,
         headers: Mapping[str, str] | None = None,
         body: bytes | Upload | None = None,
+        first_body: bytes | None = None,
         wait: float = 0,
         each: float = 5,
         within: float | None = None,
@@ -167,7 +168,8 @@ class Nodes:
         is_for_app: bool = False,
     ) -> httpx.Response:
         """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both.
-        An upload takes as long as it needs, and `each` limits its silences."""
+        An upload takes as long as it needs, and `each` limits its silences. `first_body` replaces `body` in the
+        first try only."""
         target, headers, tries = path + query_string(query), httpx.Headers(headers), Tries(self)
         deadline, is_in_doubt, failures = time.monotonic() + (within or self.timeout) + wait, False, 0
         if self.is_closed:
@@ -180,10 +182,13 @@ class Nodes:
         while True:
             began = time.monotonic()
             limit = max(0.6, min(each, deadline - began - wait))  # a node works on for 0.5 s after a client hangs up
+            content, first_body = first_body or body, None
             failure: Exception
             try:
                 timeout = httpx.Timeout(each if upload else limit + wait, connect=min(limit, 2))
-                request = self.http.build_request(method, url + target, headers=headers, content=body, timeout=timeout)
+                request = self.http.build_request(
+                    method, url + target, headers=headers, content=content, timeout=timeout
+                )
                 request.headers.setdefault("Authorization", f"Bearer {token}")
                 response = reader(self.http.send(request, stream=True), began)
             except httpx.TransportError as error:

@@ -16,7 +16,7 @@ import httpx
 from .answers import object_in, read, retry_after
 from .blame import Place, note_refused_put
 from .errors import Error, TokenError, Unavailable
-from .jobs import NOT_PLAIN, Job
+from .jobs import NOT_PLAIN, Job, NextTake
 from .nodes import Nodes, Retry
 from .urls import duration, path_of
 from .values import encode, encode_json, value_in
@@ -134,7 +134,7 @@ class Queue:
         job, or its take, which lasts up to `wait`, and starts no further job."""
         if not callable(handle) or inspect.iscoroutinefunction(handle):
             raise TypeError(NOT_PLAIN)
-        stop = stop or threading.Event()
+        stop, next_take = stop or threading.Event(), NextTake(group, lease)
         while not stop.is_set():
             began = time.monotonic()
             try:
@@ -145,7 +145,7 @@ class Queue:
                 log.warning("the queue %s is out of reach: %s", self.name, error)
                 jobs, pause = [], error.retry_after
             if jobs:
-                jobs[0]._run(handle, stop)
+                run_chain(jobs[0], handle, stop, next_take)
             elif (pause := max(pause, began + ROUND_S - time.monotonic())) > 0:
                 # Not `stop.wait`, which takes a lock that a signal handler's `stop.set` needs.
                 self._nodes.pause(pause, stop.is_set)
@@ -212,6 +212,15 @@ class Queue:
 
         response = self._nodes.send(method, self._path + below, retry, reader=reader, **options)
         return parsed[-1], retry_after(response)
+
+
+def run_chain(job: Job, handle: Callable[[Job], object], stop: threading.Event, next_take: NextTake) -> None:
+    """Runs the job, and then each one that a report brings."""
+    while following := job._run(handle, stop, next_take):
+        if stop.is_set():
+            following._give_back("the job reached its worker after the stop", stop.is_set)
+            return
+        job = following
 
 
 def put_result_in(answer: dict[str, Any]) -> PutResult:
