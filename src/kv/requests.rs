@@ -272,9 +272,9 @@ impl Keys {
 
     /// Reads a key from a read quorum, which includes the owner `including` if one is given.
     pub async fn read_key(&self, key: &IndexKey, including: Option<NodeId>) -> Result<Option<Arc<Object>>, NodeError> {
-        // `including` is not needed: a linearizable read settles whatever any owner has accepted before.
         if self.is_strong(key) {
-            return Box::pin(self.read_strong(key)).await;
+            let value = Box::pin(self.0.strong.read_including(key, including)).await?;
+            return Ok(value.map(|value| Arc::new(cell::plain(value))));
         }
         if self.is_alone(self.view().assignment(key.partition())) {
             return Ok(self.0.store.read(key)?);

@@ -4,6 +4,7 @@
 
 mod acceptor;
 mod batcher;
+mod promises;
 mod queue;
 
 use std::collections::HashMap;
@@ -21,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::coordinator::bucket_gone;
 use acceptor::Acceptor;
 use batcher::{Heard, Letter, Reply, VoteBatcher};
+use promises::Promises;
 use queue::{Ending, Mail, Push, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -69,6 +71,7 @@ pub struct Strong {
     cluster: Arc<Cluster>,
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
+    promises: Promises,
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
     /// Until when the requests of a key are handed over.
     contended: Mutex<HashMap<IndexKey, SteadyTime>>,
@@ -81,6 +84,7 @@ pub struct Strong {
 #[derive(Default)]
 struct Counts {
     proposals: AtomicU64,
+    prepares: AtomicU64,
     rejections: AtomicU64,
     hand_overs: AtomicU64,
     failures: AtomicU64,
@@ -120,6 +124,7 @@ impl Strong {
             cluster: runtime.cluster.clone(),
             acceptor,
             batcher,
+            promises: Promises::new(),
             queues: Default::default(),
             contended: Default::default(),
             dots: Default::default(),
@@ -129,11 +134,31 @@ impl Strong {
     }
 
     pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+        self.read_including(key, None).await
+    }
+
+    /// The newest value in this node's replica, which may be stale or may never be chosen. The outer `None` means that
+    /// this node has no readable replica.
+    pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
+        let view = self.control.view();
+        let numbers = view.bucket(key.bucket())?.numbers;
+        if !self.cluster.is_serving() || !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
+            return None;
+        }
+        Some(self.store.newest(key).ok()?.as_deref().and_then(cell::value).cloned())
+    }
+
+    /// Like [`Self::read`], but also decides the outcome of any proposal that `reporter` has accepted.
+    pub(crate) async fn read_including(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        reporter: Option<NodeId>,
+    ) -> Result<Option<Sibling>, NodeError> {
         let began = SteadyTime::now();
-        let mut verdict = self.fast_read(key).await?;
+        let mut verdict = self.fast_read(key, reporter).await?;
         if verdict == Verdict::Doubt && !self.is_contended(key) {
             sleep(DOUBT_PAUSE).await;
-            verdict = self.fast_read(key).await?;
+            verdict = self.fast_read(key, reporter).await?;
         }
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
@@ -170,7 +195,9 @@ impl Strong {
 
     /// The chosen versions of a key that may not be in the log yet.
     pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
-        match self.fast_read(key).await? {
+        // An owner calls this for the versions in its replica, which stay there until their proposal is decided.
+        let reporter = self.read_local(key).map(|_| self.cluster.who.node);
+        match self.fast_read(key, reporter).await? {
             Verdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
             Verdict::Doubt => self.trim(key, Trim::default()).await,
         }
@@ -201,11 +228,11 @@ impl Strong {
     }
 
     /// Reads in one round.
-    async fn fast_read(&self, key: &IndexKey) -> Result<Verdict, NodeError> {
+    async fn fast_read(&self, key: &IndexKey, reporter: Option<NodeId>) -> Result<Verdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
-        let mut core = FastRead::new(rules, SteadyTime::now().as_millis());
+        let mut core = FastRead::new(rules, SteadyTime::now().as_millis()).including(reporter);
         let mut known = None;
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(key, epoch) {
@@ -345,13 +372,15 @@ impl Strong {
     }
 
     fn reaches_majority(&self, key: &IndexKey, without: &[NodeId]) -> bool {
+        rules_of(&self.control.view(), key).is_some_and(|(rules, _)| self.reaches_quorums(&rules, without))
+    }
+
+    fn reaches_quorums(&self, rules: &Rules, without: &[NodeId]) -> bool {
         // An owner that is heard but cannot be called is not merely slow, as behind a firewall that blocks one direction.
         let is_down = |node| node != self.cluster.who.node && self.cluster.wire().is_none_or(|wire| wire.is_down(node));
-        rules_of(&self.control.view(), key).is_some_and(|(rules, _)| {
-            let mut owners = rules.owners();
-            owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
-            rules.can_read(&owners)
-        })
+        let mut owners = rules.owners();
+        owners.retain(|owner| self.reaches(*owner) && !is_down(*owner) && !without.contains(owner));
+        rules.can_read(&owners)
     }
 
     /// The node that proposes for a contended key, and runs its calls and timers. `None` if this node does.
@@ -390,9 +419,10 @@ impl Strong {
 
 impl Subsystem for Strong {
     fn gauges(&self) -> Vec<Gauge> {
-        let Counts { proposals, rejections, hand_overs, failures } = &self.counts;
+        let Counts { proposals, prepares, rejections, hand_overs, failures } = &self.counts;
         [
             ("ringfort_strong_proposals_total", "Proposals for strong keys.", proposals),
+            ("ringfort_strong_prepares_total", "Proposals that needed two rounds instead of one.", prepares),
             ("ringfort_strong_rejections_total", "Votes against a proposal, because another came later.", rejections),
             (
                 "ringfort_strong_hand_overs_total",

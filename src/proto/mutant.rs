@@ -69,6 +69,22 @@ pub enum Mutant {
     UnsyncedPromise,
     /// A request is applied again although an earlier proposal of it may have taken effect.
     RetryBlindly,
+    /// An accept stores the promise for the next ballot, which a read takes for a proposal in progress.
+    StoreTheNextPromise,
+    /// A proposal that changes nothing is answered from the cached state alone.
+    AnswerFromTheCache,
+    /// A proposal without a first round has the ballot of the previous one.
+    ReuseABallot,
+    /// A node keeps its promise although a later proposal has timed out.
+    PromiseOutlivesATimeout,
+    /// A restarted node builds on its own last proposal on disk.
+    PromiseOutlivesARestart,
+    /// A node uses its promise with new or refilled owners.
+    PromiseOutlivesItsEpoch,
+    /// A node uses its promise under a higher purge floor.
+    PromiseOutlivesAPurge,
+    /// A proposal with two rounds takes its version from its ballot alone, as release 0.4.0 does.
+    VersionFromTheBallot,
     /// The merge of two records keeps an item that one side has removed.
     MergeRevivesAnItem,
     /// An add that is concurrent with a removal brings the whole removed total back.
@@ -101,6 +117,8 @@ pub enum Mutant {
     BacklogRefusesEveryCall,
     /// A repeated call runs again in spite of its `once` key.
     ForgetAOnceKey,
+    /// A call that writes nothing is answered from the local replica alone.
+    TrustTheLocalRow,
     /// A node hands out a job from its own copy, without a proposal.
     TakeFromTheOwnCopy,
     /// A receipt stays valid after its job was handed out again.

@@ -261,7 +261,7 @@ impl ExportState {
                 Ready::Entry(entry) => {
                     let key = Key::new(entry.key().to_vec())?;
                     let now_ms = self.at_ms.unwrap_or_else(|| WallTime::now().as_millis());
-                    self.highest_stamp = self.highest_stamp.max(entry.object.top().map(|(stamp, _)| stamp));
+                    self.highest_stamp = self.highest_stamp.max(entry.object.highest_stamp());
                     self.write_entry(&key, &entry.object, now_ms, chunk)?;
                 }
                 Ready::Wanting => return Ok(NextStep::Fetch),

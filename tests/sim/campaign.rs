@@ -293,7 +293,7 @@ pub const LOG_MUTANTS: [Mutant; 5] = [
 ];
 
 /// Those that only a world with strong keys can catch.
-pub const STRONG_MUTANTS: [Mutant; 8] = [
+pub const STRONG_MUTANTS: [Mutant; 15] = [
     Mutant::CountAnyAccept,
     Mutant::ReadIgnoresPromise,
     Mutant::RefuseWithoutAccept,
@@ -302,6 +302,13 @@ pub const STRONG_MUTANTS: [Mutant; 8] = [
     Mutant::RefillWithoutPromise,
     Mutant::UnsyncedPromise,
     Mutant::RetryBlindly,
+    Mutant::StoreTheNextPromise,
+    Mutant::AnswerFromTheCache,
+    Mutant::ReuseABallot,
+    Mutant::PromiseOutlivesATimeout,
+    Mutant::PromiseOutlivesARestart,
+    Mutant::PromiseOutlivesItsEpoch,
+    Mutant::PromiseOutlivesAPurge,
 ];
 
 /// Those that only a world with maps can catch.
@@ -317,7 +324,8 @@ pub const FILE_MUTANTS: [Mutant; 3] =
     [Mutant::SweepReadsTheRowFirst, Mutant::CommitADroppedUpload, Mutant::DeleteAfterAnUnknownCommit];
 
 /// Those that only a world with objects can catch, each with the promise that it breaks.
-pub const OBJECT_MUTANTS: [(Mutant, Promise); 6] = [
+pub const OBJECT_MUTANTS: [(Mutant, Promise); 7] = [
+    (Mutant::TrustTheLocalRow, Promise::Linearizable),
     (Mutant::CommitWithoutTheETag, Promise::Linearizable),
     (Mutant::AnswerBeforeTheCommit, Promise::Linearizable),
     (Mutant::ForgetAOnceKey, Promise::Linearizable),
@@ -331,7 +339,8 @@ pub const QUEUE_MUTANTS: [Mutant; 4] =
     [Mutant::TakeFromTheOwnCopy, Mutant::CountAStaleReceipt, Mutant::SkipTheFirstJob, Mutant::PutRenewsTheLease];
 
 /// Those that only a world with strong keys and sinks can catch, each with the promise that it breaks.
-pub const OUTBOX_MUTANTS: [(Mutant, Promise); 3] = [
+pub const OUTBOX_MUTANTS: [(Mutant, Promise); 4] = [
+    (Mutant::VersionFromTheBallot, Promise::Delivered),
     (Mutant::LogWhatIsOnlyAccepted, Promise::Chosen),
     (Mutant::TrimWhatIsNotLogged, Promise::Delivered),
     (Mutant::PurgeWithAnOutbox, Promise::Delivered),

@@ -2,6 +2,8 @@
 //! many are overtaken by dozens of later ones. It has the shipped cores, but a purge's agreement and a refill are one step
 //! each. A run takes about a millisecond, so it finds what needs several coincidences.
 
+pub mod schedules;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,6 +21,7 @@ use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, etag};
+use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
@@ -76,6 +79,9 @@ struct Owner {
     proposer: Proposer<usize>,
     /// Of the present proposal.
     basis: Basis,
+    proposed: Held,
+    /// With its cell, as a node without a replica keeps it. Such a node cannot see that the cell is stale.
+    promise: Option<(Promise, Arc<Object>)>,
 }
 
 /// Chances are per million.
@@ -88,6 +94,8 @@ struct Weather {
     wipes: u32,
     splits: u32,
     hand_overs: u32,
+    /// A request goes to the same node as the previous one.
+    repeats: u32,
     think: Us,
     sync: Us,
 }
@@ -103,6 +111,9 @@ struct Duel {
     last_seen: Option<(OpId, Dot)>,
     dots: u64,
     has_promised: Option<usize>,
+    last_node: usize,
+    prepares: usize,
+    accepts: usize,
 }
 
 /// Returns how many requests were answered, or the flaw in what the devices saw.
@@ -119,6 +130,7 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
         wipes: *rng.pick(&[0, 10_000]),
         splits: *rng.pick(&[0, 10_000]),
         hand_overs: 500_000,
+        repeats: *rng.pick(&[0, 0, 800_000]),
         think: *rng.pick(&[30, 150]),
         sync: *rng.pick(&[2, 40]),
     };
@@ -133,23 +145,6 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
     duel.verdict().map_err(|flaw| format!("seed {seed}: {flaw}"))
 }
 
-/// A fixed schedule that chance does not find: an owner promises and loses its disk, and the only owner that has accepted that
-/// ballot is not among those that refill it. A slow clock then proposes a lower ballot.
-pub fn refill_behind_a_promise(mutant: Option<Mutant>) -> Result<usize, String> {
-    Mutant::switch(mutant);
-    let owners = [0, 0, 50_000, 0, 0].map(|clock_ms| Owner { clock_ms, ..Owner::default() });
-    let mut duel = Duel::new(Rng::new(0), owners.into(), Weather { think: 2, sync: 2, ..Weather::default() });
-    duel.write(2, Some(OpId(0)), true);
-    duel.play([0, 1, 2], |to, message| to == 2 || !matches!(message, Message::Accept(..)));
-    duel.crash(2);
-    duel.refill(0, &[1, 3, 4]);
-    duel.write(3, Some(OpId(1)), true);
-    duel.play([0, 3, 4], |_, _| true);
-    duel.read(3);
-    duel.play([2, 3, 4], |_, _| true);
-    duel.verdict()
-}
-
 impl Duel {
     fn new(rng: Rng, owners: Vec<Owner>, weather: Weather) -> Self {
         let steps = Default::default();
@@ -157,24 +152,25 @@ impl Duel {
         let last_seen = Default::default();
         let dots = Default::default();
         let has_promised = Default::default();
-        Self { rng, weather, queue: Queue::new(), owners, steps, fast_reads, last_seen, dots, has_promised }
+        Self {
+            rng,
+            weather,
+            queue: Queue::new(),
+            owners,
+            steps,
+            fast_reads,
+            last_seen,
+            dots,
+            has_promised,
+            last_node: 0,
+            prepares: 0,
+            accepts: 0,
+        }
     }
 
     fn verdict(&self) -> Result<usize, String> {
         let steps: Vec<Step> = self.steps.iter().map(|(step, _)| *step).collect();
         find_flaw(&steps).map_or(Ok(steps.iter().filter(|step| step.ended.is_some()).count()), Err)
-    }
-
-    /// Runs until nothing is left to do. Only these owners hear each other, and no new request begins.
-    fn play(&mut self, among: [usize; 3], arrives: impl Fn(usize, &Message) -> bool) {
-        while let Some(event) = self.queue.next() {
-            match &event {
-                Event::Message { from, to, message }
-                    if !(among.contains(from) && among.contains(to) && arrives(*to, message)) => {}
-                Event::Request => {}
-                _ => self.handle(event),
-            }
-        }
     }
 
     fn rules(&self) -> Rules {
@@ -246,7 +242,10 @@ impl Duel {
     }
 
     fn request(&mut self) {
-        let at = self.rng.below(self.owners.len() as u64) as usize;
+        if !self.rng.chance(self.weather.repeats) {
+            self.last_node = self.rng.below(self.owners.len() as u64) as usize;
+        }
+        let at = self.last_node;
         let kind = self.rng.below(20);
         match kind {
             ..8 => self.read(at),
@@ -328,8 +327,14 @@ impl Duel {
                     };
                     let keeping = Keeping { memory, proposal_ms: self.weather.think, name_ms: 0 };
                     owner.basis = basis;
+                    let promise = if Mutant::PromiseOutlivesATimeout.is_on() {
+                        owner.promise.clone()
+                    } else {
+                        owner.promise.take()
+                    };
                     owner.proposer.start(
                         Start {
+                            chosen: promise.and_then(|(promise, held)| promise.redeem(&held, dot.actor, basis)),
                             rules,
                             dot,
                             wall_ms: now + owner.clock_ms,
@@ -340,8 +345,19 @@ impl Duel {
                         now,
                     );
                 }
-                Effect::Prepare { ballot, .. } => self.send_all(at, &Message::Prepare(basis, ballot)),
-                Effect::Accept { proposal, .. } => self.send_all(at, &Message::Accept(basis, proposal)),
+                Effect::Prepare { ballot, .. } => {
+                    self.prepares += 1;
+                    self.send_all(at, &Message::Prepare(basis, ballot));
+                }
+                Effect::Accept { proposal, .. } => {
+                    self.accepts += 1;
+                    self.owners[at].proposed = Some(Arc::clone(&proposal));
+                    self.send_all(at, &Message::Accept(basis, proposal));
+                }
+                Effect::Chosen(ballot) => {
+                    let promise = Promise { ballot, epoch: basis.0, floor: basis.1 };
+                    self.owners[at].promise = Some(promise).zip(self.owners[at].proposed.take());
+                }
                 Effect::HandOver { ticket, request, deadline_ms } if !self.rng.chance(self.weather.hand_overs) => {
                     self.push(at, ticket, request, deadline_ms, true)
                 }
@@ -479,6 +495,13 @@ impl Duel {
         let owner = &mut self.owners[at];
         owner.newest.clone_from(&owner.durable);
         (owner.votes, owner.proposer, owner.life) = (Vec::new(), Proposer::default(), owner.life + 1);
+
+        owner.promise = None;
+        let (_, ballot) = cell::ballots(owner.durable.as_deref());
+        if Mutant::PromiseOutlivesARestart.is_on() && ballot.dot.actor.node == node_of(at) {
+            let promise = Promise { ballot, epoch: owner.epoch, floor: owner.floor.get() };
+            owner.promise = Some(promise).zip(owner.durable.clone());
+        }
     }
 
     fn wipe(&mut self, at: usize) {
@@ -517,7 +540,7 @@ impl Duel {
         if self.owners.iter().all(|it| it.epoch == epoch && holds(&it.durable) && holds(&it.newest)) {
             for owner in &mut self.owners {
                 owner.floor.agree(floor);
-                owner.purged = owner.purged.max(tombstone.top().map(|(stamp, _)| stamp));
+                owner.purged = owner.purged.max(tombstone.highest_stamp());
             }
             self.send_all(at, &Message::Remove(tombstone.fingerprint()));
         }

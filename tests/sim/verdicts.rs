@@ -2,6 +2,7 @@
 //! caught. `RINGFORT_SEEDS` sets how many seeds are run.
 
 use ringfort_base::id::OpId;
+use ringfort_sim::duel::schedules;
 use ringfort_sim::{
     ALL_MUTANTS, Campaign, Fault, LOG_MUTANTS, Mutant, Plan, Promise, Report, STRONG_MUTANTS, duel, run, tasks,
     yardstick,
@@ -104,6 +105,15 @@ fn every_mutant_is_caught() {
         | Mutant::RefillWithoutPromise
         | Mutant::UnsyncedPromise
         | Mutant::RetryBlindly
+        | Mutant::StoreTheNextPromise
+        | Mutant::AnswerFromTheCache
+        | Mutant::ReuseABallot
+        | Mutant::PromiseOutlivesATimeout
+        | Mutant::PromiseOutlivesARestart
+        | Mutant::PromiseOutlivesItsEpoch
+        | Mutant::PromiseOutlivesAPurge
+        | Mutant::VersionFromTheBallot
+        | Mutant::TrustTheLocalRow
         | Mutant::MergeRevivesAnItem
         | Mutant::ForgetARemovedTotal
         | Mutant::ForwardTwice
@@ -279,11 +289,25 @@ fn a_crowd_on_one_strong_key_gets_only_definite_answers() {
 }
 
 #[test]
+fn a_repeated_write_takes_one_round_and_a_read_needs_no_proposal() {
+    assert_eq!(schedules::rounds_of_repeated_writes(None), Ok((1, 10)));
+}
+
+#[test]
 fn every_mutant_of_strong_keys_is_caught() {
-    assert_eq!(duel::refill_behind_a_promise(None), Ok(2));
-    assert!(duel::refill_behind_a_promise(Some(Mutant::RefillWithoutPromise)).is_err());
-    for mutant in STRONG_MUTANTS.into_iter().filter(|mutant| *mutant != Mutant::RefillWithoutPromise) {
-        assert!((0..20_000).any(|seed| duel::run(seed, Some(mutant)).is_err()), "{mutant:?} is not caught");
+    assert_eq!(schedules::refill_behind_a_promise(None), Ok(2));
+    assert_eq!(schedules::write_after_a_purge(None), Ok(3));
+    assert_eq!(schedules::write_after_a_move(None), Ok(3));
+
+    for mutant in STRONG_MUTANTS {
+        let is_caught = match mutant {
+            Mutant::RefillWithoutPromise => schedules::refill_behind_a_promise(Some(mutant)).is_err(),
+            Mutant::PromiseOutlivesAPurge => schedules::write_after_a_purge(Some(mutant)).is_err(),
+            Mutant::PromiseOutlivesItsEpoch => schedules::write_after_a_move(Some(mutant)).is_err(),
+            Mutant::StoreTheNextPromise => schedules::rounds_of_repeated_writes(Some(mutant)) != Ok((1, 10)),
+            _ => (0..20_000).any(|seed| duel::run(seed, Some(mutant)).is_err()),
+        };
+        assert!(is_caught, "{mutant:?} is not caught");
     }
 }
 

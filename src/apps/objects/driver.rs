@@ -26,7 +26,7 @@ use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::{Action, Condition, Update, apply};
+use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
@@ -68,6 +68,10 @@ fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
         Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
     };
     Ok((content_type.to_owned(), body))
+}
+
+fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
+    value.and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot))))
 }
 
 fn put_quota_bytes(put: &Put) -> usize {
@@ -129,7 +133,14 @@ impl Objects {
 
         let now_ms = || self.cluster.time_ms();
         let mut turn = Turn::new(call.trigger.clone(), object.format).with_calling_job(job);
-        let mut step = Step::Read;
+        let mut step = match self.keys.strong().read_local(&object.key) {
+            // A full log refuses a write before its condition is checked, but the current row may need no write.
+            Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
+                turn.start_from_local_row(row_and_etag(value.as_ref()), now_ms())
+            }
+            _ => Step::Read,
+        };
+
         let mut put_bytes = 0;
         loop {
             if let Some(result) = turn.take_response() {
@@ -146,9 +157,9 @@ impl Objects {
             step = match step {
                 Step::End => return Ok(()),
                 Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
-                Step::Read => {
+                Step::Read | Step::Confirm => {
                     let value = self.keys.strong().read(&object.key).await.map_err(unavailable)?;
-                    turn.on_read(value.as_ref().and_then(|it| Some((&*it.live(0)?.1.0, etag(it.dot)))), now_ms())
+                    turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
                 Step::Run { wake_at } => {
                     let outcome = self.run_method(&object, call, turn.row(), wake_at).await?;

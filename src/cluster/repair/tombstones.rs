@@ -314,7 +314,7 @@ impl Repair {
                 && view.tombstone_kept_ms(&row.key, &object, time) == 0
             {
                 page.tombstones.push((row.key.clone(), object.fingerprint()));
-                page.highest = page.highest.max(object.top().map(|(stamp, _)| stamp));
+                page.highest = page.highest.max(object.highest_stamp());
             }
             page.rows.push(row);
         }
@@ -398,7 +398,7 @@ impl Repair {
     fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else { return false };
-        *highest = newest.as_ref().and_then(|object| object.top()).map(|(stamp, _)| stamp).max(*highest);
+        *highest = newest.as_ref().and_then(|object| object.highest_stamp()).max(*highest);
 
         match newest {
             Some(object) if owned => {

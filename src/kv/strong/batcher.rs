@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::acceptor::Acceptor;
@@ -70,26 +71,34 @@ pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
     looks: Batcher<Letter>,
     votes: Batcher<Letter>,
+    failing: Arc<Mutex<Owners>>,
 }
 
 impl VoteBatcher {
     pub(super) fn new(acceptor: Arc<Acceptor>) -> Self {
-        Self { acceptor, looks: Batcher::default(), votes: Batcher::default() }
+        Self { acceptor, looks: Batcher::default(), votes: Batcher::default(), failing: Arc::default() }
+    }
+
+    /// The owners that cast none of the votes in the last message that asked them for some.
+    pub(super) fn failing_voters(&self) -> Owners {
+        self.failing.lock().clone()
     }
 
     /// Each owner's [`Reply`] arrives on `letter.back` within [`ANSWER_BUDGET`].
     pub(super) fn send(&self, letter: Letter) {
-        let batcher = if matches!(letter.question.step, Step::Look { .. }) { &self.looks } else { &self.votes };
+        let is_read = matches!(letter.question.step, Step::Look { .. });
+        let batcher = if is_read { &self.looks } else { &self.votes };
         let Some(claim) = batcher.push(letter) else { return };
         let acceptor = Arc::clone(&self.acceptor);
+        let failing = (!is_read).then(|| Arc::clone(&self.failing));
         worker::spawn_for_request("votes", async move {
             let (letters, turn) = claim.start().await;
-            deliver(&acceptor, &letters, turn).await;
+            deliver(&acceptor, &letters, turn, failing.as_deref()).await;
         });
     }
 }
 
-async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
+async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, failing: Option<&Mutex<Owners>>) {
     let me = acceptor.cluster.who.node;
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (at, letter) in letters.iter().enumerate() {
@@ -117,6 +126,13 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn) {
         if from != me && steady_ms.is_some() {
             drop(turn.take());
         }
+        if let Some(mut failing) = failing.map(Mutex::lock) {
+            failing.retain(|owner| *owner != from);
+            if answers.iter().all(|answer| *answer == Answer::Failed) {
+                failing.push(from);
+            }
+        }
+
         let mut answers = answers.into_iter();
         for letter in positions.into_iter().filter_map(|at| letters.get(at)) {
             let heard = hear(answers.next(), letter, view, steady_ms);

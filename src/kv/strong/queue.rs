@@ -9,21 +9,26 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::batcher::{Heard, Letter, Reply};
+use super::promises::CachedPromise;
 use super::{CHECK_EVERY, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, rules_of};
 use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::kv::causal::Dot;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
-use ringfort_proto::kv::strong::cell::{self, Ballot};
+use ringfort_proto::kv::strong::Rules;
+use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Keeping, Request, Surroundings};
+use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Proposer, Start};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
 use ringfort_proto::message::WireKey;
+use ringfort_proto::queue;
 use ringfort_runtime::worker;
 
 /// Requests that wait for one key. Further ones are refused.
@@ -73,6 +78,11 @@ struct Basis {
     accepted_by: Vec<NodeId>,
     began: SteadyTime,
     only_reads: bool,
+    /// Release 0.4.0 takes versions from ballots alone, so its versions could sort before those of a one-round proposal.
+    may_keep_promise: bool,
+    is_ungrouped_job: bool,
+    /// What to cache if the proposal is chosen.
+    promise: Option<CachedPromise>,
 }
 
 struct Queue {
@@ -249,23 +259,23 @@ impl Queue {
         let Strong { store, control, cluster, dots, counts, .. } = &*self.strong;
         let view = control.view();
         let (rules, epoch) = rules_of(&view, &self.key)?;
+        let is_queue = view.bucket(self.key.bucket())?.kind == Kind::Queue;
         let around = Surroundings {
             sink: view.logs.get(&self.key.bucket()).and_then(|log| log.sinks.last()),
-            time: if view.bucket(self.key.bucket())?.kind == Kind::Queue {
-                cluster.time_or_own()
-            } else {
-                Default::default()
-            },
+            time: if is_queue { cluster.time_or_own() } else { Default::default() },
         };
+
         let partition = self.key.partition();
         let floor = store.floor(partition);
         // The local cell only suggests a ballot. If it is unreadable, the first round finds the right one.
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
+        let actor = store.actor();
         let start = Start {
+            chosen: self.redeem_promise(&rules, own.as_deref(), actor, (epoch, floor)),
             rules,
             around,
-            dot: Dot { actor: store.actor(), counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
+            dot: Dot { actor, counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
             wall_ms: WallTime::now().as_millis(),
             above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
@@ -274,13 +284,49 @@ impl Queue {
                 name_ms: time::millis(KEYED_OP_TTL),
             },
         };
+
         count(&counts.proposals);
         let known = own.filter(|_| accepted != Ballot::ZERO);
         let began = SteadyTime::now();
-        self.basis = Basis { epoch, floor, known, began, only_reads: self.writes == 0, ..Basis::default() };
+        self.basis = Basis {
+            epoch,
+            floor,
+            known,
+            began,
+            only_reads: self.writes == 0,
+            may_keep_promise: view.state.level() >= Level::THREE,
+            is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
+            ..Basis::default()
+        };
         self.is_due = false;
         self.core.start(start, began.as_millis());
         Some(())
+    }
+
+    /// Removes the key's promise from the cache. Returns its cell if the proposal may skip the first round.
+    fn redeem_promise(&self, rules: &Rules, own: Option<&Object>, actor: Actor, basis: (u64, u64)) -> Option<Cell> {
+        let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
+        // Without a majority, a first round fails with no effect, but an accept leaves the outcome unknown.
+        if !self.strong.reaches_quorums(rules, &self.strong.batcher.failing_voters()) {
+            return None;
+        }
+
+        match cell {
+            Some(encoded) => promise.redeem(&Object::decode(&self.key, &encoded).ok()?, actor, basis),
+            None => promise.redeem(own?, actor, basis),
+        }
+    }
+
+    fn promise_for(&self, owners: &Owners, ballot: Ballot, proposal: &Object) -> Option<CachedPromise> {
+        let Basis { epoch, floor, may_keep_promise, is_ungrouped_job, .. } = self.basis;
+        // The key of a finished job is not written again, and would only displace others.
+        if !may_keep_promise || (is_ungrouped_job && cell::value(proposal).is_none()) {
+            return None;
+        }
+
+        let is_owner = owners.contains(&self.strong.cluster.who.node);
+        let cell = (!is_owner).then(|| proposal.encode(&self.key));
+        Some(CachedPromise { promise: Promise { ballot, epoch, floor }, cell })
     }
 
     fn perform(&mut self) {
@@ -288,12 +334,18 @@ impl Queue {
             match effect {
                 Effect::Start => self.is_due = true,
                 Effect::Prepare { to, ballot } => {
+                    count(&self.strong.counts.prepares);
                     let known = self.basis.known.as_deref().map(|own| cell::ballots(Some(own)).1);
                     self.send(to, ballot, Step::Prepare { ballot, known });
                 }
                 Effect::Accept { to, ballot, proposal } => {
-                    self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)))
+                    self.basis.promise = self.promise_for(&to, ballot, &proposal);
+                    self.send(to, ballot, Step::Accept(Arc::unwrap_or_clone(proposal)));
                 }
+                Effect::Chosen(ballot) => match self.basis.promise.take_if(|it| it.promise.ballot == ballot) {
+                    Some(promise) => self.strong.promises.insert(&self.key, promise),
+                    None => self.strong.promises.remove(&self.key),
+                },
                 Effect::HandOver { ticket, request, deadline_ms } => {
                     self.strong.note_rival(&self.key);
                     self.hand_over(ticket, request, SteadyTime::from_millis(deadline_ms));

@@ -7,6 +7,9 @@
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
 //! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a timer delivers them.
 //!
+//! A call may begin with the row in the local replica instead of step 1. The write's condition then proves that the row
+//! was current. If the call writes nothing, a read must confirm the row before the response.
+//!
 //! Puts that cannot be delivered stay in the row. The object then refuses only changes that add to the same backlog,
 //! because any other call may be the one that makes room.
 //!
@@ -62,6 +65,8 @@ pub struct Change {
 #[derive(Debug)]
 pub enum Step {
     Read,
+    /// Like [`Self::Read`], to check the local row on which a response depends.
+    Confirm,
     /// Deliver the puts in [`Turn::row`].
     Deliver,
     /// Run the method on [`Turn::row`], with `wake_at` as the object's current timer.
@@ -91,6 +96,8 @@ pub enum Refusal {
 enum Phase {
     /// This turn has not written anything yet.
     Preparing,
+    /// The response is valid if the local row turns out to be current.
+    Confirming(Result<Json, Refusal>),
     /// The change is being written and its puts delivered. Holds the method's result until then.
     Committing(Json),
     Answered,
@@ -105,6 +112,8 @@ pub struct Turn {
     etag: Option<String>,
     /// The row must be written even if the method changes nothing.
     is_dirty: bool,
+    /// The row comes from the local replica, and may be stale or uncommitted.
+    is_unconfirmed: bool,
     job: Option<RunningJob>,
     /// Why the puts of earlier turns are still in the row.
     blocked: Option<String>,
@@ -137,6 +146,7 @@ impl Turn {
             row: Row::default(),
             etag: None,
             is_dirty: false,
+            is_unconfirmed: false,
             job: None,
             blocked: None,
             restore_pause_ms: None,
@@ -163,9 +173,34 @@ impl Turn {
         self.answer.take()
     }
 
-    /// Handles the result of [`Step::Read`]: the stored value with its ETag, if the key exists.
+    /// Replaces the first [`Step::Read`] by the value in the local replica, if that is safe.
+    pub fn start_from_local_row(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
+        // A timer is often due only in a lagging replica, so running its method would be wasted.
+        if !matches!(self.trigger, Trigger::Call { .. }) {
+            return Step::Read;
+        }
+
+        let (bytes, etag) = found.unzip();
+        match bytes.map_or(Some(Row::default()), Row::decode) {
+            // The puts of an uncommitted row must never be delivered.
+            Some(row) if row.out.is_empty() && !row.is_due_too_late(now_ms) => self.row = row,
+            _ => return Step::Read,
+        }
+        self.etag = etag;
+        self.is_unconfirmed = !Mutant::TrustTheLocalRow.is_on();
+        self.run_or_finish(now_ms)
+    }
+
+    /// Handles the result of [`Step::Read`] or [`Step::Confirm`]: the stored value with its ETag, if the key exists.
     pub fn on_read(&mut self, found: Option<(&[u8], String)>, now_ms: u64) -> Step {
         let (bytes, etag) = found.unzip();
+        self.is_unconfirmed = false;
+        if let Phase::Confirming(answer) = std::mem::replace(&mut self.phase, Phase::Preparing)
+            && etag == self.etag
+        {
+            return self.finish(answer, now_ms);
+        }
+
         self.is_dirty = false;
         self.blocked = None;
         self.restore_pause_ms = None;
@@ -338,6 +373,7 @@ impl Turn {
     /// Handles a successful [`Step::Write`].
     pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
+        self.is_unconfirmed = false;
         let Phase::Committing(result) = &mut self.phase else { return Step::End };
         if self.has_new_puts {
             return Step::Deliver;
@@ -369,6 +405,11 @@ impl Turn {
     }
 
     fn finish(&mut self, answer: Result<Json, Refusal>, now_ms: u64) -> Step {
+        if self.is_unconfirmed {
+            self.phase = Phase::Confirming(answer);
+            return Step::Confirm;
+        }
+
         self.answer = Some(answer);
         self.phase = Phase::Answered;
         if self.is_dirty { self.write(now_ms) } else { Step::End }

@@ -172,6 +172,13 @@ impl Object {
         self.siblings.iter().map(|sibling| (sibling.stamp, sibling.dot)).max()
     }
 
+    /// The stamp that versions must exceed after this object is gone. A strong key keeps the stamp of its deletion only
+    /// among its operations.
+    #[must_use]
+    pub fn highest_stamp(&self) -> Option<Stamp> {
+        self.siblings.iter().map(|sibling| sibling.stamp).chain(self.ops.iter().map(|op| op.stamp)).max()
+    }
+
     /// A hash that compares two copies of a key. It covers the context and the values, but not the remembered
     /// operations.
     #[must_use]

@@ -6,6 +6,7 @@
 //! 3. Both rounds need a majority of every list of owners, and the first one also of the synced owners. Both use one epoch and
 //!    one purge floor, which the driver sends along; an owner refuses older ones, and answers only what is durable.
 //! 4. A [`read`] needs one round if such a majority holds the same accepted ballot and has promised nothing since.
+//! 5. A chosen proposal leaves its node a [`promise`], with which the next proposal skips the first round.
 //!
 //! What an owner holds is a [`cell`], stored as an ordinary object. Its merge takes the higher of each ballot, so hints,
 //! repair, handoff and refill move promises and values alike.
@@ -13,6 +14,7 @@
 pub mod cell;
 pub mod operation;
 pub mod outbox;
+pub mod promise;
 pub mod proposer;
 pub mod read;
 pub mod wire;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
 use crate::support::http::get;
 use crate::support::manual::run_manual;
+use crate::support::metrics::metric;
 use crate::support::objects::{pack, run, start, until};
 use crate::support::{Node, bundle, call, client, eventually};
 
@@ -209,4 +210,25 @@ async fn the_plan_names_a_used_bucket_and_the_console_shows_states_and_the_vendo
     let head = page.text().split("thead>").nth(1).unwrap();
     assert!(head.contains("angle") && !head.contains("format"), "{head}");
     until(&owner, "/", "and close it", true).await;
+}
+
+#[tokio::test]
+async fn a_repeated_change_costs_one_sync_and_a_reading_call_none() {
+    let (_vendor, _node, owner) = start("").await;
+    let syncs = async || metric(&owner, "ringfort_journal_syncs_total").await;
+    assert_eq!(run(&owner, "a", "add", ()).await, 1);
+    let prepares = metric(&owner, "ringfort_strong_prepares_total").await;
+
+    let mut costs = Vec::new();
+    for count in 2..=22 {
+        let before = syncs().await;
+        assert_eq!(run(&owner, "a", "add", ()).await, count);
+        assert_eq!(run(&owner, "a", "read", ()).await, count);
+        costs.push(syncs().await - before);
+    }
+
+    // The median, because background work also syncs now and then.
+    costs.sort_unstable();
+    assert_eq!(costs[costs.len() / 2], 1, "{costs:?}");
+    assert_eq!(metric(&owner, "ringfort_strong_prepares_total").await, prepares);
 }

@@ -17,6 +17,7 @@ use ringfort_proto::kv::object::{Object, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Keeping, Operation, Outcome, Request, Surroundings};
+use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::{BATCH_MAX, Effect, End, Input, Start};
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
@@ -31,7 +32,8 @@ pub struct Proposers {
     contended_until_ms: BTreeMap<KeyId, u64>,
     dots: u64,
     /// The last proposal for each key that reached its second round.
-    sent: BTreeMap<KeyId, Dot>,
+    sent: BTreeMap<KeyId, Arc<Object>>,
+    promises: BTreeMap<KeyId, Promise>,
     /// Of each outbox, with the time at which this node logs it.
     pub(super) oldest_versions: BTreeMap<KeyId, (Dot, u64)>,
 }
@@ -111,7 +113,15 @@ impl Node {
         self.proposers.dots += BATCH_MAX;
         let promised = cell::ballots(self.disk.newest.objects[usize::from(key)].as_deref()).0.stamp;
         let name_ms = if io.tombstones { super::tombstones::MEMORY_MS } else { KEYED_OP_TTL.as_millis() as u64 };
+
+        let held = if rules.owners().contains(&self.id) {
+            self.disk.newest.objects[usize::from(key)].as_ref()
+        } else {
+            self.proposers.sent.get(&key)
+        };
+        let promise = self.proposers.promises.remove(&key);
         Start {
+            chosen: promise.and_then(|promise| promise.redeem(held?, self.actor, (epoch, floor))),
             rules,
             dot: Dot { actor: self.actor, counter: self.proposers.dots },
             wall_ms: self.wall_ms(io),
@@ -130,16 +140,20 @@ impl Node {
                     let start = self.start_of(io, id, key);
                     io.strong.lineage.begin(start.dot, start.around.sink);
                     if let Some(Work::Propose { core, .. }) = self.jobs.get_mut(&id).map(|job| &mut job.work) {
+                        let (dot, parent) = (start.dot, start.chosen.as_ref().map(|cell| cell.accepted));
                         core.start(start, io.now_ms());
+                        if let Some(parent) = parent.filter(|_| core.proposed().next().is_some()) {
+                            io.strong.lineage.promised(dot, parent);
+                        }
                     }
                 }
                 Some(Effect::Prepare { to, ballot }) => {
                     to.into_iter().for_each(|owner| self.ask_at(io, owner, id, basis, Ask::Prepare(key, ballot)));
                 }
-                Some(Effect::Accept { to, proposal, ballot }) => {
+                Some(Effect::Accept { to, proposal, .. }) => {
                     let checked = io.strong.lineage.send(&Cell::of(Some(&proposal)), core.proposed());
                     io.check(checked);
-                    self.proposers.sent.insert(key, ballot.dot);
+                    self.proposers.sent.insert(key, Arc::clone(&proposal));
                     io.strong.writers.extend(
                         cell::value(&proposal).and_then(|it| Some((it.dot, crate::world::strong::value_of(it)?))),
                     );
@@ -151,12 +165,11 @@ impl Node {
                     self.proposers.contended_until_ms.insert(key, io.now_ms() + CONTENDED_MS);
                     self.hand_over(io, ticket, key, request, deadline_ms);
                 }
-                Some(Effect::End(ticket, end)) => {
-                    if let (End::Done(_), Some(ballot)) = (&end, self.proposers.sent.get(&key)) {
-                        io.strong.lineage.choose(*ballot);
-                    }
-                    self.end_request(io, &ticket, key, end);
+                Some(Effect::Chosen(ballot)) => {
+                    io.strong.lineage.choose(ballot.dot);
+                    self.proposers.promises.insert(key, Promise { ballot, epoch: basis.0, floor: basis.1 });
                 }
+                Some(Effect::End(ticket, end)) => self.end_request(io, &ticket, key, end),
                 None if core.poll_timeout().is_some() => return self.set_timer(io, id),
                 None => {
                     self.proposers.jobs.remove(&key);

@@ -185,8 +185,7 @@ impl Node {
         }
         for number in (0..io.partition_of.len()).filter(|number| io.partition_of[*number] == partition) {
             let tombstone = self.disk.newest.objects[number].as_ref().filter(|object| self.is_tombstone(io, object));
-            let top = tombstone.and_then(|object| object.top());
-            self.raise_highest(partition, top.map(|(stamp, _)| stamp));
+            self.raise_highest(partition, tombstone.and_then(|object| object.highest_stamp()));
         }
         self.purges.raising.push((partition, floor, reply));
         let (_, highest) = self.floors_of(partition);

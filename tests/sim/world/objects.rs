@@ -66,6 +66,7 @@ struct Actor {
     was_doubtful: bool,
     is_doubtful: bool,
     has_written: bool,
+    has_started: bool,
     /// The job that makes this call.
     job: Option<LeasedJob>,
     /// How many puts the present delivery has completed.
@@ -108,6 +109,7 @@ impl Actor {
             was_doubtful: false,
             is_doubtful: false,
             has_written: false,
+            has_started: false,
             job: None,
             arrived: 0,
         }
@@ -138,9 +140,17 @@ impl World {
             }
             let now_ms = self.object_time_ms();
             self.io.trace(|| format!("c{client}, object {}, {:?}: {:?}", actor.key, actor.trigger, actor.next));
+            let is_first = !std::mem::replace(&mut actor.has_started, true);
             match actor.next.take() {
+                // Any node's copy must be safe, however stale or uncommitted it is.
+                Some(Step::Read) if is_first && self.io.rng.chance(700_000) => {
+                    let cell = self.io.rng.pick(&self.nodes).disk.newest.objects[actor.key].as_deref();
+                    let value = cell.and_then(|cell| cell.live(0).next());
+                    let found = value.and_then(|it| Some((&it.live(0)?.1.0[..], etag(it.dot))));
+                    actor.next = Some(actor.turn.start_from_local_row(found, now_ms));
+                }
                 None | Some(Step::End) => return self.give_up(client, actor),
-                Some(Step::Read) => break self.send_strong(client, actor.key, Operation::Read),
+                Some(Step::Read | Step::Confirm) => break self.send_strong(client, actor.key, Operation::Read),
                 Some(Step::Write(action, condition)) => {
                     actor.is_doubtful = true;
                     break self.send_strong(client, actor.key, Operation::Write { action, condition, name: None });

@@ -147,3 +147,23 @@ fn a_slow_clock_makes_a_removed_object_forget_no_call() {
     turn(&mut stored, Trigger::Timer, Ok(Change::default()), 1 << 40);
     assert!(!turn(&mut stored, call(Some(0)), Ok(Change::default()), 1 << 40).0);
 }
+
+#[test]
+fn an_error_from_the_local_row_counts_only_if_a_read_confirms_that_row() {
+    let row = |etag: &str| Some((&br#"{"format":1,"state":1}"#[..], etag.to_owned()));
+    let after_an_error = || {
+        let mut turn = Turn::new(call(None), 1);
+        assert!(matches!(turn.start_from_local_row(row("local"), 0), Step::Run { .. }));
+        assert!(matches!(turn.on_method_result(Err("empty".into()), 0), Step::Confirm));
+        assert!(turn.take_response().is_none());
+        turn
+    };
+
+    let mut current = after_an_error();
+    assert!(matches!(current.on_read(row("local"), 0), Step::End));
+    assert_eq!(current.take_response().unwrap().err(), Some(Refusal::Threw("empty".into())));
+
+    let mut stale = after_an_error();
+    assert!(matches!(stale.on_read(row("newer"), 0), Step::Run { .. }));
+    assert!(stale.take_response().is_none());
+}

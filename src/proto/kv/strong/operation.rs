@@ -66,6 +66,7 @@ pub enum Outcome {
 pub struct Request {
     pub operation: Operation,
     /// The first proposal in which it changed the state, and all later ones. Any one of them may have taken effect.
+    /// Each is named by its first version, which has the dot of its ballot and at least its stamp.
     pub(super) tried: Vec<(Ballot, Outcome)>,
 }
 
@@ -137,6 +138,17 @@ impl State {
             Some((_, outcome)) => Past::TookEffect(outcome.clone()),
             None if request.tried.iter().any(is_hidden) => Past::Unknown,
             None => Past::NoEffect,
+        }
+    }
+
+    /// Raises a new version above the earlier ones. A higher ballot does not ensure that, because proposals without a
+    /// first round keep the stamp of their ballot while their versions follow the clock.
+    pub(super) fn next_version(&self, candidate: Ballot) -> Ballot {
+        match self.ops.last() {
+            Some(last) if (last.stamp, last.dot) >= (candidate.stamp, candidate.dot) => {
+                Ballot { stamp: Stamp::after(0, Some(last.stamp)), ..candidate }
+            }
+            _ => candidate,
         }
     }
 

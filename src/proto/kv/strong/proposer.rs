@@ -36,6 +36,8 @@ pub struct Start {
     pub above: Option<Stamp>,
     pub keeping: Keeping,
     pub around: Surroundings,
+    /// The result of [`Promise::redeem`](super::promise::Promise::redeem), which replaces the first round.
+    pub chosen: Option<Cell>,
 }
 
 /// An owner's answer.
@@ -82,6 +84,8 @@ pub enum Effect<T> {
         request: Request,
         deadline_ms: u64,
     },
+    /// A majority has accepted this ballot, so the driver may keep a [`Promise`](super::promise::Promise).
+    Chosen(Ballot),
     End(T, End),
 }
 
@@ -100,6 +104,9 @@ struct Waiting<T> {
 struct Proposal {
     start: Start,
     ballot: Ballot,
+    /// The lowest stamp of the versions that it writes.
+    version_stamp: Stamp,
+    skips_prepare: bool,
     /// In the first round: the cell with the highest accepted ballot so far. None in the second.
     best: Option<Cell>,
     agreed: Owners,
@@ -154,16 +161,42 @@ impl<T> Proposer<T> {
     }
 
     /// Begins a proposal. All of its messages must carry the epoch of these rules, and the floor of this moment.
-    pub fn start(&mut self, start: Start, now_ms: u64) {
+    pub fn start(&mut self, mut start: Start, now_ms: u64) {
+        // Only a higher ballot keeps an earlier try from taking effect later.
+        let all_are_untried = self.queue.iter().all(|waiting| waiting.request.is_untried());
+        let chosen = start.chosen.take().filter(|_| all_are_untried);
+        if let Some(Cell { accepted, state, .. }) = &chosen {
+            self.highest = self.highest.max(accepted.stamp).max(state.ops.last().map_or(Stamp(0), |op| op.stamp));
+        }
+
         let tried = self.queue.iter().flat_map(|waiting| &waiting.request.tried).map(|(ballot, _)| ballot.stamp);
         self.highest = Stamp::after(start.wall_ms, tried.chain(start.above).chain([self.highest]).max());
-        let ballot = Ballot { stamp: self.highest, dot: start.dot };
-        self.effects.push_back(Effect::Prepare { to: start.rules.owners(), ballot });
-        let agreed = Default::default();
-        let failed = Default::default();
-        self.proposal = Some(Proposal { start, ballot, best: Some(Cell::of(None)), agreed, failed, began_ms: now_ms });
+        let ballot = match &chosen {
+            Some(cell) if Mutant::ReuseABallot.is_on() => cell.accepted,
+            Some(cell) => Ballot { stamp: cell.accepted.stamp, dot: start.dot },
+            None => Ballot { stamp: self.highest, dot: start.dot },
+        };
+
+        let to = start.rules.owners();
+        let skips_prepare = chosen.is_some();
         self.is_starting = false;
-        self.begin_round(now_ms);
+        self.proposal = Some(Proposal {
+            start,
+            ballot,
+            version_stamp: self.highest,
+            skips_prepare,
+            best: Some(chosen.unwrap_or_else(|| Cell::of(None))),
+            agreed: Owners::new(),
+            failed: Owners::new(),
+            began_ms: now_ms,
+        });
+
+        if skips_prepare {
+            self.propose(now_ms);
+        } else {
+            self.effects.push_back(Effect::Prepare { to, ballot });
+            self.begin_round(now_ms);
+        }
     }
 
     fn begin_round(&mut self, now_ms: u64) {
@@ -196,19 +229,34 @@ impl<T> Proposer<T> {
         let is_enough = |owners: &[NodeId]| if is_first { rules.can_read(owners) } else { rules.can_accept(owners) };
         match (is_enough(&proposal.agreed), is_enough(&rules.without(&proposal.failed))) {
             (true, _) if is_first => self.propose(now_ms),
-            (true, _) => self.finish(),
+            (true, _) => {
+                self.effects.push_back(Effect::Chosen(ballot));
+                self.finish();
+            }
             (false, false) => self.give_up(PAUSE_MS, now_ms),
             (false, true) => {}
         }
     }
 
-    /// Applies the waiting requests to the state that the first round has found, and begins the second.
+    /// Applies the waiting requests to the newest known state, and begins the second round. That round also runs if
+    /// nothing has changed, because it proves that the state was current.
     fn propose(&mut self, now_ms: u64) {
-        let Some(Proposal { start, ballot, best, agreed, began_ms, .. }) = &mut self.proposal else { return };
+        let Some(Proposal { start, ballot, version_stamp, skips_prepare, best, agreed, began_ms, .. }) =
+            &mut self.proposal
+        else {
+            return;
+        };
         let Some(Cell { mut state, .. }) = best.take() else { return };
         let ballot = *ballot;
-        let found = state.clone();
+        let version = if Mutant::VersionFromTheBallot.is_on() && !*skips_prepare {
+            ballot
+        } else {
+            state.next_version(Ballot { stamp: *version_stamp, dot: start.dot })
+        };
+        let has_retries = self.queue.iter().any(|waiting| !waiting.request.is_untried());
+        let found = has_retries.then(|| state.clone());
         let mut is_changed = false;
+
         // A request that came with a higher ballot waits: that one could still take effect after this proposal.
         let ready =
             self.queue.iter_mut().filter(|waiting| waiting.request.tried.iter().all(|(tried, _)| *tried < ballot));
@@ -218,11 +266,12 @@ impl<T> Proposer<T> {
         batch.sort_by_cached_key(|(nth, it)| (it.request.operation == Operation::Read, draw(ballot, *nth)));
         let mut around = start.around;
         around.time.now_ms += now_ms.saturating_sub(*began_ms);
+
         // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
         for (nth, (_, Waiting { request, proposed, .. })) in (0..).zip(batch) {
-            let dot = Dot { counter: ballot.dot.counter + nth, ..ballot.dot };
-            let (outcome, changes) = match found.past_of(request) {
-                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..ballot }, start.keeping, around),
+            let dot = Dot { counter: version.dot.counter + nth, ..version.dot };
+            let (outcome, changes) = match found.as_ref().map_or(Past::NoEffect, |found| found.past_of(request)) {
+                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..version }, start.keeping, around),
                 Past::TookEffect(outcome) => (outcome, true),
                 Past::Unknown => {
                     *proposed = Some(End::Unknown);
@@ -232,17 +281,21 @@ impl<T> Proposer<T> {
             is_changed |= changes;
             // The state remembers only this node's last proposal, which would hide what became of an earlier try.
             if changes || !request.is_untried() {
-                request.tried.push((ballot, outcome.clone()));
+                request.tried.push((version, outcome.clone()));
             }
             *proposed = Some(End::Done(outcome));
         }
+
         if is_changed {
-            state.note(ballot, start.keeping);
-        } else if Mutant::RefuseWithoutAccept.is_on() {
+            state.note(version, start.keeping);
+        } else if (if *skips_prepare { Mutant::AnswerFromTheCache } else { Mutant::RefuseWithoutAccept }).is_on() {
             return self.finish();
         }
+
         agreed.clear();
-        let proposal = Arc::new(Cell { promised: ballot, accepted: ballot, state }.into_object());
+        let mut promised = ballot;
+        promised.dot.counter += u64::from(Mutant::StoreTheNextPromise.is_on());
+        let proposal = Arc::new(Cell { promised, accepted: ballot, state }.into_object());
         self.effects.push_back(Effect::Accept { to: start.rules.owners(), ballot, proposal });
         self.begin_round(now_ms);
     }
@@ -352,6 +405,7 @@ mod tests {
             above: None,
             keeping: Keeping { memory: Memory { now_ms, just_begun: false }, proposal_ms: 60_000, name_ms: 0 },
             around: Surroundings::default(),
+            chosen: None,
         };
         proposer.start(start, now_ms);
         let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else { panic!("no first round") };
@@ -378,7 +432,9 @@ mod tests {
         let with_both = propose(&mut first_owner, 1, 300, &of_the_rival, defeat());
         propose(&mut first_owner, 1, 400, &with_both, Input::Accepted);
         let ends = effects(&mut first_owner);
-        let [Effect::End('a', loser), Effect::End('b', winner)] = &ends[..] else { panic!("{ends:?}") };
+        let [Effect::Chosen(_), Effect::End('a', loser), Effect::End('b', winner)] = &ends[..] else {
+            panic!("{ends:?}")
+        };
         assert!(matches!(loser, End::Done(Outcome::Refused(Refusal::ConditionFailed, _))), "{loser:?}");
         assert!(matches!(winner, End::Done(Outcome::Written { .. })), "{winner:?}");
     }

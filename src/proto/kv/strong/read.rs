@@ -27,6 +27,10 @@ pub struct FastRead {
     /// Each owner's accepted ballot; none if it has promised a higher one.
     heard: Vec<(NodeId, Option<Ballot>)>,
     failed: Owners,
+    /// See [`Self::including`].
+    reporter: Option<NodeId>,
+    /// What a majority agrees on, while the reporter's response is outstanding.
+    chosen: Option<(Ballot, Option<Arc<Object>>)>,
     until_ms: u64,
 }
 
@@ -34,7 +38,21 @@ impl FastRead {
     /// The driver asks all of [`Rules::owners`].
     #[must_use]
     pub fn new(rules: Rules, now_ms: u64) -> Self {
-        Self { rules, heard: Vec::new(), failed: Owners::new(), until_ms: now_ms + TIMEOUT_MS }
+        Self {
+            rules,
+            heard: Vec::new(),
+            failed: Owners::new(),
+            reporter: None,
+            chosen: None,
+            until_ms: now_ms + TIMEOUT_MS,
+        }
+    }
+
+    /// Makes the read doubtful if this owner is ahead of the majority. A proposal without a first round leaves no trace
+    /// on the other owners, so a watch would drop the owner's report, and the value could still be chosen afterwards.
+    #[must_use]
+    pub fn including(self, reporter: Option<NodeId>) -> Self {
+        Self { reporter, ..self }
     }
 
     pub fn holds(&mut self, from: NodeId, object: Option<Arc<Object>>, now_ms: u64) -> Option<Verdict> {
@@ -44,9 +62,17 @@ impl FastRead {
         let agreeing: Owners =
             self.heard.iter().filter(|(_, it)| *it == Some(accepted)).map(|(owner, _)| *owner).collect();
         if settled.is_some() && self.rules.can_read(&agreeing) {
-            Some(Verdict::Chosen(object))
-        } else {
-            self.doubt(now_ms)
+            self.chosen = Some((accepted, object));
+        }
+
+        let covers_reporter = |chosen: Ballot| {
+            self.reporter.is_none_or(|reporter| {
+                self.heard.iter().any(|(owner, held)| *owner == reporter && held.is_some_and(|held| held <= chosen))
+            })
+        };
+        match self.chosen.take_if(|(ballot, _)| covers_reporter(*ballot)) {
+            Some((_, object)) => Some(Verdict::Chosen(object)),
+            None => self.doubt(now_ms),
         }
     }
 
@@ -69,5 +95,31 @@ impl FastRead {
     #[must_use]
     pub fn until_ms(&self) -> u64 {
         self.until_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::object::Stamp;
+    use crate::kv::quorum::Quorum;
+    use crate::kv::strong::cell::Cell;
+
+    fn cell(stamp: u64) -> Option<Arc<Object>> {
+        let ballot = Ballot { stamp: Stamp(stamp), ..Ballot::ZERO };
+        Some(Arc::new(Cell { promised: ballot, accepted: ballot, ..Cell::of(None) }.into_object()))
+    }
+
+    #[test]
+    fn a_read_for_a_watch_is_doubtful_while_its_reporter_is_ahead() {
+        for (reported, verdict) in [(4, Verdict::Chosen(cell(5))), (5, Verdict::Chosen(cell(5))), (6, Verdict::Doubt)] {
+            let quorum = Quorum { owners: [1, 2, 3].map(NodeId).into(), need: 2 };
+            let rules = Rules { writes: vec![quorum.clone()], reads: quorum };
+            let mut read = FastRead::new(rules, 0).including(Some(NodeId(3)));
+
+            assert_eq!(read.holds(NodeId(1), cell(5), 0), None);
+            assert_eq!(read.holds(NodeId(2), cell(5), 0), None);
+            assert_eq!(read.holds(NodeId(3), cell(reported), 0), Some(verdict));
+        }
     }
 }
