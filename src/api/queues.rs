@@ -7,6 +7,7 @@
 pub mod orders;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{Request, State};
 use axum::handler::Handler;
@@ -93,9 +94,9 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
             worker_route("/v1/queue/{queue}/done", "Report a job as done", report::<JobDone>)
                 .with_direct_handler(|node, request| call_without_router(report::<JobDone>, node, request))
-                .described(describe_report::<JobDone>),
+                .described(describe_report_with_next::<JobDone>),
             worker_route("/v1/queue/{queue}/fail", "Report a try as failed", report::<JobFailure>)
-                .described(describe_report::<JobFailure>),
+                .described(describe_report_with_next::<JobFailure>),
             worker_route("/v1/queue/{queue}/release", "Release a job without using a try", report::<JobRelease>)
                 .described(describe_report::<JobRelease>),
             worker_route("/v1/queue/{queue}/extend", "Renew a lease", report::<LeaseExtension>)
@@ -135,8 +136,21 @@ const TAKE_PARAMETERS: &[Parameter] = &[
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
+pub struct NextJob {
+    /// Takes only a job of this group.
+    pub group: Option<String>,
+    /// The job goes to another worker after this time; default 60s.
+    #[schemars(transform = schema::duration)]
+    pub lease: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
 pub struct JobDone {
     pub receipt: String,
+    /// Also takes one job, if one is found at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<NextJob>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -156,6 +170,9 @@ pub struct JobFailure {
     pub delay: Option<String>,
     /// If false, the job is dead at once, even if it has tries left.
     pub retry: Option<bool>,
+    /// Also takes one job, if one is found at once.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<NextJob>,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -171,9 +188,18 @@ pub struct LeaseExtension {
 trait JobReport: DeserializeOwned + JsonSchema {
     /// Converts the request body into the receipt and the report.
     fn into_report(self) -> Result<(String, Report), Problem>;
+
+    /// Removes the request for another job, if the body has one.
+    fn take_next(&mut self) -> Option<NextJob> {
+        None
+    }
 }
 
 impl JobReport for JobDone {
+    fn take_next(&mut self) -> Option<NextJob> {
+        self.next.take()
+    }
+
     fn into_report(self) -> Result<(String, Report), Problem> {
         Ok((self.receipt, Report::Done))
     }
@@ -186,6 +212,10 @@ impl JobReport for JobRelease {
 }
 
 impl JobReport for JobFailure {
+    fn take_next(&mut self) -> Option<NextJob> {
+        self.next.take()
+    }
+
     fn into_report(self) -> Result<(String, Report), Problem> {
         let delay_ms = duration_ms("delay", self.delay.as_deref())?;
         Ok((
@@ -222,6 +252,14 @@ fn describe_report<R: JobReport>() -> OperationSpec {
             (204, "A majority has the report on disk", Content::Nothing),
             (409, "The receipt is no longer valid, or the bucket is not a queue", Content::Problem),
         ])
+}
+
+fn describe_report_with_next<R: JobReport>() -> OperationSpec {
+    describe_report::<R>().with_responses(&[(
+        200,
+        "A majority has the report on disk, and `next` has taken this job",
+        Content::json::<Jobs>(),
+    )])
 }
 
 /// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would extract.
@@ -336,14 +374,16 @@ async fn report<R: JobReport>(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
     request: Request,
-) -> Result<StatusCode, Problem> {
+) -> Result<Response, Problem> {
+    let began = time::mono();
     let (parts, body) = request.into_parts();
     let name = queue_name(&parts.uri)?;
     parameter::parse(&parts.uri, &[])?;
 
     // `body::document` is not used here, because it would reject an error message that contains a NUL.
-    let (receipt, report) =
-        body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?.into_report()?;
+    let mut sent = body::from_json::<R>(&body::whole(&node, &parts.headers, body, JOB_BYTES_MAX).await?.bytes)?;
+    let next = sent.take_next();
+    let (receipt, report) = sent.into_report()?;
     let invalid_receipt =
         || Problem::unprocessable("out_of_range", "receipt: give the `receipt` of a take; nothing was changed");
     let receipt = Receipt::parse(&receipt).ok_or_else(invalid_receipt)?;
@@ -352,6 +392,18 @@ async fn report<R: JobReport>(
     node.queues
         .charge_row_rewrite(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take))
         .await?;
-    node.queues.report(&queue, &receipt, report).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let Some(NextJob { group, lease }) = next else {
+        node.queues.report(&queue, &receipt, report).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+
+    for need in [Need::WriteValues, Need::ReadValues] {
+        check_access(&caller, need, &name, group.as_deref())?;
+    }
+    let lease_ms = duration_ms("lease", lease.as_deref())?.unwrap_or(DEFAULT_LEASE_MS);
+    let options = TakeOptions { group, lease_ms, limit: 1, wait: Duration::ZERO, began, is_for_app: false };
+    Ok(match node.queues.report_and_take(&queue, &receipt, report, &options).await? {
+        Some(job) => Json(Jobs { jobs: vec![job], next: None }).into_response(),
+        None => StatusCode::NO_CONTENT.into_response(),
+    })
 }

@@ -50,6 +50,20 @@ pub struct Workers {
     busy: tokio::sync::RwLock<()>,
 }
 
+/// A job, with the time at which its worker asked for it.
+type TakenJob = (JobView, std::time::Instant);
+
+fn take_options() -> TakeOptions {
+    TakeOptions {
+        group: None,
+        lease_ms: time::millis(LEASE_DURATION),
+        limit: 1,
+        wait: LONG_POLL_TIMEOUT,
+        began: time::mono(),
+        is_for_app: true,
+    }
+}
+
 /// Converts an outcome to a report for the queue. The error text is stored only in the job, so it needs no redaction.
 fn outcome_to_report(outcome: Result<(), AttemptError>, job: &JobView, now_ms: u64) -> Report {
     let [least_ms, most_ms] = REFUSAL_DELAY_RANGE_MS;
@@ -120,11 +134,15 @@ impl Workers {
         self.host.package()?.manifest.queues.get(name)?.worker_settings()
     }
 
+    fn is_wanted(&self, name: &str, index: usize) -> bool {
+        self.worker_settings(name).is_some_and(|it| index < it.at_once)
+    }
+
     async fn run_worker(self: Arc<Self>, name: String, index: usize) {
         let mut switched = self.host.current.subscribe();
         while !self.stopping.has_begun() {
             switched.mark_unchanged();
-            let is_wanted = self.worker_settings(&name).is_some_and(|it| index < it.at_once);
+            let is_wanted = self.is_wanted(&name, index);
             let end = async {
                 tokio::select! {
                     () = self.stopping.begun() => {}
@@ -135,7 +153,7 @@ impl Workers {
 
             if !is_wanted {
                 end.await;
-            } else if let Err(error) = Box::pin(self.process_next_job(&name, end)).await {
+            } else if let Err(error) = Box::pin(self.process_jobs(&name, index, end)).await {
                 tracing::debug!(%error, "the app cannot work on a queue now");
                 sleep(RETRY_DELAY).await;
             }
@@ -148,20 +166,14 @@ impl Workers {
         has_problem || self.control.state().is_app_held() || self.cluster.sends_away() || self.cluster.yields_work()
     }
 
-    async fn process_next_job(&self, name: &str, end: impl Future<Output = ()>) -> Result<(), NodeError> {
+    /// Waits for a job, and works for as long as each report returns another.
+    async fn process_jobs(&self, name: &str, index: usize, end: impl Future<Output = ()>) -> Result<(), NodeError> {
         if self.is_on_standby() {
             return Err(NodeError::Busy);
         }
 
         let queue = self.queues.by_name(name).await?;
-        let options = TakeOptions {
-            group: None,
-            lease_ms: time::millis(LEASE_DURATION),
-            limit: 1,
-            wait: LONG_POLL_TIMEOUT,
-            began: time::mono(),
-            is_for_app: true,
-        };
+        let options = take_options();
         let mut jobs = self.queues.take(&queue, &options).await?;
         if jobs.is_empty() {
             jobs = self
@@ -170,10 +182,25 @@ impl Workers {
                 .await?;
         }
 
-        let Some(mut job) = jobs.pop() else { return Ok(()) };
+        let Some(job) = jobs.pop() else { return Ok(()) };
         let _busy = self.busy.read().await;
+        let mut next = Some((job, options.began));
+        while let Some(taken) = next {
+            next = Box::pin(self.process_job(name, index, &queue, taken)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a job and reports it. Returns the next job, if the report has taken one.
+    async fn process_job(
+        &self,
+        name: &str,
+        index: usize,
+        queue: &Queue,
+        (mut job, asked): TakenJob,
+    ) -> Result<Option<TakenJob>, NodeError> {
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
-        let latest_start = options.began + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
+        let latest_start = asked + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
         let run = attempt::new_job_run(name, &job)?;
         let call = async {
@@ -185,7 +212,7 @@ impl Workers {
         };
         let outcome = tokio::select! {
             outcome = call => outcome,
-            () = self.keep_lease(&queue, &receipt) => {
+            () = self.keep_lease(queue, &receipt) => {
                 Err(AttemptError::Interrupted("the machine could not extend the lease"))
             }
             () = async { self.stopping.begun().await; sleep(STOP_TIMEOUT).await } => {
@@ -194,22 +221,32 @@ impl Workers {
         };
 
         if let Some(device) = job.device {
-            self.queues.charge_run(&queue, &run, device);
+            self.queues.charge_run(queue, &run, device);
         }
         if outcome.is_err()
             && self.control.state().level() >= Level::THREE
             && let Some(progress) = run.unsaved_progress()
         {
-            self.report(&queue, &receipt, Report::Save(progress), Instant::now() + LEASE_DURATION).await?;
+            self.report(queue, &receipt, Report::Save(progress), Instant::now() + LEASE_DURATION).await?;
         }
 
         let report = outcome_to_report(outcome, &job, self.cluster.time_ms());
         let is_deferred = matches!(report, Report::Defer { .. });
-        self.report(&queue, &receipt, report, Instant::now() + LEASE_DURATION).await?;
+        let is_open = self.control.view().check_open(name).is_ok();
+        if !is_deferred && is_open && self.is_wanted(name, index) && !self.is_on_standby() && !self.stopping.has_begun()
+        {
+            let options = take_options();
+            // A failed attempt may have leased a job, so the retries below only report.
+            if let Ok(next) = self.queues.report_and_take(queue, &receipt, report.clone(), &options).await {
+                return Ok(next.map(|job| (job, options.began)));
+            }
+        }
+
+        self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION).await?;
         if is_deferred {
             sleep(PAUSE_AFTER_DEFERRAL).await;
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Retries a report until the queue accepts or finally rejects it, or until the deadline.

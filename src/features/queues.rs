@@ -41,7 +41,7 @@ use ringfort_proto::queue::id::{JobId, Receipt, Tag};
 use ringfort_proto::queue::options::{self, JobOptions};
 use ringfort_proto::queue::request::{Counts, QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::Row;
-use ringfort_proto::queue::step::{NewJob, Reply, Report, Step};
+use ringfort_proto::queue::step::{LeaseTerms, NewJob, Reply, Report, Step};
 use ringfort_proto::queue::{ERROR_BYTES_MAX, UNGROUPED_PREFIX};
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::caller::Caller;
@@ -303,12 +303,18 @@ impl Queues {
     }
 
     /// Applies a worker's report, such as done, failed or a lease extension, to the job that the receipt names.
-    pub async fn report(
+    pub async fn report(&self, queue: &Queue, receipt: &Receipt, report: Report) -> Result<(), NodeError> {
+        self.apply_report(queue, receipt, report, None).await.map(drop)
+    }
+
+    /// With `next`, the same proposal also leases the next job of the group.
+    async fn apply_report(
         &self,
         queue: &Queue,
         Receipt { take, id }: &Receipt,
         mut report: Report,
-    ) -> Result<(), NodeError> {
+        next: Option<LeaseTerms>,
+    ) -> Result<Reply, NodeError> {
         match &mut report {
             Report::Fail { error, delay_ms, .. } => {
                 options::check_duration("delay", *delay_ms)?;
@@ -324,7 +330,11 @@ impl Queues {
         let is_failure = matches!(report, Report::Fail { .. } | Report::Charge { .. });
         let is_release = matches!(report, Report::Release | Report::Defer { .. });
         let ends_try = is_failure || matches!(report, Report::Done);
-        let reply = self.apply_step(&queue.key(&id.key)?, Step::Report { job: id.job, take: *take, report }).await?;
+        let step = match next {
+            Some(next) => Step::ReportAndTake { job: id.job, take: *take, report, next },
+            None => Step::Report { job: id.job, take: *take, report },
+        };
+        let reply = self.apply_step(&queue.key(&id.key)?, step).await?;
 
         self.releases.fetch_add((is_release && reply.is_a_change()).into(), Ordering::Relaxed);
         self.failures.fetch_add((is_failure && reply.is_a_change()).into(), Ordering::Relaxed);
@@ -334,7 +344,7 @@ impl Queues {
             if is_failure { "failed" } else { OK },
             (ends_try && reply.is_a_change()).into(),
         );
-        Ok(())
+        Ok(reply)
     }
 
     /// Sets whether the app handles this queue's dead jobs itself, which suppresses the dead-job alarm.

@@ -48,6 +48,17 @@ impl Job {
 
 impl Model {
     pub fn follow(&mut self, step: &Step, reply: &Reply, now: u64) -> Result<(), Violation> {
+        if let Step::ReportAndTake { job, take, report, next } = step {
+            let report = Step::Report { job: *job, take: *take, report: report.clone() };
+            let taken = match reply {
+                Reply::Taken(_) => reply,
+                Reply::Noted => &Reply::Nothing,
+                _ => return self.follow(&report, reply, now),
+            };
+            self.follow(&report, &Reply::Noted, now)?;
+            return self.follow(&Step::from(*next), taken, now);
+        }
+
         self.pass_time(now);
         if !self.allows(step, reply, now) {
             return Err(Violation(Promise::Queued, format!("{step:?} at {now} got {reply:?}, in {self:?}")));

@@ -23,7 +23,7 @@ use super::{parse_jobs, queue_api_path};
 use crate::alone::is_temporary;
 use crate::client::Client;
 use crate::output::{self, Done, Failure};
-use ringfort_api::queues::{JobDone, JobFailure, JobRelease, LeaseExtension};
+use ringfort_api::queues::{JobDone, JobFailure, JobRelease, LeaseExtension, NextJob};
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::BootTime;
@@ -70,6 +70,9 @@ struct StopSignals {
     count: usize,
 }
 
+/// A job, with the time at which this worker asked for it.
+type TakenJob = (JobView, BootTime);
+
 /// Why a try has not succeeded, and what becomes of the job.
 type TryFailure = (String, Disposition);
 
@@ -93,6 +96,10 @@ impl StopSignals {
         Ok(Self { signals: kinds.map(unix::signal).collect::<Result<_, _>>()?, count: 0 })
     }
 
+    fn has_received_one(&mut self) -> bool {
+        self.wait_for(1).now_or_never().is_some()
+    }
+
     async fn wait_for(&mut self, count: usize) {
         while self.count < count {
             select_all(self.signals.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
@@ -110,7 +117,7 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
     check_program(&options.command)?;
 
     let mut failures = 0;
-    while stop_signals.wait_for(1).now_or_never().is_none() {
+    while !stop_signals.has_received_one() {
         // The boot clock keeps running while the machine is suspended, as do the job's lease and TTL.
         let sent = BootTime::now();
         let taken = tokio::select! {
@@ -121,7 +128,12 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
 
         failures = if taken.is_ok() { 0 } else { failures + 1 };
         match taken {
-            Ok(Some(job)) => Box::pin(worker.process_job(&job, sent, &mut stop_signals)).await?,
+            Ok(Some(job)) => {
+                let mut next = Some((job, sent));
+                while let Some((job, sent)) = next {
+                    next = Box::pin(worker.process_job(&job, sent, &mut stop_signals)).await?;
+                }
+            }
             result if options.until_empty && (result.is_ok() || failures > 5) => return result.map(drop),
             Ok(None) => {}
             Err(failure) if is_temporary(&failure) => {
@@ -257,6 +269,21 @@ impl Worker<'_> {
         }
     }
 
+    /// Posts a report that also asks for the next job. It is sent only once, because a lost response may hold a job.
+    async fn report_and_take(&self, suffix: &str, document: &Value) -> Result<Option<TakenJob>, Failure> {
+        let path = queue_api_path(&self.options.queue, suffix, &[]);
+        let sent = BootTime::now();
+        let send = async {
+            let response = (self.connect)()?.send(Method::POST, &path, &[], full_body(document.to_string())).await?;
+            if response.head.status == StatusCode::NO_CONTENT {
+                return Ok(None);
+            }
+            let job = parse_jobs(response).await?.jobs.pop().ok_or_else(no_response_error)?;
+            Ok(Some((job, sent)))
+        };
+        timeout(OPERATION_BUDGET, Box::pin(send)).await.unwrap_or_else(|_elapsed| Err(no_response_error()))
+    }
+
     /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
     async fn keep_lease(&self, receipt: &str) -> Failure {
         let extension = json!(LeaseExtension { receipt: receipt.to_owned(), lease: None });
@@ -319,52 +346,71 @@ impl Worker<'_> {
         job: &JobView,
         receipt: String,
         outcome: Result<(), TryFailure>,
-    ) -> Result<Instant, Failure> {
+        next: Option<NextJob>,
+    ) -> Result<Option<TakenJob>, Failure> {
         let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
-        let Err((error, disposition)) = outcome else {
-            return self.report("/done", &json!(JobDone { receipt }), deadline).await;
-        };
-        let last_line = error.lines().last().unwrap_or_default();
-        self.log(&format!("try {} of job {} failed: {last_line}", job.nth_try, job.id));
-
-        // A node on release 0.4.0 lacks `/release`, so fall back to `/fail`.
-        if disposition == Disposition::Release
-            && let Ok(at) = self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), deadline).await
-        {
-            self.log(&format!("job {} gets that try back", job.id));
-            return Ok(at);
+        if let Err((error, _)) = &outcome {
+            let last_line = error.lines().last().unwrap_or_default();
+            self.log(&format!("try {} of job {} failed: {last_line}", job.nth_try, job.id));
         }
 
-        let failure =
-            JobFailure { receipt, error: Some(error), delay: None, retry: Some(disposition != Disposition::Dead) };
-        self.report("/fail", &json!(failure), deadline).await
+        let suffix = if outcome.is_ok() { "/done" } else { "/fail" };
+        let document = |next| match &outcome {
+            Ok(()) => json!(JobDone { receipt: receipt.clone(), next }),
+            Err((error, disposition)) => {
+                let retry = Some(*disposition != Disposition::Dead);
+                json!(JobFailure { receipt: receipt.clone(), error: Some(error.clone()), delay: None, retry, next })
+            }
+        };
+
+        // A node on release 0.4.0 has neither `/release` nor `next`, so both fall back to a plain report.
+        if matches!(outcome, Err((_, Disposition::Release))) {
+            if self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), deadline).await.is_ok() {
+                self.log(&format!("job {} gets that try back", job.id));
+                return Ok(None);
+            }
+        } else if next.is_some()
+            && let Ok(taken) = self.report_and_take(suffix, &document(next)).await
+        {
+            return Ok(taken);
+        }
+        self.report(suffix, &document(None), deadline).await.map(|_| None)
     }
 
-    /// Runs the command for one job, and reports the outcome. `sent_ms` is when the job was requested, by the boot
-    /// clock.
-    async fn process_job(&self, job: &JobView, sent: BootTime, stop_signals: &mut StopSignals) -> Done {
+    /// Runs the command for one job, and reports the outcome. Returns the next job, if the report has taken one.
+    async fn process_job(
+        &self,
+        job: &JobView,
+        sent: BootTime,
+        stop_signals: &mut StopSignals,
+    ) -> Result<Option<TakenJob>, Failure> {
         let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
         let is_in_time =
             job.start_within_ms.is_none_or(|within_ms| BootTime::now() < sent + Duration::from_millis(within_ms));
-        let child = is_in_time.then(|| self.spawn_command(job)).transpose();
+        let is_stopping = stop_signals.has_received_one();
+        let child = (is_in_time && !is_stopping).then(|| self.spawn_command(job)).transpose();
         let mut child =
             child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
         let outcome = match &mut child {
             Ok(Some(child)) => self.supervise(child, &receipt, input, stop_signals).await,
+            Ok(None) if is_stopping => Err(("its worker was stopped".to_owned(), Disposition::Release)),
             Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), Disposition::Release)),
             Err(failure) => Err((failure.message.clone(), Disposition::Release)),
         };
 
+        let next = NextJob { group: self.options.group.clone(), lease: Some(format!("{}ms", self.options.lease)) };
+        let next = (!stop_signals.has_received_one()).then_some(next);
         let reported = tokio::select! {
-            reported = self.report_outcome(job, receipt, outcome) => reported,
+            reported = self.report_outcome(job, receipt, outcome, next) => reported,
             () = stop_signals.wait_for(2).then(|()| sleep(4 * BASE_DELAY)) => Err(no_response_error()),
         };
-        if let Err(failure) = reported {
+        let taken = reported.unwrap_or_else(|failure| {
             self.log(&format!("job {} may run again, because its report failed: {}", job.id, failure.message));
-        }
-        child.map(drop)
+            None
+        });
+        child.map(|_| taken)
     }
 }
 

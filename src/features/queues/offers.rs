@@ -13,16 +13,17 @@ use super::{Queue, Queues};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time::{self, SteadyTime};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::due;
 use ringfort_proto::kv::index::{self, Index};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::rows::Partitions;
 use ringfort_proto::kv::strong::cell;
-use ringfort_proto::queue::READY_FIELD;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::request::Offer;
 use ringfort_proto::queue::row::Head;
 use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Position, REFILL_ROWS_MAX, Window};
+use ringfort_proto::queue::{READY_FIELD, is_ungrouped};
 use ringfort_proto::watch::feed::{Cursor, POLL_WAIT_MS};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -41,13 +42,21 @@ pub(super) struct Offers {
     cursor: Option<Cursor>,
     /// The layout version for which the window was filled. `None` forces a refill, as when the index was incomplete.
     layout: Option<u64>,
+    homes: Homes,
 }
+
+/// For each node, a partition of which it is the preferred owner. The window files a job without a group under the home
+/// of the node that wrote it. That node then offers the job, and can lease it in one Paxos round.
+///
+/// It is empty unless every owner replicates the whole queue and follows this rule.
+type Homes = BTreeMap<NodeId, PartitionId>;
 
 /// All nodes that replicate a queue, each with the partitions for which it is the first live owner: the preferred one
 /// among the reachable replicas.
 #[derive(Default)]
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
+    homes: Homes,
     until: SteadyTime,
 }
 
@@ -61,16 +70,25 @@ impl Queues {
         if owners.until <= SteadyTime::now() {
             let view = self.control.view();
             let mut leads = BTreeMap::<_, Partitions>::new();
+            let mut homes = Homes::new();
+            let mut replicas_min = usize::MAX;
             for (bucket, partition) in view.bucket(queue.id).into_iter().cycle().zip(PartitionId::all()) {
                 let first = self.keys.strong().first_owner(&IndexKey::in_partition(partition, queue.id, &[]));
-                for owner in view.assignment(partition).reads(bucket.numbers).owners.iter() {
+                let replicas = view.assignment(partition).reads(bucket.numbers).owners;
+                homes.extend(replicas.first().map(|preferred| (*preferred, partition)));
+                replicas_min = replicas_min.min(replicas.len());
+                for owner in replicas.iter() {
                     let partitions = leads.entry(*owner).or_default();
                     if *owner == first.unwrap_or(self.cluster.who.node) {
                         partitions.insert(partition);
                     }
                 }
             }
-            *owners = Arc::new(Owners { leads, until: SteadyTime::now() + OWNERS_CACHE_TTL });
+
+            if replicas_min < leads.len() || view.state.level() < Level::THREE {
+                homes.clear();
+            }
+            *owners = Arc::new(Owners { leads, homes, until: SteadyTime::now() + OWNERS_CACHE_TTL });
         }
         Arc::clone(&owners)
     }
@@ -81,9 +99,24 @@ impl Queues {
         OfferContext { now_ms, steady_ms: SteadyTime::now().as_millis(), leads }
     }
 
+    /// The owner to ask first, according to the local replica. `None` if that does not show the whole queue.
+    pub(super) async fn preferred_owner(self: &Arc<Self>, queue: &Queue, now_ms: u64) -> Option<NodeId> {
+        let owners = self.owners(queue);
+        if owners.homes.len() < 2 || !owners.homes.contains_key(&self.cluster.who.node) || !self.cluster.is_serving() {
+            return None;
+        }
+
+        let mut offers = queue.offers.lock().await;
+        // A window that waits for its index must not delay the offers of other owners.
+        offers.layout?;
+        self.update_window(queue, &mut offers, now_ms).await.ok()?;
+        let partition = offers.window.preferred_partition(&self.moment(queue, now_ms))?;
+        owners.leads.iter().find(|(_, leads)| leads.contains(partition)).map(|(node, _)| *node)
+    }
+
     pub(super) async fn offer(self: &Arc<Self>, queue: &Queue, now_ms: u64, limit: usize) -> Result<Offer, NodeError> {
         let mut offers = queue.offers.lock().await;
-        self.update_window(queue.id, &mut offers, now_ms).await?;
+        self.update_window(queue, &mut offers, now_ms).await?;
         Ok(offers.window.offer(&self.moment(queue, now_ms), limit))
     }
 
@@ -93,7 +126,7 @@ impl Queues {
         let began = SteadyTime::now();
         loop {
             let mut offers = queue.offers.lock().await;
-            let mut changes = self.update_window(queue.id, &mut offers, from_ms).await?;
+            let mut changes = self.update_window(queue, &mut offers, from_ms).await?;
             let waited_ms = time::millis(began.elapsed());
             let next_in_ms = offers.window.next_offer_in_ms(&self.moment(queue, from_ms + waited_ms));
             drop(offers);
@@ -108,45 +141,58 @@ impl Queues {
 
     /// Reads a row from the local replica. A damaged row counts as absent: it raises its own alarm, and the other
     /// owners offer it.
-    fn read_local_row(&self, bucket: BucketId, key: &[u8]) -> Result<LocalRow, NodeError> {
+    fn read_local_row(&self, bucket: BucketId, homes: &Homes, key: &[u8]) -> Result<LocalRow, NodeError> {
         let index_key = IndexKey::new(bucket, &Key::new(key.to_vec())?);
         let cell = skip_damaged(self.store.read(&index_key))?;
         let value = cell.as_deref().and_then(cell::value);
         let stored =
             value.and_then(|it| Some((Head::decode(&it.live(0)?.1.0)?, Tag::from_version(it.stamp, it.dot).0)));
-        Ok((Blob(key.to_vec().into()), index_key.partition(), stored))
+
+        let home = value.filter(|_| is_ungrouped(key)).and_then(|it| homes.get(&it.dot.actor.node));
+        Ok((Blob(key.to_vec().into()), home.copied().unwrap_or(index_key.partition()), stored))
     }
 
     /// Updates the window with every change that is durable on this node. The returned receiver signals later changes.
     async fn update_window(
         self: &Arc<Self>,
-        bucket: BucketId,
+        queue: &Queue,
         offers: &mut Offers,
         now_ms: u64,
     ) -> Result<watch::Receiver<()>, NodeError> {
+        let bucket = queue.id;
+        let owners = self.owners(queue);
         let mut changed = self.store.feeds().drain(bucket, offers.cursor).ok_or(NodeError::Busy)?;
         let layout = Some(self.control.view().state.layout.version);
         changed.keys.sort_unstable();
         changed.keys.dedup();
-        if changed.has_gap || changed.keys.len() > CHANGES_MAX || offers.layout != layout {
-            *offers = Offers { layout, ..Offers::default() };
+        if changed.has_gap
+            || changed.keys.len() > CHANGES_MAX
+            || offers.layout != layout
+            || offers.homes != owners.homes
+        {
+            *offers = Offers { layout, homes: owners.homes.clone(), ..Offers::default() };
             changed.keys.clear();
         }
 
         for key in &changed.keys {
-            let (key, partition, stored) = self.read_local_row(bucket, &key.0)?;
+            let (key, partition, stored) = self.read_local_row(bucket, &owners.homes, &key.0)?;
             offers.window.update_row(key, partition, stored);
         }
         // Advance the cursor only after all reads have succeeded, so that a failed read is retried.
         offers.cursor = Some(changed.next);
 
         while let Some(after) = offers.window.refill_position(now_ms).cloned() {
-            if !Box::pin(self.wait_for_ready_index(bucket)).await? {
+            let is_complete = Box::pin(self.wait_for_ready_index(bucket)).await;
+            if !matches!(is_complete, Ok(true)) {
                 offers.layout = None;
             }
+            is_complete?;
+
+            let homes = owners.homes.clone();
             let this = Arc::clone(self);
             let (end, rows) =
-                worker::block("finding ready jobs", move || this.read_ready_page(bucket, &after, now_ms)).await?;
+                worker::block("finding ready jobs", move || this.read_ready_page(bucket, &homes, &after, now_ms))
+                    .await?;
             offers.window.extend_to(end);
             rows.into_iter().for_each(|(key, partition, stored)| offers.window.update_row(key, partition, stored));
         }
@@ -172,6 +218,7 @@ impl Queues {
     fn read_ready_page(
         &self,
         bucket: BucketId,
+        homes: &Homes,
         (from_ms, after): &Position,
         now_ms: u64,
     ) -> Result<(Position, Vec<LocalRow>), NodeError> {
@@ -187,6 +234,6 @@ impl Queues {
             None => (to_ms + 1, Blob::default()),
         };
         let keys = found.positions.iter().filter_map(|position| index::key_of(&position.0));
-        Ok((end, keys.map(|key| self.read_local_row(bucket, key)).collect::<Result<_, _>>()?))
+        Ok((end, keys.map(|key| self.read_local_row(bucket, homes, key)).collect::<Result<_, _>>()?))
     }
 }

@@ -26,7 +26,7 @@ use ringfort_proto::queue::options::{check_group, check_lease};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
 use ringfort_proto::queue::row::{Head, SKEW_MS};
-use ringfort_proto::queue::step::{Reply, Report, Step};
+use ringfort_proto::queue::step::{LeaseTerms, Reply, Report, Step};
 use ringfort_proto::watch::feed::POLL_WAIT_MS;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -36,6 +36,11 @@ pub const JOBS_PER_TAKE_MAX: usize = 64;
 const POLL_WAIT: Duration = Duration::from_millis(POLL_WAIT_MS);
 /// How long a take keeps searching while it loses every candidate job to another worker or to its TTL.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the search for a worker's next job may delay its report.
+const NEXT_SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
+/// One search in this many ignores the preferred owner, which a stale local replica may have named. It is prime, so
+/// that those searches begin at each owner in turn.
+const ROUND_ROBIN_EVERY: u64 = 17;
 
 pub struct TakeOptions {
     pub group: Option<String>,
@@ -46,6 +51,17 @@ pub struct TakeOptions {
     pub began: Instant,
     /// Whether the app itself runs the job; see [`Step::Lease`].
     pub is_for_app: bool,
+}
+
+impl TakeOptions {
+    fn check(&self) -> Result<(), NodeError> {
+        self.group.as_deref().map_or(Ok(()), check_group)?;
+        Ok(check_lease(self.lease_ms)?)
+    }
+
+    fn terms(&self) -> LeaseTerms {
+        LeaseTerms { lease_ms: self.lease_ms, uses_a_try: !self.is_for_app }
+    }
 }
 
 /// Polling state that all waiting takes of a queue share, so that many workers cause few messages.
@@ -78,20 +94,13 @@ impl Queues {
     /// Leases jobs that are ready now. A long poll without a group gets none if other takes are already waiting, and
     /// queues up after them in [`Self::wait_for_jobs`].
     pub async fn take(self: &Arc<Self>, queue: &Queue, options: &TakeOptions) -> Result<Vec<JobView>, NodeError> {
-        options.group.as_deref().map_or(Ok(()), check_group)?;
-        check_lease(options.lease_ms)?;
+        options.check()?;
         queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
 
         let began = time::mono();
         while began.elapsed() < SEARCH_TIMEOUT {
             let keys = match &options.group {
-                Some(group) => {
-                    if self.appears_ready(queue, group).await? {
-                        vec![group.clone()]
-                    } else {
-                        Vec::new()
-                    }
-                }
+                Some(group) => Vec::from_iter(self.appears_ready(queue, group).await?.then(|| group.clone())),
                 None if options.wait >= POLL_WAIT && queue.waiting_takes.load(Ordering::Relaxed) > 0 => Vec::new(),
                 None => self.candidates(queue, options.limit, !options.wait.is_zero(), &mut Vec::new()).await?,
             };
@@ -102,6 +111,64 @@ impl Queues {
         }
 
         if options.wait.is_zero() { Err(NodeError::TooSlow { budget: SEARCH_TIMEOUT }) } else { Ok(Vec::new()) }
+    }
+
+    /// Applies a report, and then tries once to lease another job. `None` does not mean that the queue is empty:
+    /// the worker goes on with [`Self::take`], which also shows any lasting failure.
+    pub async fn report_and_take(
+        self: &Arc<Self>,
+        queue: &Queue,
+        receipt: &Receipt,
+        report: Report,
+        options: &TakeOptions,
+    ) -> Result<Option<JobView>, NodeError> {
+        options.check()?;
+        queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
+
+        let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, &receipt.id, options));
+        let found = search.await.unwrap_or(Err(NodeError::TooSlow { budget: NEXT_SEARCH_TIMEOUT }));
+        let is_same_row = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
+        let reply = self.apply_report(queue, receipt, report, is_same_row.then(|| options.terms())).await?;
+
+        let leased = match found {
+            Ok(Some(key)) if is_same_row => self.leased_jobs(queue, options, &[key], vec![Ok(reply)]),
+            Ok(Some(key)) => self.lease(queue, options, &[key]).await,
+            Ok(None) => return Ok(None),
+            Err(error) => Err(error),
+        };
+        match leased {
+            Ok(mut jobs) => Ok(jobs.pop()),
+            // A job may be leased now. The report is safe to repeat.
+            Err(unknown @ NodeError::OutcomeUnknown { .. }) => Err(unknown),
+            Err(error) => {
+                tracing::debug!(%error, "no job could be leased after a report");
+                Ok(None)
+            }
+        }
+    }
+
+    /// The key of the row from which the worker of `finished` should get its next job.
+    async fn find_next_row(
+        self: &Arc<Self>,
+        queue: &Queue,
+        finished: &JobId,
+        options: &TakeOptions,
+    ) -> Result<Option<String>, NodeError> {
+        if let Some(group) = &options.group {
+            let is_worth_trying = *group == finished.key || self.appears_ready(queue, group).await?;
+            return Ok(is_worth_trying.then(|| group.clone()));
+        }
+
+        // Groups take turns, so the same group goes on only if no other is ready. A lagging replica may still offer
+        // the finished job's own row.
+        for _ in 0..2 {
+            match self.candidates(queue, 1, true, &mut Vec::new()).await?.pop() {
+                Some(key) if key == finished.key => {}
+                Some(key) => return Ok(Some(key)),
+                None => return Ok(finished.group().map(str::to_owned)),
+            }
+        }
+        Ok(None)
     }
 
     /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because the Paxos round checks
@@ -223,14 +290,17 @@ impl Queues {
         responded: &mut Vec<NodeId>,
     ) -> Result<Vec<String>, NodeError> {
         let view = self.control.view();
+        let now_ms = self.cluster.time_ms();
+        let turn = queue.next_owner.fetch_add(1, Ordering::Relaxed);
+        let preferred =
+            if turn.is_multiple_of(ROUND_ROBIN_EVERY) { None } else { self.preferred_owner(queue, now_ms).await };
+
         let mut owners: Vec<_> =
             self.owners(queue).leads.keys().map(|node| (!self.keys.strong().reaches(*node), *node)).collect();
-        let rotation =
-            usize::try_from(queue.next_owner.fetch_add(1, Ordering::Relaxed)).unwrap_or(0) % owners.len().max(1);
+        let rotation = usize::try_from(turn).unwrap_or(0) % owners.len().max(1);
         owners.rotate_left(rotation);
-        owners.sort_by_key(|(is_unreachable, _)| *is_unreachable);
+        owners.sort_by_key(|(is_unreachable, node)| (*is_unreachable, Some(*node) != preferred));
 
-        let now_ms = self.cluster.time_ms();
         let mut keys = Vec::new();
         let mut others = BTreeSet::new();
 
@@ -273,11 +343,19 @@ impl Queues {
         options: &TakeOptions,
         keys: &[String],
     ) -> Result<Vec<JobView>, NodeError> {
-        let lease_ms = options.lease_ms;
-        let step = &if options.is_for_app { Step::Lease { lease_ms } } else { Step::Take { lease_ms } };
-        let take = |key| async move { self.apply_step(&queue.key(key)?, step.clone()).await };
+        let take = |key| async move { self.apply_step(&queue.key(key)?, options.terms().into()).await };
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
+        self.leased_jobs(queue, options, keys, replies)
+    }
 
+    /// Converts the replies of takes from these rows into jobs for the worker.
+    fn leased_jobs(
+        self: &Arc<Self>,
+        queue: &Queue,
+        options: &TakeOptions,
+        keys: &[String],
+        replies: Vec<Result<Reply, NodeError>>,
+    ) -> Result<Vec<JobView>, NodeError> {
         let now_ms = self.cluster.latest_time_ms();
         let mut jobs = Vec::new();
         let mut failure = None;

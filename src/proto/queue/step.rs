@@ -69,6 +69,28 @@ pub enum Step {
     Revive(String),
     /// A put that a request of this device has caused.
     PutByDevice(NewJob, Tag),
+    /// A report and, if that changes its job, a take. The reply is that of the take if it leases a job, and otherwise
+    /// that of the report.
+    ReportAndTake {
+        job: Tag,
+        take: Tag,
+        report: Report,
+        next: LeaseTerms,
+    },
+}
+
+/// The terms on which a worker takes a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseTerms {
+    pub lease_ms: u64,
+    /// False for a [`Step::Lease`].
+    pub uses_a_try: bool,
+}
+
+impl From<LeaseTerms> for Step {
+    fn from(LeaseTerms { lease_ms, uses_a_try }: LeaseTerms) -> Self {
+        if uses_a_try { Self::Take { lease_ms } } else { Self::Lease { lease_ms } }
+    }
 }
 
 /// How far a put may exceed the limit of its group.
@@ -221,6 +243,14 @@ impl Row {
                     self.ready = Some(self.at);
                 }
                 reply
+            }
+            Step::ReportAndTake { job, take, report, next } => {
+                let reported = self.apply(&Step::Report { job: *job, take: *take, report: report.clone() }, tag);
+                if !reported.is_a_change() {
+                    return reported;
+                }
+                let taken = self.take(next.lease_ms, tag, next.uses_a_try.into());
+                if taken.is_a_change() { taken } else { reported }
             }
             Step::Order(order, which) => self.apply_command(*order, *which),
             Step::Advance => Reply::Nothing,

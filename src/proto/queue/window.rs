@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::is_ungrouped;
 use super::request::Offer;
 use super::row::{Head, SKEW_MS};
 use crate::kv::rows::Partitions;
@@ -17,6 +18,10 @@ pub const REFILL_ROWS_MAX: u32 = 1024;
 pub const LOOK_AHEAD_MS: u64 = 10 * SKEW_MS;
 /// A row that is offered, and does not change, is offered again after this time.
 const RESERVATION_MS: u64 = 1_000;
+/// A job without a group may go before one that is this much older, if that saves a request to another node.
+const OVERTAKE_MS: u64 = 100;
+/// The most rows that such a job may pass.
+const OVERTAKE_ROWS_MAX: usize = 64;
 
 /// A row's `ready` and its key, as the index sorts them.
 pub type Position = (u64, Blob);
@@ -112,6 +117,21 @@ impl Window {
         offer
     }
 
+    /// The partition whose first owner should get the next request for an offer. `None` if no row is ready.
+    #[must_use]
+    pub fn preferred_partition(&self, moment: &OfferContext) -> Option<PartitionId> {
+        let upcoming = self.rows.iter().take_while(|((ready, _), _)| *ready <= moment.now_ms + SKEW_MS);
+        let available = upcoming.filter(|(_, entry)| entry.available_in_ms(moment) == 0);
+        let ((oldest_ms, _), oldest) = available.clone().next()?;
+
+        // Groups take turns, so none passes another row or is passed.
+        let own = available
+            .take(OVERTAKE_ROWS_MAX)
+            .take_while(|((ready, key), _)| *ready <= oldest_ms + OVERTAKE_MS && is_ungrouped(&key.0))
+            .find(|(_, entry)| moment.leads.contains(entry.partition));
+        Some(own.map_or(oldest.partition, |(_, entry)| entry.partition))
+    }
+
     /// The time until [`Self::offer`] has a row for which this node is the first owner, capped at [`SKEW_MS`].
     #[must_use]
     pub fn next_offer_in_ms(&self, moment: &OfferContext) -> u64 {
@@ -151,6 +171,23 @@ mod tests {
             window.update_row(key.clone(), PartitionId(0), None);
         }
         assert_eq!(window.offer(&NOW, 1), Offer::default());
+    }
+
+    #[test]
+    fn a_local_row_goes_first_only_among_ungrouped_jobs_of_about_the_same_age() {
+        let [local, remote] = [0, 1].map(PartitionId);
+        let mut moment = OfferContext { now_ms: 1000, leads: Partitions::default(), ..NOW };
+        moment.leads.insert(local);
+
+        for (older, younger, ready, preferred) in
+            [("~a", "~b", 100, local), ("~a", "~b", 101, remote), ("a", "~b", 1, remote), ("~a", "b", 1, remote)]
+        {
+            let mut window = Window::default();
+            window.extend_to((LOOK_AHEAD_MS, Blob::default()));
+            window.update_row(Blob(older.into()), remote, Some((Head { ready: Some(0), at: 0 }, 0)));
+            window.update_row(Blob(younger.into()), local, Some((Head { ready: Some(ready), at: 0 }, 0)));
+            assert_eq!(window.preferred_partition(&moment), Some(preferred), "{older} {younger} {ready}");
+        }
     }
 
     #[test]

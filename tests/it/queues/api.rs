@@ -44,6 +44,7 @@ async fn the_examples_of_the_manual_run() {
     for expected in [
         "door-7 gets {\"open\":7}\ndoor-7 gets {\"close\":7}\n",
         "the door is jammed",
+        r#""value":{"close":9}"#,
         "1 job retried",
         "1 job cancelled",
     ] {
@@ -283,4 +284,56 @@ async fn a_large_group_counts_towards_the_volume_of_its_device_but_done_goes_on(
         (report(&door, "extend", &job, json!({})).await, report(&door, "done", &job, json!({})).await),
         (429, 204)
     );
+}
+
+/// Reports a job with `next`. Returns the status and the job that was taken, or null.
+async fn report_and_take(client: &Client, verb: &str, job: &Value, next: Value) -> (u16, Value) {
+    let body = json!({ "receipt": job["receipt"], "next": next });
+    let reply = ask(client, "POST", &format!("queue/q/{verb}"), body).await;
+    (reply.status, if reply.status == 200 { reply.json()["jobs"][0].clone() } else { Value::Null })
+}
+
+#[tokio::test]
+async fn a_report_takes_the_next_job_of_its_group_in_the_same_proposal() {
+    let (_dir, _node, admin) = start().await;
+    let mut ids = Vec::new();
+    for job in ["1", "2", "3"] {
+        ids.push(put(&admin, "group=a", job).await);
+    }
+
+    let mut job = take(&admin, "").await;
+    for (id, next) in ids[1..].iter().zip([json!({ "group": "a" }), json!({})]) {
+        let proposals = metric(&admin, "ringfort_strong_proposals_total").await;
+        job = report_and_take(&admin, "done", &job, next).await.1;
+        assert_eq!(job["id"], *id);
+        assert_eq!(metric(&admin, "ringfort_strong_proposals_total").await, proposals + 1);
+    }
+
+    assert_eq!(report_and_take(&admin, "done", &job, json!({})).await.0, 204);
+    assert_eq!(counts(&admin).await, [0; 4]);
+}
+
+#[tokio::test]
+async fn a_report_gives_other_groups_their_turn_and_takes_nothing_if_it_is_refused() {
+    let (_dir, node, admin) = start().await;
+    let device = door(&node).await;
+    put(&admin, "group=7", "1").await;
+    let second = put(&admin, "group=7", "2").await;
+    let other = put(&admin, "group=8&backoff=1h", "3").await;
+    let first = take(&device, "group=7").await;
+
+    for (next, status) in
+        [(json!({}), 403), (json!({ "group": "8" }), 403), (json!({ "group": "7", "lease": "1ms" }), 422)]
+    {
+        assert_eq!(report_and_take(&device, "done", &first, next).await.0, status);
+    }
+    assert_eq!(counts(&admin).await, [2, 1, 0, 0]);
+
+    let (_, of_other_group) = report_and_take(&admin, "done", &first, json!({})).await;
+    assert_eq!(of_other_group["id"], other);
+    assert_eq!(report(&admin, "fail", &of_other_group, json!({})).await, 204);
+    assert_eq!(report_and_take(&admin, "done", &of_other_group, json!({ "group": "7" })).await.0, 409);
+
+    let (_, last) = report_and_take(&admin, "fail", &of_other_group, json!({ "group": "7" })).await;
+    assert_eq!((&last["id"], &last["try"]), (&second, &json!(1)));
 }

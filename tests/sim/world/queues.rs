@@ -17,7 +17,7 @@ use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::mutant::Mutant;
 use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::row::{self, Body, Head, Row};
-use ringfort_proto::queue::step::{JobCommand, LeasedJob, NewJob, Reply, Report, Step, TargetJobs};
+use ringfort_proto::queue::step::{JobCommand, LeaseTerms, LeasedJob, NewJob, Reply, Report, Step, TargetJobs};
 use ringfort_proto::queue::window::{LOOK_AHEAD_MS, OfferContext, Window};
 
 const GROUPS: usize = 4;
@@ -128,6 +128,10 @@ impl World {
         if matches!(report, Report::Extend { .. }) || !self.calm && self.io.rng.chance(100_000) {
             self.queues.held.push((now + self.io.rng.below(400_000), key, taken));
         }
+        if matches!(report, Report::Done | Report::Fail { .. }) && self.io.rng.chance(400_000) {
+            let next = LeaseTerms { lease_ms: self.io.rng.within(300, 1200), uses_a_try: true };
+            return Some((key, Step::ReportAndTake { job, take, report, next }));
+        }
         Some((key, Step::Report { job, take, report }))
     }
 
@@ -192,6 +196,11 @@ impl World {
         };
         let queues = &mut self.queues;
         queues.counts.duplicates += u64::from(matches!(*reply, Reply::Duplicate(_)));
+        if let Step::ReportAndTake { job, report: Report::Done, .. } = &request.step
+            && *reply != Reply::Stale
+        {
+            queues.done.entry(*job).or_insert(now);
+        }
         match (*reply, &request.step) {
             (Reply::Put(id) | Reply::Duplicate(id), _) => {
                 queues.counts.puts += 1;
