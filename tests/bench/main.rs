@@ -17,6 +17,7 @@ mod objects;
 mod peers;
 mod process;
 mod queues;
+mod rates;
 mod ringfort;
 mod scale;
 mod sinks;
@@ -28,10 +29,11 @@ use std::process::ExitCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The parts that take `BESIDE`.
-const COMPARED: [&str; 8] = ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts"];
-const SINGLE: [&str; 18] = [
-    "files", "apps", "calls", "timers", "objects", "jobs", "waiters", "delayed", "sink", "tls", "idle", "keys",
-    "backup", "devices", "storm", "overload", "start", "reclaim",
+const COMPARED: [&str; 11] =
+    ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts", "calls", "in-turn", "jobs"];
+const SINGLE: [&str; 17] = [
+    "files", "apps", "layout", "timers", "objects", "waiters", "delayed", "sink", "tls", "idle", "keys", "backup",
+    "devices", "storm", "overload", "start", "reclaim",
 ];
 
 pub fn setting(name: &str, default: u64) -> u64 {
@@ -89,10 +91,12 @@ async fn main() -> ExitCode {
             "counts" => counts::run(&all).await,
             "files" => files::run(&binary).await,
             "apps" => apps::run(&binary).await,
-            "calls" => objects::calls(&binary).await,
+            "calls" => rates::calls(&all).await,
+            "in-turn" => rates::calls_in_turn(&all).await,
+            "layout" => rates::layout(&binary).await,
             "timers" => objects::timers(&binary).await,
             "objects" => objects::million(&binary).await,
-            "jobs" => queues::jobs(&binary).await,
+            "jobs" => rates::jobs(&all).await,
             "waiters" => queues::waiters(&binary).await,
             "delayed" => queues::delayed(&binary).await,
             "sink" => sinks::strong(&binary).await,

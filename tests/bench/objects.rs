@@ -1,18 +1,17 @@
-//! Objects on three nodes: their calls beside compare-and-set, a million idle ones, and the lag of their timers.
+//! Objects on three nodes: a million idle ones, and the lag of their timers.
 
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use hyper::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::clients::Http;
 use crate::ringfort::Ringfort;
 use crate::scale::until_idle;
-use crate::{compare, median, setting};
+use crate::{compare, setting};
 
 pub const CLIENTS: usize = 64;
 /// Objects that one request calls. Their timers are 2 ms apart, which gives 500 a second.
@@ -20,55 +19,47 @@ const BATCH: usize = 50;
 
 async fn start(binary: &Path) -> Ringfort {
     let ours = Ringfort::start(binary, 3, None).await;
+    deploy(&ours);
+    ours
+}
+
+pub fn deploy(ours: &Ringfort) {
     let manifest = "name = 'bench'\nversion = '1'\nobjects.Counter.bucket = 'counters'\nbuckets.strong.kind = 'strong'";
     fs::write(ours.processes.dir().join("app.toml"), manifest).unwrap();
     fs::write(ours.processes.dir().join("app.js"), include_str!("../it/apps/js/bench-objects.js")).unwrap();
     ours.run("config set app_unsigned true");
     ours.run("app pack --unsigned --output app.tar.gz");
     ours.run("app apply app.tar.gz");
-    ours
 }
 
+/// Requests a second through the last three nodes.
 pub async fn rate(ours: &Ringfort, ask: impl AsyncFn(&mut Http, usize) -> Option<()>) -> f64 {
+    rate_with_finish(ours, ask, async |_, _| {}).await
+}
+
+/// Like [`rate`]. Each client ends with `finish`, whose time counts too.
+pub async fn rate_with_finish(
+    ours: &Ringfort,
+    ask: impl AsyncFn(&mut Http, usize) -> Option<()>,
+    finish: impl AsyncFn(&mut Http, usize),
+) -> f64 {
     let began = Instant::now();
     let time = Duration::from_secs(setting("SECONDS_EACH", 3));
     let work = async |number: usize| {
-        let mut client = Http::open(ours.ports[number % 3], &ours.token, None).await.unwrap();
+        let mut client = Http::open(ours.ports[ours.ports.len() - 3 + number % 3], &ours.token, None).await.unwrap();
         let mut done = 0.0;
         while began.elapsed() < time {
             ask(&mut client, number).await.expect("a good answer");
             done += 1.0;
         }
+        finish(&mut client, number).await;
         done
     };
     join_all((0..CLIENTS).map(work)).await.into_iter().sum::<f64>() / began.elapsed().as_secs_f64()
 }
 
-/// Each call comes through the handler, and each value is as large as an object's row.
-pub async fn calls(binary: &Path) {
-    let ours = start(binary).await;
-    let add =
-        async |client: &mut Http, id: usize| client.send(Method::PUT, &format!("/app/{id}"), "".into()).await.map(drop);
-    let swap = async |client: &mut Http, id: usize| {
-        client
-            .compare_and_set(&format!("/v1/kv/strong/{id}"), r#"{"format":1,"state":{"count":100,"lags":[]}}"#.into())
-            .await
-    };
-    let mut rounds = Vec::new();
-    for _ in 0..setting("ROUNDS", 5) {
-        rounds.push([
-            rate(&ours, add).await,
-            rate(&ours, swap).await,
-            rate(&ours, async |client, _| add(client, 0).await).await,
-        ]);
-    }
-    let [calls, swaps, busy] = [0, 1, 2].map(|at| rounds.iter().map(|round| round[at]).collect::<Vec<_>>());
-    compare("changing calls a second on different objects", &calls, "compare-and-set", &swaps);
-    println!("changing calls a second on one object: {:.0}", median(busy));
-}
-
 /// Calls so many objects through the first two nodes, and returns all results.
-async fn call_all(ours: &Ringfort, objects: usize, wish: Value) -> Vec<Value> {
+pub async fn call_all(ours: &Ringfort, objects: usize, wish: Value) -> Vec<Value> {
     const LANES: usize = 8;
     let lane = async |lane: usize| {
         let mut client = Http::open(ours.ports[lane % 2], &ours.token, None).await.unwrap();

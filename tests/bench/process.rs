@@ -44,13 +44,13 @@ impl Processes {
         self.children.iter().map(Child::id)
     }
 
-    /// A supervisor and nginx have workers, and a worker has the engines of its app.
-    fn with_workers(&self) -> Vec<String> {
-        self.ids().flat_map(|pid| with_descendants(&pid.to_string())).collect()
-    }
-
     /// Of all processes so far, in the kernel too.
     pub fn processor_us(&self) -> f64 {
+        self.processor_us_of_each().iter().sum()
+    }
+
+    /// Includes the descendants: a supervisor and nginx have workers, and a worker has the engines of its app.
+    pub fn processor_us_of_each(&self) -> Vec<f64> {
         let ticks = |pid: &String| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
             // Fields 14 and 15; the name, which may have blanks, is the second.
@@ -63,7 +63,9 @@ impl Processes {
                 .map(|it| it.parse::<f64>().unwrap())
                 .sum::<f64>()
         };
-        self.with_workers().iter().map(ticks).sum::<f64>() / TICKS_A_SECOND * 1e6
+        self.ids()
+            .map(|pid| with_descendants(&pid.to_string()).iter().map(ticks).sum::<f64>() / TICKS_A_SECOND * 1e6)
+            .collect()
     }
 
     /// Resident, without the pages of the program and without the kernel's sockets.

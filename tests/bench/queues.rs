@@ -1,6 +1,5 @@
-//! A queue on three nodes: its rate beside compare-and-set and Redis Streams, waiting workers, and a million delayed jobs.
+//! A queue on three nodes: waiting workers, and a million delayed jobs.
 
-use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -9,18 +8,17 @@ use hyper::Method;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::clients::{Http, Redis};
-use crate::objects::{CLIENTS, rate};
+use crate::clients::Http;
 use crate::ringfort::Ringfort;
 use crate::scale::until_idle;
-use crate::{compare, median, peers, setting};
+use crate::{compare, median, setting};
 
-const JOB: &str = r#"{"command":"open","door":7,"by":"reception","reason":"a delivery waits at the back entrance"}"#;
+pub const JOB: &str =
+    r#"{"command":"open","door":7,"by":"reception","reason":"a delivery waits at the back entrance"}"#;
 
-async fn start(binary: &Path) -> Ringfort {
+pub async fn start(binary: &Path) -> Ringfort {
     let ours = Ringfort::start(binary, 3, None).await;
     ours.run("bucket create q --kind queue");
-    ours.run("bucket create strong --kind strong");
     ours
 }
 
@@ -28,61 +26,16 @@ async fn open(ours: &Ringfort, number: usize) -> Http {
     Http::open(ours.ports[number % 3], &ours.token, None).await.unwrap()
 }
 
-async fn put(client: &mut Http, query: &str) {
+pub async fn put(client: &mut Http, query: &str) {
     client.post_patiently(&format!("/v1/queue/q?{query}"), JOB.into()).await;
 }
 
 /// Takes one job and reports it as done. Returns when the job arrived.
-async fn work(client: &mut Http, query: &str) -> Option<Instant> {
+pub async fn work(client: &mut Http, query: &str) -> Option<Instant> {
     let taken = client.send(Method::POST, &format!("/v1/queue/q/take?wait=5m&{query}"), "".into()).await?;
     let arrived = Instant::now();
     let done = json!({ "receipt": serde_json::from_slice::<Value>(&taken).ok()?["jobs"][0]["receipt"].as_str()? });
     client.send(Method::POST, "/v1/queue/q/done", done.to_string().into()).await.map(|_| arrived)
-}
-
-async fn redis_rate(port: u16) -> f64 {
-    let began = Instant::now();
-    let work = async |number: usize| {
-        let mut redis = Redis::open(port).await.unwrap();
-        let mut done = 0.0;
-        while began.elapsed().as_secs() < setting("SECONDS_EACH", 3) {
-            redis.durably(&format!("XADD q * job '{JOB}'")).await;
-            let taken = redis.durably(&format!("XREADGROUP GROUP all w{number} COUNT 1 BLOCK 0 STREAMS q >")).await;
-            assert_eq!(redis.durably(&format!("XACK q all {}", taken[1])).await, [":1"]);
-            done += 1.0;
-        }
-        done
-    };
-    join_all((0..CLIENTS).map(work)).await.into_iter().sum::<f64>() / began.elapsed().as_secs_f64()
-}
-
-/// Each client puts a job, takes one and reports it, in a loop.
-pub async fn jobs(binary: &Path) {
-    let ours = start(binary).await;
-    let redis = peers::redis().await;
-    Redis::open(redis.ports[0]).await.unwrap().durably("XGROUP CREATE q all 0 MKSTREAM").await;
-    let cycle = async |client: &mut Http, into: &str, from: &str| {
-        put(client, into).await;
-        work(client, from).await.map(drop)
-    };
-    let puts = Cell::new(0);
-    let next_group = || format!("group={}", puts.replace(puts.get() + 1) % 1000);
-    let mut rounds = Vec::new();
-    for _ in 0..setting("ROUNDS", 5) {
-        rounds.push([
-            rate(&ours, async |client, id| client.compare_and_set(&format!("/v1/kv/strong/{id}"), JOB.into()).await)
-                .await,
-            rate(&ours, async |client, _| cycle(client, "", "").await).await,
-            rate(&ours, async |client, _| cycle(client, &next_group(), "").await).await,
-            rate(&ours, async |client, id| cycle(client, &format!("group={id}"), &format!("group={id}")).await).await,
-            redis_rate(redis.ports[0]).await,
-        ]);
-    }
-    let [swaps, free, grouped, own, streams] = [0, 1, 2, 3, 4].map(|at| Vec::from_iter(rounds.iter().map(|it| it[at])));
-    compare("jobs a second without groups", &free, "compare-and-set", &swaps);
-    compare("jobs a second in 1,000 groups, for any worker", &grouped, "compare-and-set", &swaps);
-    compare("jobs a second in 64 groups, each with its worker", &own, "compare-and-set", &swaps);
-    compare("jobs a second without groups", &free, "Redis Streams", &streams);
 }
 
 async fn sum_of(ours: &Ringfort, metric: &str) -> u64 {

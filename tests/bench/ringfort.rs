@@ -1,4 +1,5 @@
-//! A cluster of the binary under test, with default settings and a bucket `bench` of kind `lww`.
+//! A cluster of the binary under test, with default settings and a bucket `bench` of kind `lww`. Only its first three
+//! nodes store data.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -47,6 +48,9 @@ impl Ringfort {
             if let Some(tls) = tls {
                 let (certificate, key) = tls.write(this.processes.dir());
                 run.env("RINGFORT_TLS_CERT", certificate).env("RINGFORT_TLS_KEY", key);
+            }
+            if at >= 3 {
+                run.env("RINGFORT_WEIGHT", "0").env("RINGFORT_ZONE", "front");
             }
             if at > 0 {
                 this.run(&format!("invite --save n{at}.join"));
