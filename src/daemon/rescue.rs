@@ -66,7 +66,10 @@ async fn serve(config: &Config, logs: &Logs, handover: &str) -> Result<Exit, Fai
     pulse::begin().map_err(|error| Failure::io("starting a thread", &error))?;
     let mut signals = Signals::listen()?;
 
-    let handover = RescueHandover::parse(handover).unwrap_or_default();
+    let handover = RescueHandover::parse(handover).unwrap_or_else(|| {
+        tracing::warn!("the supervisor's handover is unreadable; the rescue console starts without it");
+        RescueHandover::default()
+    });
     let ends = handover.ends;
     let data = config.data();
     let name = config.name();
