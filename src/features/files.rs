@@ -280,7 +280,12 @@ impl Files {
             let old = decode_stored_row(value.as_ref())?;
             let new = old.with_edit(edit, self.cluster.time_ms()).map_err(refusal_to_error)?;
             if new == old {
-                return Ok((old, new));
+                // An edit that timed out must not take effect after this one, which may be meant to undo it.
+                if Box::pin(self.keys.strong().read_settled(&key)).await? == value {
+                    return Ok((old, new));
+                }
+                retries.wait_or_give_up(NodeError::Busy).await?;
+                continue;
             }
 
             let condition = value.map_or(Condition::Absent, |it| Condition::Matches(vec![operation::etag(it.dot)]));

@@ -189,7 +189,13 @@ impl Registers {
             self.programs.enrol(life, &own, found.key.bucket()).await?;
             let holder = found.row.holder(found.floor);
             if let Some((_, etag)) = holder.filter(|holder| *holder == own).zip(found.etag.clone()) {
-                return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+                // A release of this holder may have timed out, and must not take effect after this grant.
+                let settled = Box::pin(self.keys.strong().read_settled(&found.key)).await?;
+                if settled.is_some_and(|value| operation::etag(value.dot) == etag) {
+                    return Ok(Take::Taken { fence: found.row.fence, etag, state: found.row.state() });
+                }
+                check_time(began)?;
+                continue;
             }
             if let Some(holder) = holder
                 && let Some(silent_ms) = Box::pin(self.programs.challenge(holder)).await?

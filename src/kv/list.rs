@@ -142,10 +142,25 @@ impl Keys {
         bucket: BucketId,
         range: Range,
         step: usize,
-        mut visit: impl FnMut(&[u8], &Object) -> bool,
+        visit: impl FnMut(&[u8], &Object) -> bool,
     ) -> Result<(), NodeError> {
         let turn = Arc::new(self.0.permits.list_turn().await?);
-        let mut walk = Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot);
+        Self::visit_walk(Walk::new(self, bucket, range, Depth::Whole, step, turn).at(snapshot), visit).await
+    }
+
+    /// Like [`Self::visit_objects`], but no earlier write of a strong key can take effect after its visit.
+    pub async fn visit_settled_objects(
+        &self,
+        bucket: BucketId,
+        range: Range,
+        step: usize,
+        visit: impl FnMut(&[u8], &Object) -> bool,
+    ) -> Result<(), NodeError> {
+        let turn = Arc::new(self.0.permits.list_turn().await?);
+        Self::visit_walk(Walk::new(self, bucket, range, Depth::Whole, step, turn).settling_every_row(), visit).await
+    }
+
+    async fn visit_walk(mut walk: Walk, mut visit: impl FnMut(&[u8], &Object) -> bool) -> Result<(), NodeError> {
         loop {
             match walk.ready() {
                 Ready::Entry(entry) if visit(entry.key(), &entry.object) => {}

@@ -273,7 +273,7 @@ impl Keys {
     /// Reads a key from a read quorum, which includes the owner `including` if one is given.
     pub async fn read_key(&self, key: &IndexKey, including: Option<NodeId>) -> Result<Option<Arc<Object>>, NodeError> {
         if self.is_strong(key) {
-            let value = Box::pin(self.0.strong.read_including(key, including)).await?;
+            let value = Box::pin(self.0.strong.read_including(key, including.as_slice())).await?;
             return Ok(value.map(|value| Arc::new(cell::plain(value))));
         }
         if self.is_alone(self.view().assignment(key.partition())) {

@@ -71,7 +71,7 @@ pub struct Strong {
     cluster: Arc<Cluster>,
     acceptor: Arc<Acceptor>,
     batcher: VoteBatcher,
-    promises: Promises,
+    promises: Arc<Promises>,
     queues: Mutex<HashMap<IndexKey, mpsc::Sender<Mail>>>,
     /// Until when the requests of a key are handed over.
     contended: Mutex<HashMap<IndexKey, SteadyTime>>,
@@ -117,14 +117,15 @@ impl Strong {
             Arc::clone(&runtime.control),
             Arc::clone(&runtime.cluster),
         ));
-        let batcher = VoteBatcher::new(Arc::clone(&acceptor));
+        let promises = Arc::new(Promises::new());
+        let batcher = VoteBatcher::new(Arc::clone(&acceptor), Arc::clone(&promises));
         Self {
             store: runtime.store.clone(),
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             acceptor,
             batcher,
-            promises: Promises::new(),
+            promises,
             queues: Default::default(),
             contended: Default::default(),
             dots: Default::default(),
@@ -134,7 +135,14 @@ impl Strong {
     }
 
     pub async fn read(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
-        self.read_including(key, None).await
+        self.read_including(key, &[]).await
+    }
+
+    /// Like [`Self::read`], but also decides every write that an owner has accepted, so that none takes effect later. It
+    /// costs a proposal while an owner is down.
+    pub async fn read_settled(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+        let (rules, _) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
+        self.read_including(key, &rules.owners()).await
     }
 
     /// The newest value in this node's replica, which may be stale or may never be chosen. The outer `None` means that
@@ -148,17 +156,17 @@ impl Strong {
         Some(self.store.newest(key).ok()?.as_deref().and_then(cell::value).cloned())
     }
 
-    /// Like [`Self::read`], but also decides the outcome of any proposal that `reporter` has accepted.
+    /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have accepted.
     pub(crate) async fn read_including(
         self: &Arc<Self>,
         key: &IndexKey,
-        reporter: Option<NodeId>,
+        included: &[NodeId],
     ) -> Result<Option<Sibling>, NodeError> {
         let began = SteadyTime::now();
-        let mut verdict = self.fast_read(key, reporter).await?;
+        let mut verdict = self.fast_read(key, included).await?;
         if verdict == Verdict::Doubt && !self.is_contended(key) {
             sleep(DOUBT_PAUSE).await;
-            verdict = self.fast_read(key, reporter).await?;
+            verdict = self.fast_read(key, included).await?;
         }
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
@@ -196,8 +204,8 @@ impl Strong {
     /// The chosen versions of a key that may not be in the log yet.
     pub async fn outbox(self: &Arc<Self>, key: &IndexKey) -> Result<Vec<Sibling>, NodeError> {
         // An owner calls this for the versions in its replica, which stay there until their proposal is decided.
-        let reporter = self.read_local(key).map(|_| self.cluster.who.node);
-        match self.fast_read(key, reporter).await? {
+        let me = self.read_local(key).map(|_| self.cluster.who.node);
+        match self.fast_read(key, me.as_slice()).await? {
             Verdict::Chosen(object) => Ok(Cell::of(object.as_deref()).state.outbox.0),
             Verdict::Doubt => self.trim(key, Trim::default()).await,
         }
@@ -228,11 +236,11 @@ impl Strong {
     }
 
     /// Reads in one round.
-    async fn fast_read(&self, key: &IndexKey, reporter: Option<NodeId>) -> Result<Verdict, NodeError> {
+    async fn fast_read(&self, key: &IndexKey, included: &[NodeId]) -> Result<Verdict, NodeError> {
         let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
-        let mut core = FastRead::new(rules, SteadyTime::now().as_millis()).including(reporter);
+        let mut core = FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
         let mut known = None;
         if owners.contains(&me) {
             let verdict = match self.acceptor.look_here(key, epoch) {

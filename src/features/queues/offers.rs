@@ -57,6 +57,8 @@ type Homes = BTreeMap<NodeId, PartitionId>;
 pub(super) struct Owners {
     pub(super) leads: BTreeMap<NodeId, Partitions>,
     homes: Homes,
+    /// Whether this node has built the whole `ready` index.
+    is_indexed_here: bool,
     until: SteadyTime,
 }
 
@@ -88,7 +90,9 @@ impl Queues {
             if replicas_min < leads.len() || view.state.level() < Level::THREE {
                 homes.clear();
             }
-            *owners = Arc::new(Owners { leads, homes, until: SteadyTime::now() + OWNERS_CACHE_TTL });
+            let indexed = self.store.fields().built(&Index::new(queue.id, &due::time_index(READY_FIELD)));
+            let is_indexed_here = indexed == Partitions::ALL;
+            *owners = Arc::new(Owners { leads, homes, is_indexed_here, until: SteadyTime::now() + OWNERS_CACHE_TTL });
         }
         Arc::clone(&owners)
     }
@@ -106,9 +110,12 @@ impl Queues {
             return None;
         }
 
-        let mut offers = queue.offers.lock().await;
         // A window that waits for its index must not delay the offers of other owners.
-        offers.layout?;
+        if !owners.is_indexed_here {
+            return None;
+        }
+
+        let mut offers = queue.offers.lock().await;
         self.update_window(queue, &mut offers, now_ms).await.ok()?;
         let partition = offers.window.preferred_partition(&self.moment(queue, now_ms))?;
         owners.leads.iter().find(|(_, leads)| leads.contains(partition)).map(|(node, _)| *node)
@@ -182,11 +189,9 @@ impl Queues {
         offers.cursor = Some(changed.next);
 
         while let Some(after) = offers.window.refill_position(now_ms).cloned() {
-            let is_complete = Box::pin(self.wait_for_ready_index(bucket)).await;
-            if !matches!(is_complete, Ok(true)) {
+            if !Box::pin(self.wait_for_ready_index(bucket)).await? {
                 offers.layout = None;
             }
-            is_complete?;
 
             let homes = owners.homes.clone();
             let this = Arc::clone(self);

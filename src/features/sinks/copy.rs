@@ -86,7 +86,10 @@ impl SinkService {
             to = (keys >= PAGE_KEYS || bytes >= PAGE_BYTES).then_some(key);
             to.is_none()
         };
-        self.keys.visit_objects(id, Range { prefix: Vec::new(), after, way: Way::Forward }, PAGE_KEYS, collect).await?;
+        // A strong write from before the sink has no outbox entry, so it must not take effect after the copy.
+        self.keys
+            .visit_settled_objects(id, Range { prefix: Vec::new(), after, way: Way::Forward }, PAGE_KEYS, collect)
+            .await?;
         let write = |change| self.keys.log_for((log, Addressees::Only(feed.id)), id, change);
         let written = stream::iter(changes).map(write).buffer_unordered(AT_ONCE).try_collect::<()>().await;
         // Pause longer, because each retry of this page logs its values again.

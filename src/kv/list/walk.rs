@@ -19,9 +19,12 @@ use ringfort_base::limits::{KEY_BYTES_MAX, OPERATION_BUDGET, ROWS_BUDGET, ROWS_M
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::ring;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::quorum::Quorum;
 use ringfort_proto::kv::rows;
 use ringfort_proto::kv::rows::{Depth, Entry, Merging, Partitions, RowsRequest, Step, TooFew, Way};
+use ringfort_proto::kv::strong::cell;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, SnapshotRequest, Why};
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::cluster::view::{Lane, View, draw, rule};
@@ -54,6 +57,7 @@ pub struct Walk {
     /// Shared with the scans, which keep it even after the client has disconnected.
     turn: Arc<Permit>,
     snapshot: Option<Arc<Snapshot>>,
+    settles_every_row: bool,
 }
 
 /// A walk under one view, over a fixed set of owners.
@@ -101,6 +105,7 @@ impl Walk {
             why: None,
             turn,
             snapshot: None,
+            settles_every_row: false,
         }
     }
 
@@ -108,6 +113,12 @@ impl Walk {
     #[must_use]
     pub fn at(self, snapshot: Option<&Arc<Snapshot>>) -> Self {
         Self { snapshot: snapshot.cloned(), ..self }
+    }
+
+    /// Reads each row of a strong bucket with [`Strong::read_settled`](crate::strong::Strong::read_settled).
+    #[must_use]
+    pub(crate) fn settling_every_row(self) -> Self {
+        Self { settles_every_row: true, ..self }
     }
 
     fn view(&self) -> Arc<View> {
@@ -192,14 +203,15 @@ impl Walk {
         while let Step::Entry(mut entry) = run.merging.step() {
             // While a partition moves, a value needs a majority of both its lists, and a list asks only one.
             entry.is_doubtful |= run.view.assignment(entry.key.partition()).next.is_some();
+            entry.is_doubtful |= self.settles_every_row;
             entries.push(*entry);
         }
         let mut doubtful: Vec<&mut Entry> = entries.iter_mut().filter(|entry| entry.is_doubtful).collect();
         for some in doubtful.chunks_mut(DOUBTS_AT_ONCE) {
-            let found = try_join_all(some.iter().map(|entry| self.kv.read_strong(&entry.key))).await?;
+            let found = try_join_all(some.iter().map(|entry| self.read_again(&entry.key))).await?;
             for (entry, object) in some.iter_mut().zip(found) {
                 let key = entry.key.clone();
-                let object = object.map(Arc::unwrap_or_clone).unwrap_or_default();
+                let object = object.map(cell::plain).unwrap_or_default();
                 **entry = match self.depth {
                     Depth::Brief => Entry::brief(key, object, run.kind),
                     Depth::Whole => Entry::whole(key, object),
@@ -207,6 +219,11 @@ impl Walk {
             }
         }
         Ok(entries)
+    }
+
+    async fn read_again(&self, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+        let strong = self.kv.strong();
+        if self.settles_every_row { strong.read_settled(key).await } else { strong.read(key).await }
     }
 
     /// Plans a run under the current view, without the owners that are known to have failed.

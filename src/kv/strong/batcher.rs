@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::acceptor::Acceptor;
+use super::promises::Promises;
 use super::queue::Mail;
 use crate::coordinator::batcher::{Batcher, Turn};
 use ringfort_base::id::NodeId;
@@ -69,19 +69,14 @@ struct Answers {
 
 pub(super) struct VoteBatcher {
     acceptor: Arc<Acceptor>,
+    promises: Arc<Promises>,
     looks: Batcher<Letter>,
     votes: Batcher<Letter>,
-    failing: Arc<Mutex<Owners>>,
 }
 
 impl VoteBatcher {
-    pub(super) fn new(acceptor: Arc<Acceptor>) -> Self {
-        Self { acceptor, looks: Batcher::default(), votes: Batcher::default(), failing: Arc::default() }
-    }
-
-    /// The owners that cast none of the votes in the last message that asked them for some.
-    pub(super) fn failing_voters(&self) -> Owners {
-        self.failing.lock().clone()
+    pub(super) fn new(acceptor: Arc<Acceptor>, promises: Arc<Promises>) -> Self {
+        Self { acceptor, promises, looks: Batcher::default(), votes: Batcher::default() }
     }
 
     /// Each owner's [`Reply`] arrives on `letter.back` within [`ANSWER_BUDGET`].
@@ -90,15 +85,16 @@ impl VoteBatcher {
         let batcher = if is_read { &self.looks } else { &self.votes };
         let Some(claim) = batcher.push(letter) else { return };
         let acceptor = Arc::clone(&self.acceptor);
-        let failing = (!is_read).then(|| Arc::clone(&self.failing));
+        let promises = (!is_read).then(|| Arc::clone(&self.promises));
         worker::spawn_for_request("votes", async move {
             let (letters, turn) = claim.start().await;
-            deliver(&acceptor, &letters, turn, failing.as_deref()).await;
+            deliver(&acceptor, &letters, turn, promises.as_deref()).await;
         });
     }
 }
 
-async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, failing: Option<&Mutex<Owners>>) {
+/// `promises` learns of failed and rejected votes here, because the last vote often arrives after its proposer has ended.
+async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, promises: Option<&Promises>) {
     let me = acceptor.cluster.who.node;
     let mut messages: BTreeMap<NodeId, Vec<(usize, Vec<usize>)>> = BTreeMap::new();
     for (at, letter) in letters.iter().enumerate() {
@@ -126,11 +122,8 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, f
         if from != me && steady_ms.is_some() {
             drop(turn.take());
         }
-        if let Some(mut failing) = failing.map(Mutex::lock) {
-            failing.retain(|owner| *owner != from);
-            if answers.iter().all(|answer| *answer == Answer::Failed) {
-                failing.push(from);
-            }
+        if let Some(promises) = promises {
+            promises.note_voter(from, answers.iter().any(|answer| *answer != Answer::Failed));
         }
 
         let mut answers = answers.into_iter();
@@ -141,6 +134,11 @@ async fn deliver(acceptor: &Arc<Acceptor>, letters: &[Letter], mut turn: Turn, f
                 && let Some(key) = letter.question.key.get()
             {
                 acceptor.cluster.missed(from, &key);
+            }
+            if let (Heard::Rejected(_), Step::Accept(_), Some(promises)) = (&heard, &letter.question.step, promises)
+                && let Some(key) = letter.question.key.get()
+            {
+                promises.revoke(key);
             }
             let _ended_or_full = letter.back.try_send(Mail::Reply(Reply { from, ballot: letter.ballot, heard }));
         }

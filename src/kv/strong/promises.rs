@@ -4,7 +4,10 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::unsync::Cache;
 
+use ringfort_base::id::NodeId;
+use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::quorum::Owners;
 use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_store::cache_size;
 
@@ -17,37 +20,102 @@ const EXPECTED_ENTRIES: usize = 64 << 10;
 
 pub(super) struct CachedPromise {
     pub(super) promise: Promise,
-    /// The encoded cell, if this node is no owner. An owner reads its replica, which also shows most rivals.
-    pub(super) cell: Option<Vec<u8>>,
+    /// The encoded cell and its expiry, if this node is no owner. An owner reads its replica, which also shows most
+    /// rivals.
+    pub(super) cell: Option<(Vec<u8>, SteadyTime)>,
+}
+
+enum Entry {
+    Held(CachedPromise),
+    /// A proposal is using it. The entry stays, so that the cache knows which keys are used often.
+    Taken,
+    /// The next proposal needs a first round, even if the current one is chosen.
+    Revoked,
 }
 
 #[derive(Clone)]
 struct Size;
 
-impl Weighter<IndexKey, Option<CachedPromise>> for Size {
-    fn weight(&self, key: &IndexKey, cached: &Option<CachedPromise>) -> u64 {
-        let cell_bytes = cached.as_ref().and_then(|it| it.cell.as_ref()).map_or(0, Vec::capacity);
+impl Weighter<IndexKey, Entry> for Size {
+    fn weight(&self, key: &IndexKey, entry: &Entry) -> u64 {
+        let cell_bytes =
+            if let Entry::Held(CachedPromise { cell: Some((cell, _)), .. }) = entry { cell.capacity() } else { 0 };
         (ENTRY_BYTES + key.as_bytes().len() + cell_bytes) as u64
     }
 }
 
-/// A taken promise leaves an empty entry, so that the cache still knows which keys are used often.
-pub(super) struct Promises(Mutex<Cache<IndexKey, Option<CachedPromise>, Size>>);
+pub(super) struct Promises {
+    cache: Mutex<Cache<IndexKey, Entry, Size>>,
+    failing_voters: Mutex<Owners>,
+}
 
 impl Promises {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(Cache::with_weighter(EXPECTED_ENTRIES, cache_size::scaled(CACHE_BYTES), Size)))
+        let cache = Cache::with_weighter(EXPECTED_ENTRIES, cache_size::scaled(CACHE_BYTES), Size);
+        Self { cache: Mutex::new(cache), failing_voters: Mutex::default() }
     }
 
     pub(super) fn take(&self, key: &IndexKey) -> Option<CachedPromise> {
-        self.0.lock().get_mut(key)?.take()
+        match std::mem::replace(&mut *self.cache.lock().get_mut(key)?, Entry::Taken) {
+            Entry::Held(cached) => Some(cached),
+            Entry::Taken | Entry::Revoked => None,
+        }
     }
 
     pub(super) fn insert(&self, key: &IndexKey, cached: CachedPromise) {
-        self.0.lock().insert(key.clone(), Some(cached));
+        let mut cache = self.cache.lock();
+        if !matches!(cache.peek(key), Some(Entry::Revoked)) {
+            cache.insert(key.clone(), Entry::Held(cached));
+        }
+    }
+
+    /// Call this when an owner has promised a higher ballot. The majority may go on accepting, but that owner would
+    /// miss every write until a first round raises the ballot.
+    pub(super) fn revoke(&self, key: IndexKey) {
+        self.cache.lock().insert(key, Entry::Revoked);
     }
 
     pub(super) fn remove(&self, key: &IndexKey) {
-        self.0.lock().remove(key);
+        self.cache.lock().remove(key);
+    }
+
+    /// Records whether an owner cast any of the votes in a message.
+    pub(super) fn note_voter(&self, voter: NodeId, has_voted: bool) {
+        let mut failing = self.failing_voters.lock();
+        failing.retain(|owner| *owner != voter);
+        if !has_voted {
+            failing.push(voter);
+        }
+    }
+
+    /// The owners on whose promises a proposal should not count.
+    pub(super) fn failing_voters(&self) -> Owners {
+        self.failing_voters.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringfort_base::id::{BucketId, PartitionId};
+    use ringfort_proto::kv::strong::cell::Ballot;
+
+    #[test]
+    fn a_promise_is_taken_once_and_a_revocation_outlasts_the_proposal_in_flight() {
+        let promises = Promises::new();
+        let key = IndexKey::in_partition(PartitionId(0), BucketId(1), b"k");
+        let promise = Promise { ballot: Ballot::ZERO, epoch: 0, floor: 0 };
+        let choose = || promises.insert(&key, CachedPromise { promise: promise.clone(), cell: None });
+
+        choose();
+        assert!(promises.take(&key).is_some());
+        assert!(promises.take(&key).is_none());
+
+        promises.revoke(key.clone());
+        choose();
+        assert!(promises.take(&key).is_none());
+
+        choose();
+        assert!(promises.take(&key).is_some());
     }
 }

@@ -307,12 +307,13 @@ impl Queue {
     fn redeem_promise(&self, rules: &Rules, own: Option<&Object>, actor: Actor, basis: (u64, u64)) -> Option<Cell> {
         let CachedPromise { promise, cell } = self.strong.promises.take(&self.key)?;
         // Without a majority, a first round fails with no effect, but an accept leaves the outcome unknown.
-        if !self.strong.reaches_quorums(rules, &self.strong.batcher.failing_voters()) {
+        if !self.strong.reaches_quorums(rules, &self.strong.promises.failing_voters()) {
             return None;
         }
 
         match cell {
-            Some(encoded) => promise.redeem(&Object::decode(&self.key, &encoded).ok()?, actor, basis),
+            Some((_, expiry)) if expiry <= SteadyTime::now() => None,
+            Some((encoded, _)) => promise.redeem(&Object::decode(&self.key, &encoded).ok()?, actor, basis),
             None => promise.redeem(own?, actor, basis),
         }
     }
@@ -325,7 +326,9 @@ impl Queue {
         }
 
         let is_owner = owners.contains(&self.strong.cluster.who.node);
-        let cell = (!is_owner).then(|| proposal.encode(&self.key));
+        // The key remembers the proposals of rivals for longer than this. After that, a retry could not tell that a
+        // rejected proposal had no effect.
+        let cell = (!is_owner).then(|| (proposal.encode(&self.key), SteadyTime::now() + OPERATION_BUDGET));
         Some(CachedPromise { promise: Promise { ballot, epoch, floor }, cell })
     }
 

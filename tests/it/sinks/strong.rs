@@ -3,10 +3,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, kill};
 use crate::support::faults::Roamer;
 use crate::support::metrics::metric;
 use crate::support::receiver::{Receiver, table};
@@ -90,4 +91,36 @@ async fn outboxes_that_a_kill_has_left_reach_the_log_and_a_backup() {
         }
     }
     eprintln!("{} versions were left", metric(&node.owner(), "ringfort_sink_leftovers_total").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_only_one_owner_accepted_takes_no_effect_after_the_copy() {
+    let mut cluster = Cluster::start(3).await;
+    let receiver = Receiver::start().await;
+    cluster.bucket("orders", json!({ "kind": "strong" })).await;
+    put(&cluster.client(2), "k", json!(1)).await;
+
+    // The repeated write has no first round, so the frozen owners keep no trace of it.
+    cluster.signal(0, Signal::STOP);
+    cluster.signal(1, Signal::STOP);
+    let lost = call(&cluster.client(2), "PUT", "/v1/kv/orders/k", &[], "2").await;
+    assert!([503, 504].contains(&lost.status), "{lost:?}");
+    for node in 0..3 {
+        kill(&cluster, node).await;
+    }
+
+    cluster.start_again(0);
+    cluster.start_again(1);
+    cluster.ready(0).await;
+    cluster.ready(1).await;
+    cluster.has_one_history(&[0, 1]).await;
+    create(&cluster.client(0), "erp", &receiver.url, Value::Null).await;
+    let copied = eventually("the copy", async || receiver.events().pop()).await;
+
+    cluster.start_again(2);
+    cluster.ready(2).await;
+    kill(&cluster, 0).await;
+    let read =
+        async || Some(call(&cluster.client(2), "GET", "/v1/kv/orders/k", &[], "").await).filter(|it| it.status == 200);
+    assert_eq!(eventually("a read", read).await.json(), copied["data"]);
 }

@@ -28,8 +28,8 @@ pub struct FastRead {
     heard: Vec<(NodeId, Option<Ballot>)>,
     failed: Owners,
     /// See [`Self::including`].
-    reporter: Option<NodeId>,
-    /// What a majority agrees on, while the reporter's response is outstanding.
+    included: Owners,
+    /// What a majority agrees on, while an included owner's response is outstanding.
     chosen: Option<(Ballot, Option<Arc<Object>>)>,
     until_ms: u64,
 }
@@ -42,17 +42,17 @@ impl FastRead {
             rules,
             heard: Vec::new(),
             failed: Owners::new(),
-            reporter: None,
+            included: Owners::new(),
             chosen: None,
             until_ms: now_ms + TIMEOUT_MS,
         }
     }
 
-    /// Makes the read doubtful if this owner is ahead of the majority. A proposal without a first round leaves no trace
-    /// on the other owners, so a watch would drop the owner's report, and the value could still be chosen afterwards.
+    /// Makes the read doubtful if one of these owners is silent or ahead of the majority. A proposal without a first
+    /// round may have reached only that owner, and a repair could still make it the chosen one.
     #[must_use]
-    pub fn including(self, reporter: Option<NodeId>) -> Self {
-        Self { reporter, ..self }
+    pub fn including(self, included: Owners) -> Self {
+        Self { included, ..self }
     }
 
     pub fn holds(&mut self, from: NodeId, object: Option<Arc<Object>>, now_ms: u64) -> Option<Verdict> {
@@ -65,12 +65,12 @@ impl FastRead {
             self.chosen = Some((accepted, object));
         }
 
-        let covers_reporter = |chosen: Ballot| {
-            self.reporter.is_none_or(|reporter| {
-                self.heard.iter().any(|(owner, held)| *owner == reporter && held.is_some_and(|held| held <= chosen))
+        let covers_included = |chosen: Ballot| {
+            self.included.iter().all(|included| {
+                self.heard.iter().any(|(owner, held)| owner == included && held.is_some_and(|held| held <= chosen))
             })
         };
-        match self.chosen.take_if(|(ballot, _)| covers_reporter(*ballot)) {
+        match self.chosen.take_if(|(ballot, _)| covers_included(*ballot)) {
             Some((_, object)) => Some(Verdict::Chosen(object)),
             None => self.doubt(now_ms),
         }
@@ -115,7 +115,7 @@ mod tests {
         for (reported, verdict) in [(4, Verdict::Chosen(cell(5))), (5, Verdict::Chosen(cell(5))), (6, Verdict::Doubt)] {
             let quorum = Quorum { owners: [1, 2, 3].map(NodeId).into(), need: 2 };
             let rules = Rules { writes: vec![quorum.clone()], reads: quorum };
-            let mut read = FastRead::new(rules, 0).including(Some(NodeId(3)));
+            let mut read = FastRead::new(rules, 0).including(Owners::from_iter([NodeId(3)]));
 
             assert_eq!(read.holds(NodeId(1), cell(5), 0), None);
             assert_eq!(read.holds(NodeId(2), cell(5), 0), None);
