@@ -53,7 +53,8 @@ pub enum CallError {
     Store {
         status: u16,
     },
-    /// Ringfort refused a task's request before the task had changed anything, so the task can run again later.
+    /// Ringfort refused a task's request before the task had changed anything, so the task can run again later. Or a
+    /// speculative method threw, and must run again on the current state.
     Deferred,
     /// The engine process ended before the call had sent any write.
     Interrupted,
@@ -90,6 +91,8 @@ pub(crate) enum Work {
     Method {
         export: String,
         input: String,
+        /// The state may be stale, so a thrown error is not recorded. It ends the call with [`CallError::Deferred`].
+        is_speculative: bool,
     },
     Job {
         role: Role,

@@ -133,14 +133,7 @@ impl Objects {
 
         let now_ms = || self.cluster.time_ms();
         let mut turn = Turn::new(call.trigger.clone(), object.format).with_calling_job(job);
-        let mut step = match self.keys.strong().read_local(&object.key) {
-            // A full log refuses a write before its condition is checked, but the current row may need no write.
-            Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
-                turn.start_from_local_row(row_and_etag(value.as_ref()), now_ms())
-            }
-            _ => Step::Read,
-        };
-
+        let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
         loop {
             if let Some(result) = turn.take_response() {
@@ -162,7 +155,10 @@ impl Objects {
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
                 Step::Run { wake_at } => {
-                    let outcome = self.run_method(&object, call, turn.row(), wake_at).await?;
+                    let Some(outcome) = self.run_method(&object, call, &turn, wake_at).await? else {
+                        step = Step::Read;
+                        continue;
+                    };
                     put_bytes = match (&outcome, &call.trigger, call.sender) {
                         (Ok(change), Trigger::Call { .. } | Trigger::Wake, Some(_)) => {
                             self.total_put_quota_bytes(&change.out).await
@@ -203,6 +199,16 @@ impl Objects {
         }
     }
 
+    fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> Step {
+        match self.keys.strong().read_local(&object.key) {
+            // A full log refuses a write before its condition is checked, but the current row may need no write.
+            Some(value) if self.keys.check_log_of(&object.key).is_ok() => {
+                turn.start_from_local_row(row_and_etag(value.as_ref()), self.cluster.time_ms())
+            }
+            _ => Step::Read,
+        }
+    }
+
     /// The bytes that writing an object's row charges to a device's write quota. A bucket with a change log costs more,
     /// because the log keeps every version of the row.
     fn row_quota_bytes(&self, object: &ResolvedObject, row: &Row, bytes: usize) -> u64 {
@@ -233,14 +239,15 @@ impl Objects {
     }
 
     /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
-    /// the method could not be run.
+    /// the method could not be run. `None` means that it threw on an unconfirmed row.
     async fn run_method(
         &self,
         object: &ResolvedObject,
         call: &ObjectCall,
-        row: &Row,
+        turn: &Turn,
         wake_at: Option<u64>,
-    ) -> Result<Result<Change, String>, ObjectError> {
+    ) -> Result<Option<Result<Change, String>>, ObjectError> {
+        let row = turn.row();
         let ObjectCall { class, id, trigger, sender } = call;
         let method = trigger.method();
         let export = format!("{class}.{method}");
@@ -279,8 +286,11 @@ impl Objects {
         let bytes: usize = [input.state, input.argument].iter().flatten().map(|json| json.get().len()).sum();
         let _permits = self.inputs.acquire_many(bytes.min(TOTAL_INPUT_BYTES_MAX).try_into().unwrap_or(0)).await;
         let run = || {
-            let work =
-                Work::Method { export: export.clone(), input: serde_json::to_string(&input).unwrap_or_default() };
+            let work = Work::Method {
+                export: export.clone(),
+                input: serde_json::to_string(&input).unwrap_or_default(),
+                is_speculative: turn.is_unconfirmed(),
+            };
             let queued = object.current.enqueue(work, *sender);
             async { queued?.await }
         };
@@ -291,7 +301,8 @@ impl Objects {
             outcome => outcome,
         };
 
-        match outcome.map(http::Response::into_body) {
+        let result = match outcome.map(http::Response::into_body) {
+            Err(CallError::Deferred) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),
@@ -304,10 +315,11 @@ impl Objects {
             }
             Err(CallError::Barred | CallError::Store { status: 429 }) => Err(ObjectError::Barred),
             Err(CallError::NoApp | CallError::NotRunning) => Err(ObjectError::NotRunning),
-            Err(CallError::Busy | CallError::Deferred | CallError::Refused(_)) => Err(busy()),
+            Err(CallError::Busy | CallError::Refused(_)) => Err(busy()),
             Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
             Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
-        }
+        };
+        result.map(Some)
     }
 
     /// Parses a method's output, and prepares its jobs. The inner error means that the output is invalid; the outer one

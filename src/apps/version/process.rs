@@ -23,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
-use crate::call::{Call, CallError, Outcome, Role};
+use crate::call::{Call, CallError, Outcome, Role, Work};
 use crate::failure::Failure;
 use crate::messages;
 use crate::version::{Queue, Version};
@@ -418,6 +418,14 @@ impl Process {
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
+        let is_speculative = |open: &OpenCall| matches!(open.call.work, Work::Method { is_speculative: true, .. });
+        if matches!(cause, Cause::Threw)
+            && self.calls.get(&call).is_some_and(is_speculative)
+            && let Some(open) = self.calls.remove(&call)
+        {
+            return open.call.refuse(CallError::Deferred);
+        }
+
         let open = if self.role == Role::Handlers { None } else { self.calls.get(&call) };
         let failure =
             Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });

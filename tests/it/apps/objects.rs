@@ -7,10 +7,11 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
+use crate::support::cluster::Cluster;
 use crate::support::http::get;
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
-use crate::support::objects::{pack, run, start, until};
+use crate::support::objects::{furnish, pack, run, start, until};
 use crate::support::{Node, bundle, call, client, eventually};
 
 async fn view(client: &Client, id: &str) -> Value {
@@ -231,4 +232,29 @@ async fn a_repeated_change_costs_one_sync_and_a_reading_call_none() {
     costs.sort_unstable();
     assert_eq!(costs[costs.len() / 2], 1, "{costs:?}");
     assert_eq!(metric(&owner, "ringfort_strong_prepares_total").await, prepares);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_method_that_throws_only_on_a_stale_replica_has_not_failed() {
+    let cluster = Cluster::start(3).await;
+    let [current, stale] = [0, 2].map(|node| cluster.owner(node));
+    furnish(&current).await;
+    let serves = async |status| (get(&stale, "/v1/kv/counters/a").await.status == status).then_some(());
+
+    cluster.cut("requests@3 bulk@3");
+    eventually("the cut", async || serves(503).await).await;
+    let ids: Vec<_> = (0..20).map(|id| id.to_string()).collect();
+    for id in &ids {
+        eventually("a call", async || run(&current, id, "add", ()).await.as_u64()).await;
+    }
+
+    // Repairs use the bulk lane, so the third replica stays behind.
+    cluster.cut("bulk@3");
+    eventually("the reconnection", async || serves(200).await).await;
+    for id in &ids {
+        assert!(run(&stale, id, "spend", ()).await.is_u64());
+    }
+    let status = get(&stale, "/v1/app").await.json();
+    let machines = status["machines"].as_array().unwrap();
+    assert!(!machines.is_empty() && machines.iter().all(|machine| machine["causes"] == json!([])), "{status}");
 }

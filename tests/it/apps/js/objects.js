@@ -27,6 +27,10 @@ export const Counter = {
     await pause(1);
     return (me.state.count = count + 1);
   },
+  spend(me) {
+    if (me.state.count === 0) throw new Error("nothing to spend");
+    return --me.state.count;
+  },
   emit(me, bytes = 1) {
     me.put("out", `${me.id}/${++me.state.count}`, new Uint8Array(bytes).fill(255));
   },
