@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::{HeaderValue, Request, StatusCode, Version, header};
 use bytes::BytesMut;
 use futures_util::TryFutureExt;
 use hyper::body::Incoming;
@@ -345,7 +345,13 @@ impl Server {
     ) {
         let spellings = crate::header_case::extension().await;
         let service = service_fn(move |request: Request<Incoming>| {
-            conversation.answer(request.map(Body::new)).map_ok(|mut response| {
+            let is_http_1 = request.version() <= Version::HTTP_11;
+            conversation.answer(request.map(Body::new)).map_ok(move |mut response| {
+                // hyper closes the connection after an unread body, but may decide that after it has sent the head. The
+                // client would then lose its next request.
+                if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+                    response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
                 response.extensions_mut().extend(spellings.clone());
                 response
             })
