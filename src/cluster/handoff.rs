@@ -301,12 +301,16 @@ impl Mover {
         let numbers = view.state.numbers();
         let me = handoff.cluster.who.node;
         let refills = handoff.durability.is_refilling();
-        let done = handoff.cluster.marks.read(|marks| marks.synced.clone());
+
         // Other inputs matter only while there is something to pull.
-        let inputs = (view.index, refills, done.clone());
-        if self.nothing_to_pull.as_ref() == Some(&inputs) {
+        if let Some((index, refilled, done)) = &self.nothing_to_pull
+            && (*index, *refilled) == (view.index, refills)
+            && handoff.cluster.marks.read(|marks| marks.synced == *done)
+        {
             return handoff.pace.lock().left(0, time::mono());
         }
+
+        let done = handoff.cluster.marks.read(|marks| marks.synced.clone());
         let mut left = 0;
         for (partition, assignment) in view.state.layout.assignments() {
             let since = done.get(&partition).copied().unwrap_or(0);
@@ -337,19 +341,22 @@ impl Mover {
             let pulling = Pulling::begin(transfer, sources, Arc::clone(&self.turns), here, before);
             self.pulls.insert(partition, pulling);
         }
-        self.nothing_to_pull = (left == 0 && self.pulls.is_empty()).then_some(inputs);
+        self.nothing_to_pull = (left == 0 && self.pulls.is_empty()).then_some((view.index, refills, done));
         handoff.pace.lock().left(left, time::mono());
     }
 
     /// Reports this node's progress until the control state shows it.
     fn report(&mut self, handoff: &Arc<Handoff>, view: &View) {
         let me = handoff.cluster.who.node;
-        let (adopted, synced) = handoff.cluster.marks.read(|marks| (marks.adopted, marks.synced.clone()));
         let layout = &view.state.layout;
         let unknown = |(partition, since): &(PartitionId, u64)| {
             layout.assignment(*partition).lists().any(|list| list.since == *since && !list.is_synced(me))
         };
-        let synced: Vec<_> = synced.into_iter().filter(unknown).collect();
+        let (adopted, synced) = handoff.cluster.marks.read(|marks| {
+            let all = marks.synced.iter().map(|(partition, since)| (*partition, *since));
+            (marks.adopted, all.filter(unknown).collect::<Vec<_>>())
+        });
+
         let is_new = layout.adopted.get(&me).is_none_or(|known| *known < adopted) || !synced.is_empty();
         let under_way = self.report.as_ref().is_some_and(|report| !report.is_finished());
         let just_said = self.reported.is_some_and(|at| at.elapsed() < RING_TICK);

@@ -61,21 +61,16 @@ fn status_bytes(status: Option<&Status>, kib: fn(&Status) -> Option<u64>) -> Opt
     Some(kib(status?)?.saturating_mul(1024))
 }
 
-/// The paging activity of this process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Paging {
-    /// Major page faults so far.
-    pub faults: u64,
-    /// Bytes in swap.
-    pub swapped: u64,
+/// The major page faults of this process so far.
+#[must_use]
+pub fn major_faults() -> Option<u64> {
+    Some(Process::myself().ok()?.stat().ok()?.majflt)
 }
 
+/// The bytes of this process that are in swap.
 #[must_use]
-pub fn paging() -> Option<Paging> {
-    let process = Process::myself().ok()?;
-    let faults = process.stat().ok()?.majflt;
-    let swapped = status_bytes(process.status().ok().as_ref(), |it| it.vmswap).unwrap_or(0);
-    Some(Paging { faults, swapped })
+pub fn swapped_bytes() -> Option<u64> {
+    status_bytes(Process::myself().ok()?.status().ok().as_ref(), |it| it.vmswap)
 }
 
 #[must_use]
@@ -176,7 +171,8 @@ mod tests {
         let me = std::process::id();
         assert!(memory(me, None).resident.is_some_and(|bytes| bytes > 1024 * 1024));
         assert!(open_file_count(me).is_some_and(|count| count >= 3) && !is_stopped(me));
-        assert!(super::paging().is_some_and(|paging| paging.faults < 1 << 40 && paging.swapped < 1 << 40));
+        assert!(super::major_faults().is_some_and(|faults| faults < 1 << 40));
+        assert!(super::swapped_bytes().is_some_and(|bytes| bytes < 1 << 40));
         assert!(describe_threads(me).iter().any(|thread| thread.contains("(running)")), "{:?}", describe_threads(me));
     }
 }

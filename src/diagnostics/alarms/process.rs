@@ -11,7 +11,6 @@ use ringfort_base::{cgroup, open_files, program, release};
 use ringfort_observe::alarm::Finding;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::procfs;
-use ringfort_runtime::procfs::Paging;
 
 /// The alarm lasts this long after the node hit its limit of open files. Waiting connections make it hit the limit
 /// repeatedly.
@@ -64,7 +63,7 @@ impl Alarms {
     }
 
     fn lacks_memory(&self) -> Option<Finding> {
-        let Paging { faults, swapped } = procfs::paging()?;
+        let faults = procfs::major_faults()?;
         let per_s = self.faults.lock().look(SteadyTime::now().as_millis(), faults);
         if per_s < FAULTS_PER_S {
             return None;
@@ -73,7 +72,7 @@ impl Alarms {
         let cause = format!(
             "It has too little memory: {per_s} times a second it waits for memory that was moved to a disk, and {} \
              MiB of it are in swap. Requests are slow. Stored data is safe.",
-            swapped / (1024 * 1024)
+            procfs::swapped_bytes().unwrap_or(0) / (1024 * 1024)
         );
         let to_do = "Look what else takes the memory of that machine, or raise what its service or container may have \
                      (`MemoryHigh=`, `MemoryMax=`).";

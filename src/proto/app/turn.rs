@@ -221,6 +221,12 @@ impl Turn {
         if self.row.out.is_empty() { self.run_or_finish(now_ms) } else { Step::Deliver }
     }
 
+    /// Whether [`Self::row`] may be stale. The driver may then discard a run, and go on with [`Step::Read`].
+    #[must_use]
+    pub fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed
+    }
+
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {

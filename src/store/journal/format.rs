@@ -125,7 +125,8 @@ fn to_u32(len: usize) -> u32 {
 }
 
 fn encode_header(tag: u64, header: &GroupHeader) -> Vec<u8> {
-    let mut bytes = GROUP_MAGIC.to_vec();
+    let mut bytes = Vec::with_capacity(GROUP_HEADER_BYTES);
+    bytes.extend_from_slice(GROUP_MAGIC.as_slice());
     bytes.extend_from_slice(&header.body_len.to_le_bytes());
     bytes.extend_from_slice(&header.group.to_le_bytes());
     bytes.extend_from_slice(&header.records.to_le_bytes());

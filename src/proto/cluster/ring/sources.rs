@@ -60,9 +60,8 @@ impl Assignment {
     /// and each of those took it before it adopted the transition.
     #[must_use]
     pub fn sources(&self, node: NodeId, numbers: &[BucketNumbers]) -> Vec<Sources> {
-        let numbers = distinct(numbers);
         let missing = |list: &&List| list.owners.contains(&node) && !list.is_synced(node);
-        self.lists().filter(missing).map(|list| self.sources_for(list, node, &numbers)).collect()
+        self.lists().filter(missing).map(|list| self.sources_for(list, node, &distinct(numbers))).collect()
     }
 
     /// What a node that lost acked data must merge before it serves again: N-W+1 *other* owners, after the layout has

@@ -3,8 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use smallvec::SmallVec;
+
 use crate::cluster::ring::layout::{Assignment, Layout, List};
 use crate::cluster::ring::numbers::BucketNumbers;
+use crate::kv::quorum::Owners;
 use ringfort_base::id::{NodeId, PartitionId};
 
 #[cfg(test)]
@@ -100,12 +103,7 @@ fn least_of_bucket(layout: &Layout, live: &BTreeSet<NodeId>, numbers: BucketNumb
 }
 
 /// The owners that count, and how many are needed.
-pub(super) fn counted(
-    list: &List,
-    part: Part,
-    live: &BTreeSet<NodeId>,
-    numbers: BucketNumbers,
-) -> (Vec<NodeId>, usize) {
+pub(super) fn counted(list: &List, part: Part, live: &BTreeSet<NodeId>, numbers: BucketNumbers) -> (Owners, usize) {
     let rule = list.rule(numbers);
     let counts = |node: &NodeId| live.contains(node) && (part == Part::Written || list.is_synced(*node));
     let owners = rule.owners.iter().copied().filter(counts).collect();
@@ -117,12 +115,15 @@ pub(super) fn counted(
 
 /// Assumes that the largest zones fail first. A node with an unknown zone counts as its own zone.
 fn zones_left(layout: &Layout, owners: &[NodeId], need: usize) -> Option<usize> {
-    let mut sizes = BTreeMap::<_, usize>::new();
+    // Each status runs this for every partition, so it does not allocate.
+    let mut zones = SmallVec::<[_; 8]>::new();
     for node in owners {
         let zone = layout.nodes.get(node).map(|candidate| &candidate.zone).or_else(|| layout.leaving.get(node));
-        *sizes.entry(zone.ok_or(node)).or_default() += 1;
+        zones.push(zone.ok_or(node));
     }
-    let mut sizes: Vec<_> = sizes.into_values().collect();
+    zones.sort_unstable();
+
+    let mut sizes: SmallVec<[_; 8]> = zones.chunk_by(PartialEq::eq).map(<[_]>::len).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
     let mut spare = owners.len().checked_sub(need)?;
     let fits = |size: &usize| match spare.checked_sub(*size) {
