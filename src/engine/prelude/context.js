@@ -135,6 +135,9 @@ export function contentOf(body, headers) {
   return incomingResponse(200, withDefaultType(wireOf(headers), "application/json"), toJson(body));
 }
 
+/** @type {(response: Response) => boolean} */
+const isOk = (response) => response.ok;
+
 /**
  * Gives the response if it is a success, and null for the refusal `absent`.
  * @param {Promise<Response>} pending
@@ -142,7 +145,7 @@ export function contentOf(body, headers) {
  * @param {(response: Response) => boolean} isAnswer
  * @returns {Promise<Response | null>}
  */
-async function checked(pending, absent, isAnswer = (response) => response.ok) {
+async function checked(pending, absent, isAnswer = isOk) {
   // A stack loses its callers at the first `await`.
   const error = new RingfortError();
   const response = await pending;
@@ -171,6 +174,9 @@ function refuseLosses(key, value) {
  * @returns {string}
  */
 export function toJson(value) {
+  if (Number.isFinite(value)) return String(value);
+  if (value === undefined) return "null";
+
   const json = JSON.stringify(value) ?? "null";
   // A replacer is slow, so it runs only if something may be lost.
   if (json.includes("null") || json.includes("{}") || json.includes('{"0":')) JSON.stringify(value, refuseLosses);
@@ -276,7 +282,9 @@ export class Context {
       }
 
       const made = content();
-      const [, head, source] = typeof made === "string" ? /** @type {const} */ ([0, "", made]) : responseParts(made);
+      const parts = typeof made === "string" ? /** @type {const} */ ([0, "", made]) : responseParts(made);
+      const head = parts[1];
+      const source = parts[2];
       const enqueue = (/** @type {Bytes} */ bytes) => {
         if (signal?.aborted) return;
         const send = () => native.request(number, this.#call, method.toUpperCase(), path, head, bytes);
@@ -304,7 +312,7 @@ export class Context {
     // A mistyped option must not become a call without a key.
     if (typeof options !== "object" || Object.keys(options).some((option) => option !== "once"))
       throw new TypeError("the only option of ctx.call is { once }");
-    if ([name, id, method].some((part) => typeof part !== "string"))
+    if (typeof name !== "string" || typeof id !== "string" || typeof method !== "string")
       throw new TypeError("ctx.call needs a class, an id and a method as strings");
     const json = () => toJson({ class: name, id, method, argument, once: options.once });
     const response = await checked(this.#send(OBJECTS, "POST", "/v1/app/call", json));

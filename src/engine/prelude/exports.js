@@ -44,10 +44,20 @@ export function checkExports(exports, about) {
  * @param {About} about
  * @returns {Promise<string>}
  */
-export async function runExport(exports, json, ctx, about) {
+export function runExport(exports, json, ctx, about) {
   const call = /** @type {Job | QueuedJob | Parameters<typeof runMethod>[1]} */ (JSON.parse(json));
   if ("class" in call) return runMethod(/** @type {Class} */ (exports[call.class]), call, ctx, about);
-  const run = /** @type {Class[string]} */ (exports[call.export]);
+  return runFunction(/** @type {Class[string]} */ (exports[call.export]), call, ctx);
+}
+
+/**
+ * Runs the export of a worker, a task or a consumer.
+ * @param {Class[string]} run
+ * @param {Job | QueuedJob} call
+ * @param {Context} ctx
+ * @returns {Promise<string>}
+ */
+async function runFunction(run, call, ctx) {
   if ("job" in call) {
     if (systemNow() >= call.start_by) return "late";
     const { text, value_b64: bytes, ...job } = call.job;

@@ -31,7 +31,9 @@ export class Lane {
     const share = this.#shares.get(sender) ?? { sender, open: 0, waiting: new Map() };
     this.#shares.set(sender, share);
 
-    share.waiting.set(number, nested);
+    // Below the limit of one sender no request waits, so this one passes none.
+    if (this.#open < this.#size * SHARE) this.#send(share, number, nested);
+    else share.waiting.set(number, nested);
     this.#schedule(share);
     this.#sendReady();
   }
@@ -60,6 +62,9 @@ export class Lane {
   }
 
   #sendReady() {
+    // An iterator is costly even for an empty set.
+    if (this.#ready.size === 0) return;
+
     for (const share of this.#ready) {
       if (this.#open === this.#size) return;
       this.#ready.delete(share);

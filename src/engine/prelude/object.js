@@ -8,7 +8,7 @@ import { native } from "./native.js";
 /** @typedef {Record<string, (...values: unknown[]) => unknown>} Class */
 /** @typedef {{ class: string, id: string, method: string, argument?: unknown, is_once: boolean, now: number | null }} Invocation */
 /** @typedef {{ format: number, state: unknown, wake_at: number | null, alarms: string[] }} Stored */
-/** @typedef {{ puts: Map<string, string>, alarms: Set<string>, isOver: boolean, refusal?: Error }} Effects */
+/** @typedef {{ puts?: Map<string, string>, alarms: string[], isOver: boolean, refusal?: Error }} Effects */
 
 const KIB = 1024;
 const PUTS_MAX = 64;
@@ -45,6 +45,12 @@ function refuseTime(effects) {
     { status: 503, code: "clock_disputed" },
   );
   throw effects.refusal;
+}
+
+/** @type {(effects: Effects) => Map<string, string>} Most calls put nothing, so the map is created on demand. */
+function openPuts(effects) {
+  if (effects.isOver) throw new TypeError("the method has ended; await its work before you return");
+  return (effects.puts ??= new Map());
 }
 
 class Me {
@@ -92,8 +98,7 @@ class Me {
    * @param {unknown} [options]
    */
   put(bucket, key, value, options) {
-    const { puts, isOver } = this.#effects;
-    if (isOver) throw new TypeError("the method has ended; await its work before you return");
+    const puts = openPuts(this.#effects);
     if (options !== undefined) throw new TypeError("me.put takes no options");
     if (!this.#about.outputs.includes(bucket)) {
       throw new TypeError(
@@ -114,8 +119,7 @@ class Me {
    * @param {Record<string, unknown>} options
    */
   enqueue(queue, value, options = {}) {
-    const { puts, isOver } = this.#effects;
-    if (isOver) throw new TypeError("the method has ended; await its work before you return");
+    const puts = openPuts(this.#effects);
     if (!this.#about.queues.includes(queue)) throw new TypeError("app.toml declares no such queue");
     if (puts.size >= PUTS_MAX) throw new RangeError("a call may put 64 values and jobs");
     puts.set(
@@ -131,7 +135,8 @@ class Me {
   alarm(name, on) {
     if (!this.#about.alarms.includes(name)) throw new TypeError("app.toml declares no such alarm");
     if (typeof on !== "boolean") throw new TypeError("me.alarm needs true or false");
-    this.#effects.alarms[on ? "add" : "delete"](name);
+    const others = this.#effects.alarms.filter((alarm) => alarm !== name);
+    this.#effects.alarms = on ? [...others, name] : others;
   }
 }
 
@@ -144,7 +149,7 @@ class Me {
  */
 export async function runMethod(methods, input, ctx, about) {
   /** @type {Effects} */
-  const effects = { puts: new Map(), alarms: new Set(input.alarms), isOver: false };
+  const effects = { alarms: input.alarms, isOver: false };
   const me = new Me(input, ctx, about, effects);
   const initial = input.state === null ? toJson(methods.initial ?? {}) : undefined;
   let result;
@@ -172,9 +177,10 @@ export async function runMethod(methods, input, ctx, about) {
   // A later version may have left a timer before it was rolled back.
   if (wakeAt !== null && wakeAt !== input.wake_at && !methods.wake)
     throw new TypeError("an object with a timer needs a method wake(me)");
-  const out = within([...effects.puts.values()].join(), 512, "the puts of a call may have 512 KiB");
+  const out = effects.puts ? within([...effects.puts.values()].join(), 512, "the puts of a call may have 512 KiB") : "";
   within(result, input.is_once ? 16 : 128, "a result may have 128 KiB, and 16 KiB with a once key");
   // A mere look at an id creates no object.
-  const stored = state === initial && wakeAt === null && effects.alarms.size === 0 ? "null" : state;
-  return `{"state":${stored},"wake_at":${String(wakeAt)},"alarms":${JSON.stringify([...effects.alarms])},"out":[${out}],"result":${result}}`;
+  const stored = state === initial && wakeAt === null && effects.alarms.length === 0 ? "null" : state;
+  const alarms = effects.alarms.length === 0 ? "[]" : JSON.stringify(effects.alarms);
+  return `{"state":${stored},"wake_at":${String(wakeAt)},"alarms":${alarms},"out":[${out}],"result":${result}}`;
 }
