@@ -15,8 +15,6 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use ringfort_runtime::error::NodeError;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -24,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::describe::{self, Content, OperationSpec};
+use crate::direct::call_without_router;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use crate::{headers, kv};
@@ -260,16 +259,6 @@ fn describe_report_with_next<R: JobReport>() -> OperationSpec {
         "A majority has the report on disk, and `next` has taken this job",
         Content::json::<Jobs>(),
     )])
-}
-
-/// Calls a handler directly, bypassing axum's router, and builds the arguments that axum would extract.
-fn call_without_router<F: Future<Output: IntoResponse> + Send + 'static>(
-    handler: fn(State<Node>, Extension<Caller>, Request) -> F,
-    node: Node,
-    mut request: Request,
-) -> BoxFuture<'static, Response> {
-    let caller = request.extensions_mut().remove().unwrap_or_else(|| Caller::anonymous(None));
-    Box::pin(handler(State(node), Extension(caller), request).map(IntoResponse::into_response))
 }
 
 fn queue_name(uri: &Uri) -> Result<String, Problem> {

@@ -11,6 +11,8 @@ const KV_PREFIX: &str = "/v1/kv/";
 pub const REGISTER_PREFIX: &str = "/v1/register/";
 /// Every path below this belongs to the app.
 pub const APP_PREFIX: &str = "/app/";
+/// Calls a method of an object.
+pub const OBJECT_CALL: &str = "/v1/app/call";
 /// The name of the bucket, document or sink in the path of a data route.
 pub const RESOURCE: Param = Param::from_pattern("/v1/{kind}/{name}");
 const WHERE_PREFIX: &str = "/v1/where/";

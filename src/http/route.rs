@@ -218,7 +218,11 @@ impl Table {
                 .find(|(row, _)| row.route.method == method && queue_verb(row.route.path) == Some(verb));
         }
 
-        let prefix = if path.starts_with(path::APP_PREFIX) { path::APP_PREFIX } else { direct_prefix(path)? };
+        let prefix = match path {
+            path::OBJECT_CALL => path::OBJECT_CALL,
+            _ if path.starts_with(path::APP_PREFIX) => path::APP_PREFIX,
+            _ => direct_prefix(path)?,
+        };
         self.direct.iter().find(|(row, _)| row.route.method == method && row.route.path.starts_with(prefix))
     }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -18,6 +18,7 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::describe::{self, Content, OperationSpec};
+use crate::direct::call_without_router;
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::objects::CALL_BYTES_MAX;
@@ -25,7 +26,7 @@ use ringfort_apps::objects::view::ObjectView;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, long_poll};
+use ringfort_http::{body, long_poll, path};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::turn::Trigger;
@@ -34,7 +35,8 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
-            Route::post("/v1/app/call", Need::Data, "Call a method of an object", call)
+            Route::post(path::OBJECT_CALL, Need::Data, "Call a method of an object", call)
+                .with_direct_handler(|node, request| call_without_router(call, node, request))
                 .touching(Touches::Each)
                 .described(|| {
                     let example = json!({ "class": "Meter", "id": "m-1", "method": "report", "argument": 7 });
@@ -109,14 +111,13 @@ fn describe_turn() -> OperationSpec {
 async fn call(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
-    job: Option<Extension<Arc<JobRun>>>,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<Response, Problem> {
+    let (mut parts, body) = request.into_parts();
     let MethodCall { class, id, method, argument, once } =
-        body::from_json(&body::whole(&node, &headers, body, CALL_BYTES_MAX).await?.bytes)?;
+        body::from_json(&body::whole(&node, &parts.headers, body, CALL_BYTES_MAX).await?.bytes)?;
     let trigger = Trigger::Call { method, argument: argument.map(|json| json.get().to_owned()), once };
-    Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, job.map(|Extension(run)| run)).await)
+    Ok(run_object_turn(node, caller, ObjectName { class, id }, trigger, parts.extensions.remove()).await)
 }
 
 async fn wake(
