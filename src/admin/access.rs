@@ -104,7 +104,8 @@ impl Access {
             Some(_) | None => Ok(Caller {
                 name: token.name.as_str().into(),
                 scopes: token.rights.scopes.as_slice().into(),
-                only: token.rights.only.as_slice().into(),
+                // An empty slice needs no allocation.
+                only: if token.rights.only.is_empty() { Arc::default() } else { token.rights.only.as_slice().into() },
                 via: Via::Token,
                 from,
                 session: None,

@@ -19,6 +19,8 @@ type Counts = [f64; 5];
 const COPIES: usize = 1;
 const REQUESTS: usize = 960;
 const KEYS: usize = 96;
+/// Long enough to hold each periodic check several times.
+const IDLE_SAMPLE: Duration = Duration::from_secs(30);
 /// The sizes of batches differ from run to run.
 const TOLERANCE: f64 = 1.25;
 
@@ -154,7 +156,7 @@ async fn count(ours: &Ringfort) -> Vec<(String, Counts)> {
     }
     // Only a dump resets the count of system calls, so this pause for the scans needs one too.
     during(ours, tokio::time::sleep(Duration::from_secs(8))).await;
-    let (idle, seconds) = during(ours, tokio::time::sleep(Duration::from_secs(4))).await;
+    let (idle, seconds) = during(ours, tokio::time::sleep(IDLE_SAMPLE)).await;
     let idle = idle.map(|count| count / seconds);
     let mut all = Vec::new();
     for clients in [1, 16] {

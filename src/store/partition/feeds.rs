@@ -50,7 +50,10 @@ impl Feeds {
             let key = IndexKey::of_record(key);
             if let Some((feed, more)) = all.get_mut(&key.bucket()) {
                 feed.push(Blob(key.user_key().to_vec().into()));
-                more.send_replace(());
+                // A notification visits all waiter lists, even if they are empty.
+                if more.receiver_count() > 0 {
+                    more.send_replace(());
+                }
             }
         }
     }

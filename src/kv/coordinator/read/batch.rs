@@ -3,6 +3,7 @@
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use smallvec::{SmallVec, smallvec};
 
 use super::{OwnerAnswer, Run};
 use crate::Keys;
@@ -19,12 +20,14 @@ use ringfort_runtime::worker;
 /// An owner reads the keys of a message one after the other, possibly from its disk.
 const MESSAGE_KEYS_MAX: usize = 64;
 
+/// Answers with the index of their read. A lone read needs no allocation.
+type Answers = SmallVec<[(usize, OwnerAnswer); 1]>;
+
 struct Batch {
     kv: Keys,
     /// `None` once a read has ended, so that a slow one does not keep the values of the others in memory.
     reads: Vec<Option<Box<Run>>>,
-    /// Each yields answers for some reads, by their index.
-    waits: FuturesUnordered<Waiting<Vec<(usize, OwnerAnswer)>>>,
+    waits: FuturesUnordered<Waiting<Answers>>,
     unsent: Vec<Message>,
 }
 
@@ -32,7 +35,7 @@ struct Message {
     to: NodeId,
     keys: Vec<(WireKey, u64)>,
     /// The index of each key's read.
-    reads: Vec<usize>,
+    reads: SmallVec<[usize; 8]>,
 }
 
 pub(super) fn join(kv: &Keys, run: Box<Run>) {
@@ -84,7 +87,7 @@ impl Batch {
             return;
         }
         for wait in run.waits.drain(..) {
-            self.waits.push(Box::pin(wait.map(move |answer| vec![(at, answer)])));
+            self.waits.push(Box::pin(wait.map(move |answer| smallvec![(at, answer)])));
         }
         for to in std::mem::take(&mut run.wants_digests) {
             let message = match self.unsent.iter_mut().rfind(|message| message.to == to && message.keys.len() < room) {
@@ -92,7 +95,7 @@ impl Batch {
                 None => self.unsent.push_mut(Message {
                     to,
                     keys: Vec::with_capacity(room),
-                    reads: Vec::with_capacity(room),
+                    reads: SmallVec::with_capacity(room),
                 }),
             };
             message.keys.push((WireKey::from(&run.key), run.epoch()));
@@ -104,11 +107,11 @@ impl Batch {
         let cluster = &self.kv.0.cluster;
         let body = cluster.frame(Request::Contexts(keys), ANSWER_BUDGET).encode();
         let answer = cluster.ask(to, Lane::Requests, body, ANSWER_BUDGET);
-        self.waits.push(Box::pin(answer.map(move |answer| answers_of(to, reads, answer.ok()))));
+        self.waits.push(Box::pin(answer.map(move |answer| answers_of(to, &reads, answer.ok()))));
     }
 }
 
-fn answers_of(from: NodeId, reads: Vec<usize>, answer: Option<ResponseFrame>) -> Vec<(usize, OwnerAnswer)> {
+fn answers_of(from: NodeId, reads: &[usize], answer: Option<ResponseFrame>) -> Answers {
     let (contexts, view) = match answer {
         Some(ResponseFrame { response: Response::Contexts(all), view, .. }) if all.len() == reads.len() => (all, view),
         Some(_) | None => (vec![Err(Why::NotYet); reads.len()], 0),
@@ -120,7 +123,7 @@ fn answers_of(from: NodeId, reads: Vec<usize>, answer: Option<ResponseFrame>) ->
             OwnerAnswer::Owner(from, Input::Refused)
         }
     };
-    reads.into_iter().zip(contexts.into_iter().map(answer)).collect()
+    reads.iter().copied().zip(contexts.into_iter().map(answer)).collect()
 }
 
 #[cfg(test)]
@@ -140,7 +143,7 @@ mod tests {
                 stamp: 0,
                 response,
             };
-            answers_of(from, vec![3, 7], response.map(frame))
+            answers_of(from, &[3, 7], response.map(frame)).into_vec()
         };
         let both = Response::Contexts(vec![Ok(None), Err(Why::Stale)]);
         assert_eq!(
