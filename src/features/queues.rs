@@ -290,10 +290,15 @@ impl Queues {
             Some(group) => group.clone(),
             None => format!("{UNGROUPED_PREFIX}{:032x}", name.map_or_else(random, |name| Ok(name.0))?),
         };
+        let row_key = queue.key(&key)?;
+        if options.group.is_none() && name.is_none() {
+            self.keys.strong().claim_unused_key(&row_key);
+        }
+
         let reply = match (parent_run, options.device) {
             (Some(run), _) => Box::pin(self.put_from_job(run, &queue, &key, job)).await?,
-            (None, Some(device)) => self.apply_step(&queue.key(&key)?, Step::PutByDevice(job, device)).await?,
-            (None, None) => self.apply_step(&queue.key(&key)?, Step::Put(job)).await?,
+            (None, Some(device)) => self.apply_step(&row_key, Step::PutByDevice(job, device)).await?,
+            (None, None) => self.apply_step(&row_key, Step::Put(job)).await?,
         };
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use crate::coordinator::bucket_gone;
 use acceptor::Acceptor;
 use batcher::{Heard, Letter, Reply, VoteBatcher};
-use promises::Promises;
+use promises::{CachedPromise, Promises};
 use queue::{Ending, Mail, Push, Ticket};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::OPERATION_BUDGET;
@@ -30,12 +30,14 @@ use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::pulse;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Sibling, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
+use ringfort_proto::kv::strong::promise::Promise;
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::kv::strong::wire::{Decided, Question, Step};
@@ -190,6 +192,15 @@ impl Strong {
             (Outcome::Refused(refusal, _), _) => Err(refusal.into()),
             (Outcome::OutboxFull, _) => Err(NodeError::OutboxFull),
             _ => Err(NodeError::Unknown),
+        }
+    }
+
+    /// Lets the first write of a key take one round. The key must meet the terms of [`Promise::of_unused_key`].
+    pub fn claim_unused_key(&self, key: &IndexKey) {
+        let view = self.control.view();
+        if view.state.level() >= Level::THREE {
+            let basis = (view.assignment(key.partition()).epoch, self.store.floor(key.partition()));
+            self.promises.insert(key, CachedPromise { promise: Promise::of_unused_key(basis), cell: None });
         }
     }
 

@@ -27,6 +27,8 @@ use ringfort_proto::kv::strong::read::{FastRead, Verdict};
 use ringfort_proto::mutant::Mutant;
 
 const REQUESTS: usize = 80;
+/// Such a key stays deleted, so a longer run would add little.
+const REQUESTS_OF_UNUSED_KEY: usize = 16;
 /// Time counts in milliseconds here.
 const TIMEOUT: Us = 700;
 
@@ -81,7 +83,7 @@ struct Owner {
     basis: Basis,
     proposed: Held,
     /// With its cell, as a node without a replica keeps it. Such a node cannot see that the cell is stale.
-    promise: Option<(Promise, Arc<Object>)>,
+    promise: Option<(Promise, Held)>,
 }
 
 /// Chances are per million.
@@ -112,6 +114,8 @@ struct Duel {
     dots: u64,
     has_promised: Option<usize>,
     last_node: usize,
+    /// Only the first request creates the key, and it skips the first round.
+    is_unused_key: bool,
     prepares: usize,
     accepts: usize,
 }
@@ -119,6 +123,10 @@ struct Duel {
 /// Returns how many requests were answered, or the flaw in what the devices saw.
 pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
     Mutant::switch(mutant);
+    Ok(run_one(seed, false)? + run_one(seed, true)?)
+}
+
+fn run_one(seed: u64, is_unused_key: bool) -> Result<usize, String> {
     let mut rng = Rng::new(seed);
     let skew_ms = *rng.pick(&[1, 500, 50_000]);
     let owners = (0..*rng.pick(&[3, 5])).map(|_| Owner { clock_ms: rng.below(skew_ms), ..Owner::default() }).collect();
@@ -134,11 +142,11 @@ pub fn run(seed: u64, mutant: Option<Mutant>) -> Result<usize, String> {
         think: *rng.pick(&[30, 150]),
         sync: *rng.pick(&[2, 40]),
     };
-    let mut duel = Duel::new(rng, owners, weather);
+    let mut duel = Duel { is_unused_key, ..Duel::new(rng, owners, weather) };
     (0..3).for_each(|_| duel.queue.after(1, Event::Request));
     while let Some(event) = duel.queue.next() {
         duel.handle(event);
-        if duel.steps.len() < REQUESTS {
+        if duel.has_requests_left() {
             duel.disturb();
         }
     }
@@ -163,9 +171,14 @@ impl Duel {
             dots,
             has_promised,
             last_node: 0,
+            is_unused_key: false,
             prepares: 0,
             accepts: 0,
         }
+    }
+
+    fn has_requests_left(&self) -> bool {
+        self.steps.len() < if self.is_unused_key { REQUESTS_OF_UNUSED_KEY } else { REQUESTS }
     }
 
     fn verdict(&self) -> Result<usize, String> {
@@ -232,7 +245,7 @@ impl Duel {
                 self.owners[at].proposer.handle_timeout(self.queue.now());
                 self.drive(at);
             }
-            Event::Request if self.steps.len() < REQUESTS => self.request(),
+            Event::Request if self.has_requests_left() => self.request(),
             Event::GiveUp(ticket) => self.end(ticket, End::Unknown),
             Event::Doubt(ticket, at) if self.fast_reads.remove(&ticket).is_some() => {
                 self.push(at, ticket, Operation::Read.into(), self.queue.now() + TIMEOUT, false)
@@ -247,9 +260,19 @@ impl Duel {
         }
         let at = self.last_node;
         let kind = self.rng.below(20);
-        match kind {
-            ..8 => self.read(at),
-            _ => self.write(at, (kind >= 13).then_some(OpId(self.steps.len() as u128)), kind.is_multiple_of(2)),
+        let value = OpId(self.steps.len() as u128);
+
+        if self.is_unused_key && self.steps.is_empty() {
+            self.owners[at].promise = Some((Promise::of_unused_key(self.basis(at)), None));
+            self.write(at, Some(value), true);
+        } else if kind < 8 {
+            self.read(at);
+        } else if self.is_unused_key && self.last_seen.is_none() {
+            // A proposal that finds no value, as a take does that outruns the put.
+            let ticket = self.begin(None, None);
+            self.push(at, ticket, Operation::Read.into(), self.queue.now() + TIMEOUT, false);
+        } else {
+            self.write(at, (kind >= 13).then_some(value), self.is_unused_key || kind.is_multiple_of(2));
         }
     }
 
@@ -334,7 +357,8 @@ impl Duel {
                     };
                     owner.proposer.start(
                         Start {
-                            chosen: promise.and_then(|(promise, held)| promise.redeem(&held, dot.actor, basis)),
+                            chosen: promise
+                                .and_then(|(promise, held)| promise.redeem(held.as_deref(), dot.actor, basis)),
                             rules,
                             dot,
                             wall_ms: now + owner.clock_ms,
@@ -356,7 +380,7 @@ impl Duel {
                 }
                 Effect::Chosen(ballot) => {
                     let promise = Promise { ballot, epoch: basis.0, floor: basis.1 };
-                    self.owners[at].promise = Some(promise).zip(self.owners[at].proposed.take());
+                    self.owners[at].promise = Some((promise, self.owners[at].proposed.take()));
                 }
                 Effect::HandOver { ticket, request, deadline_ms } if !self.rng.chance(self.weather.hand_overs) => {
                     self.push(at, ticket, request, deadline_ms, true)
@@ -500,7 +524,7 @@ impl Duel {
         let (_, ballot) = cell::ballots(owner.durable.as_deref());
         if Mutant::PromiseOutlivesARestart.is_on() && ballot.dot.actor.node == node_of(at) {
             let promise = Promise { ballot, epoch: owner.epoch, floor: owner.floor.get() };
-            owner.promise = Some(promise).zip(owner.durable.clone());
+            owner.promise = Some((promise, owner.durable.clone()));
         }
     }
 

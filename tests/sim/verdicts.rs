@@ -279,7 +279,7 @@ fn strong_keys_are_linearizable() {
         campaign.in_words()
     );
     let answered: usize = (0..1000).map(|seed| duel::run(seed, None).unwrap()).sum();
-    assert!(answered > 40_000, "{answered}");
+    assert!(answered > 48_000, "{answered}");
 }
 
 #[test]

@@ -313,8 +313,8 @@ impl Queue {
 
         match cell {
             Some((_, expiry)) if expiry <= SteadyTime::now() => None,
-            Some((encoded, _)) => promise.redeem(&Object::decode(&self.key, &encoded).ok()?, actor, basis),
-            None => promise.redeem(own?, actor, basis),
+            Some((encoded, _)) => promise.redeem(Some(&Object::decode(&self.key, &encoded).ok()?), actor, basis),
+            None => promise.redeem(own, actor, basis),
         }
     }
 

@@ -59,3 +59,25 @@ async fn waiting_jobs_raise_an_alarm_and_a_lease_from_the_future_ends() {
     .await;
     assert_eq!(take(&node, "wait=50s").await["try"], 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_put_under_a_random_key_skips_the_first_round() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = cluster.client(0);
+    let prepares = async || metric(&node, "ringfort_strong_prepares_total").await;
+
+    // A node that has not yet heard from a majority runs both rounds.
+    eventually("a put in one round", async || {
+        let before = prepares().await;
+        put(&node, "", "1").await;
+        (prepares().await == before).then_some(())
+    })
+    .await;
+
+    for (path, headers) in [("/v1/queue/q?group=a", &[][..]), ("/v1/queue/q", &[("idempotency-key", "a")])] {
+        let before = prepares().await;
+        assert_eq!(call(&node, "POST", path, headers, "1").await.status, 200);
+        assert!(prepares().await > before, "{path}");
+    }
+}

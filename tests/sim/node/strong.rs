@@ -121,7 +121,7 @@ impl Node {
         };
         let promise = self.proposers.promises.remove(&key);
         Start {
-            chosen: promise.and_then(|promise| promise.redeem(held?, self.actor, (epoch, floor))),
+            chosen: promise.and_then(|promise| promise.redeem(held.map(Arc::as_ref), self.actor, (epoch, floor))),
             rules,
             dot: Dot { actor: self.actor, counter: self.proposers.dots },
             wall_ms: self.wall_ms(io),

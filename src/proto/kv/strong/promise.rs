@@ -21,16 +21,26 @@ pub struct Promise {
 }
 
 impl Promise {
+    /// The promise for a key that this node has just drawn at random, and that no other request will create.
+    ///
+    /// A first round serves to find what lower ballots have chosen. Here they can only have confirmed that the key is
+    /// absent: an owner that holds its value rejects them.
+    #[must_use]
+    pub fn of_unused_key((epoch, floor): (u64, u64)) -> Self {
+        Self { ballot: Ballot::ZERO, epoch, floor }
+    }
+
     /// Returns the cell on which a proposal may build without a first round. `held` is this node's copy of the key.
     ///
     /// A purge removes the ballots that would reject a stale proposal. Only the floor stops it then, and the owners of a
     /// later epoch do not know that floor.
     #[must_use]
-    pub fn redeem(self, held: &Object, actor: Actor, (epoch, floor): (u64, u64)) -> Option<Cell> {
-        let is_valid = cell::settled(Some(held)) == Some(self.ballot)
-            && (actor == self.ballot.dot.actor || Mutant::PromiseOutlivesARestart.is_on())
+    pub fn redeem(self, held: Option<&Object>, actor: Actor, (epoch, floor): (u64, u64)) -> Option<Cell> {
+        let is_own = self.ballot == Ballot::ZERO || actor == self.ballot.dot.actor;
+        let is_valid = cell::settled(held) == Some(self.ballot)
+            && (is_own || Mutant::PromiseOutlivesARestart.is_on())
             && (epoch == self.epoch || Mutant::PromiseOutlivesItsEpoch.is_on())
             && (floor == self.floor || Mutant::PromiseOutlivesAPurge.is_on());
-        is_valid.then(|| Cell::of(Some(held)))
+        is_valid.then(|| Cell::of(held))
     }
 }

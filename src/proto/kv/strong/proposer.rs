@@ -171,7 +171,7 @@ impl<T> Proposer<T> {
 
         let tried = self.queue.iter().flat_map(|waiting| &waiting.request.tried).map(|(ballot, _)| ballot.stamp);
         self.highest = Stamp::after(start.wall_ms, tried.chain(start.above).chain([self.highest]).max());
-        let ballot = match &chosen {
+        let ballot = match chosen.as_ref().filter(|cell| cell.accepted != Ballot::ZERO) {
             Some(cell) if Mutant::ReuseABallot.is_on() => cell.accepted,
             Some(cell) => Ballot { stamp: cell.accepted.stamp, dot: start.dot },
             None => Ballot { stamp: self.highest, dot: start.dot },
