@@ -309,7 +309,8 @@ impl Repair {
 
             // A damaged object raises its own alarm, and stays.
             if let Some(object) = skip_damaged(self.store.due_object(&row))?
-                && view.bucket(row.key.bucket()).is_some()
+                && let Some(bucket) = view.bucket(row.key.bucket())
+                && !(bucket.kind.is_strong() && purge::may_have_a_proposer(&object, WallTime::now().as_millis()))
                 && purge::may_go(&object, memory(), time)
                 && view.tombstone_kept_ms(&row.key, &object, time) == 0
             {
@@ -394,15 +395,15 @@ impl Repair {
     }
 
     /// An owner agrees if it durably holds the same tombstone and can drop it. Any other node agrees if it holds
-    /// nothing. Raises `highest` to the stamp of what it holds.
+    /// nothing. Raises `highest` to the stamp of a tombstone that it agrees to.
     fn agrees(&self, key: &IndexKey, print: u64, owned: bool, highest: &mut Option<Stamp>) -> bool {
         let store = &self.store;
         let Ok(newest) = store.newest(key) else { return false };
-        *highest = newest.as_ref().and_then(|object| object.highest_stamp()).max(*highest);
-
         match newest {
             Some(object) if owned => {
-                store.holds(key, print) && purge::may_go(&object, memory(), self.clock.time_to_remove())
+                let agrees = store.holds(key, print) && purge::may_go(&object, memory(), self.clock.time_to_remove());
+                *highest = object.highest_stamp().filter(|_| agrees).max(*highest);
+                agrees
             }
             Some(_) => false,
             None => !owned,

@@ -25,6 +25,8 @@ use crate::kv::object::{Content, Memory, Object, Sibling};
 use crate::kv::strong::outbox;
 use crate::mutant::Mutant;
 use ringfort_base::id::NodeId;
+use ringfort_base::limits::OPERATION_BUDGET;
+use ringfort_base::time;
 
 pub mod sweep;
 
@@ -135,6 +137,14 @@ pub fn may_go(object: &Object, memory: Memory, time: Time) -> bool {
         && !outbox::keeps(object)
         && object.siblings.iter().all(is_dead)
         && !object.ops.iter().any(|op| memory.holds(op))
+}
+
+/// Whether the cell of a strong key is so new that its proposal may still be running. Between the rounds of a first
+/// write, a cell looks like a tombstone. A purge at its stamp would hide the outcome of that write, and of other first
+/// writes in its partition.
+#[must_use]
+pub fn may_have_a_proposer(cell: &Object, wall_ms: u64) -> bool {
+    cell.siblings.iter().any(|sibling| sibling.at_ms().abs_diff(wall_ms) < time::millis(OPERATION_BUDGET))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -294,10 +304,11 @@ impl<P: Clone> Purge<P> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go};
+    use super::{ANSWER_MS, Due, EXPIRED_MARGIN_MS, Effect, Purge, TELLS_MAX, may_go, may_have_a_proposer};
     use crate::cluster::clock::Time;
     use crate::kv::causal::{Actor, Dot};
     use crate::kv::object::{Content, Memory, Object, SeenOp, Sibling, Stamp};
+    use crate::kv::strong::cell::{self, Ballot};
     use ringfort_base::codec::Blob;
     use ringfort_base::id::{Incarnation, NodeId, OpId};
 
@@ -310,6 +321,14 @@ mod tests {
             assert_eq!(purge.poll_effect(), Some(Effect::Ask { to, floor: 5, tombstones: vec![(1, 10), (2, 20)] }));
         }
         purge
+    }
+
+    #[test]
+    fn a_promise_stays_while_its_write_may_run_unless_its_clock_was_far_ahead() {
+        let ballot = Ballot { stamp: Stamp::after(1_000_000, None), ..Ballot::ZERO };
+        let cell = cell::promise(None, ballot, None).unwrap();
+        let stays = [500_000, 999_000, 1_000_000, 1_009_000, 1_010_000].map(|now| may_have_a_proposer(&cell, now));
+        assert_eq!(stays, [false, true, true, true, false]);
     }
 
     #[test]
