@@ -255,8 +255,11 @@ export class Lease<T> {
   }
 
   async #keep(ended: AbortSignal, onError: (error: unknown) => void): Promise<void> {
-    for (let pause = 0; ;) {
-      await sleep(Math.max(pause, this.#lifetime.ms / 3 - this.#lifetime.since.elapsed()), ended);
+    // A slow response has used up part of the lease, so the first extension may be due earlier.
+    let latest = this.start.left() / 3;
+    for (let pause = 0; ; latest = Infinity) {
+      const due = Math.min(latest, this.#lifetime.ms / 3 - this.#lifetime.since.elapsed());
+      await sleep(Math.max(pause, due), ended);
       if (ended.aborted || this.#loss.reasonToGiveUp) return;
       try {
         await this.#extend(undefined, ended);

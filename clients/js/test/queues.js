@@ -369,4 +369,11 @@ export const cases = {
     const { asked, bodies } = await workThrough(setup, answers, { handle, stop, lease: 3000 });
     same([asked[3], bodies[3]], ["extend", { receipt: "s", lease: "3000ms" }]);
   },
+
+  async "queues: a lease with little time left is extended early"(setup) {
+    const stop = new AbortController();
+    const answers = [() => taken({ start_within_ms: 3000 }), noted];
+    const handle = () => until(() => stop.signal.aborted);
+    same((await workThrough(setup, answers, { handle, stop, lease: 3_600_000 })).asked, ["take", "extend", "done"]);
+  },
 };

@@ -362,3 +362,7 @@ class NextJobTest(Case):
         worker = Script(self, TAKEN, NOTED, taken(id="2", receipt="s"), NOTED)
         worker.run(lambda job: job.extend(600) if job.id == "1" else until(worker.stop.is_set), lease=3)
         self.assertEqual((worker.asked[3], worker.bodies[3]), ("extend", {"receipt": "s", "lease": "3000ms"}))
+
+    def test_a_lease_with_little_time_left_is_extended_early(self):
+        worker = Script(self, taken(start_within_ms=3000), NOTED)
+        self.assertEqual(worker.run(lambda _: until(worker.stop.is_set), lease=3600), ["take", "extend", "done"])

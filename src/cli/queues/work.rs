@@ -1,6 +1,6 @@
 //! `ringfort queue work NAME -- COMMAND`: takes one job at a time, runs the command, and extends the lease meanwhile.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::pin::pin;
@@ -62,6 +62,8 @@ struct Worker<'w> {
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     last_message: RefCell<String>,
+    /// The node has refused `next`, as release 0.4.0 does. Repeated refusals would raise an alarm there.
+    lacks_next: Cell<bool>,
 }
 
 /// Counts termination signals. The first lets the running job finish, and the second kills it.
@@ -113,7 +115,7 @@ impl StopSignals {
 
 pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &WorkArguments) -> Done {
     let mut stop_signals = StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
-    let worker = Worker { connect, options, last_message: RefCell::default() };
+    let worker = Worker { connect, options, last_message: RefCell::default(), lacks_next: Cell::new(false) };
     check_program(&options.command)?;
 
     let mut failures = 0;
@@ -284,14 +286,15 @@ impl Worker<'_> {
         timeout(OPERATION_BUDGET, Box::pin(send)).await.unwrap_or_else(|_elapsed| Err(no_response_error()))
     }
 
-    /// Renews the lease periodically. Returns only when the lease is lost or is about to expire.
-    async fn keep_lease(&self, receipt: &str) -> Failure {
+    /// Renews the lease periodically. Returns only when the lease is lost or is about to expire. `left` is how long it
+    /// is certain to last, which is little after a slow response.
+    async fn keep_lease(&self, receipt: &str, mut left: Duration) -> Failure {
         let extension = json!(LeaseExtension { receipt: receipt.to_owned(), lease: None });
         let mut extended = Instant::now();
         loop {
-            tokio::time::sleep_until(extended + self.lease() / 4).await;
+            tokio::time::sleep_until(extended + left / 4).await;
             match self.report("/extend", &extension, extended + self.lease() * 9 / 10).await {
-                Ok(at) => extended = at,
+                Ok(at) => (extended, left) = (at, self.lease()),
                 Err(failure) => return failure,
             }
         }
@@ -316,6 +319,7 @@ impl Worker<'_> {
         &self,
         child: &mut Child,
         receipt: &str,
+        lease_left: Duration,
         input: Vec<u8>,
         stop_signals: &mut StopSignals,
     ) -> Result<(), TryFailure> {
@@ -324,7 +328,7 @@ impl Worker<'_> {
         let (why, disposition) = tokio::select! {
             biased;
             outcome = wait_for_exit(child, input, &mut stderr_tail) => return outcome,
-            failure = self.keep_lease(receipt) => {
+            failure = self.keep_lease(receipt, lease_left) => {
                 (format!("its lease could not be extended: {}", failure.message), Disposition::Release)
             }
             () = sleep(limit) => ("it ran longer than --timeout".to_owned(), Disposition::Retry),
@@ -349,9 +353,10 @@ impl Worker<'_> {
         next: Option<NextJob>,
     ) -> Result<Option<TakenJob>, Failure> {
         let deadline = Instant::now() + self.lease().max(OPERATION_BUDGET);
-        if let Err((error, _)) = &outcome {
+        if let Err((error, disposition)) = &outcome {
+            let verb = if *disposition == Disposition::Release { "was aborted" } else { "failed" };
             let last_line = error.lines().last().unwrap_or_default();
-            self.log(&format!("try {} of job {} failed: {last_line}", job.nth_try, job.id));
+            self.log(&format!("try {} of job {} {verb}: {last_line}", job.nth_try, job.id));
         }
 
         let suffix = if outcome.is_ok() { "/done" } else { "/fail" };
@@ -369,10 +374,11 @@ impl Worker<'_> {
                 self.log(&format!("job {} gets that try back", job.id));
                 return Ok(None);
             }
-        } else if next.is_some()
-            && let Ok(taken) = self.report_and_take(suffix, &document(next)).await
-        {
-            return Ok(taken);
+        } else if next.is_some() && !self.lacks_next.get() {
+            match self.report_and_take(suffix, &document(next)).await {
+                Ok(taken) => return Ok(taken),
+                Err(failure) => self.lacks_next.set(failure.has_code("bad_document")),
+            }
         }
         self.report(suffix, &document(None), deadline).await.map(|_| None)
     }
@@ -387,14 +393,15 @@ impl Worker<'_> {
         let incomplete = || Failure::new(Exit::BadData, "the response has a job without a receipt or a body");
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
-        let is_in_time =
-            job.start_within_ms.is_none_or(|within_ms| BootTime::now() < sent + Duration::from_millis(within_ms));
+        let time_left = |within_ms| (sent + Duration::from_millis(within_ms)).since(BootTime::now());
+        let left = job.start_within_ms.map_or(self.lease(), time_left);
+        let is_in_time = !left.is_zero();
         let is_stopping = stop_signals.has_received_one();
         let child = (is_in_time && !is_stopping).then(|| self.spawn_command(job)).transpose();
         let mut child =
             child.map_err(|error| Failure::io("starting the command, or the program in its `#!` line", &error));
         let outcome = match &mut child {
-            Ok(Some(child)) => self.supervise(child, &receipt, input, stop_signals).await,
+            Ok(Some(child)) => self.supervise(child, &receipt, left, input, stop_signals).await,
             Ok(None) if is_stopping => Err(("its worker was stopped".to_owned(), Disposition::Release)),
             Ok(None) => Err(("it reached its worker after its TTL or its lease".to_owned(), Disposition::Release)),
             Err(failure) => Err((failure.message.clone(), Disposition::Release)),

@@ -68,6 +68,8 @@ class Job:
         self._lease, self._leased_at = lease, time.monotonic()
         self._is_lost = self._is_reported = False
         self._latest_start = sent + row["start_within_ms"] / 1000
+        # A slow response has used up part of the lease.
+        self._extend_at = self._leased_at + min(lease, self._latest_start - self._leased_at) / 3
 
     @property
     def is_lost(self) -> bool:
@@ -96,6 +98,7 @@ class Job:
         # A frozen node must leave time to ask another.
         response = self._report("extend", "safe", {"lease": duration(lease)}, each=min(5, self._lease / 3))
         self._leased_at, self._lease = sent_at(response), lease
+        self._extend_at = self._leased_at + lease / 3
 
     def _report(
         self,
@@ -151,7 +154,7 @@ class Job:
 
     def _keep(self, ended: threading.Event) -> None:
         pause = 0.0
-        while not ended.wait(max(pause, self._leased_at + self._lease / 3 - time.monotonic())) and not self._is_lost:
+        while not ended.wait(max(pause, self._extend_at - time.monotonic())) and not self._is_lost:
             try:
                 self.extend()
                 pause = 0
