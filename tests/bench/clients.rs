@@ -53,6 +53,7 @@ async fn connect(port: u16) -> Option<TcpStream> {
 }
 
 pub struct Http {
+    pub last_refusal: Bytes,
     sender: http1::SendRequest<Full<Bytes>>,
     bearer: header::HeaderValue,
     etag: Option<header::HeaderValue>,
@@ -73,7 +74,12 @@ impl Http {
     async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, token: &str) -> Option<Self> {
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.ok()?;
         tokio::spawn(connection);
-        Some(Self { sender, bearer: format!("Bearer {token}").try_into().unwrap(), etag: None })
+        Some(Self {
+            sender,
+            bearer: format!("Bearer {token}").try_into().unwrap(),
+            etag: None,
+            last_refusal: Bytes::new(),
+        })
     }
 
     async fn exchange(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
@@ -83,7 +89,12 @@ impl Http {
     }
 
     async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
-        self.exchange(request, body).await.filter(|answer| matches!(answer.status().as_u16(), 200 | 204))
+        let response = self.exchange(request, body).await?;
+        if matches!(response.status().as_u16(), 200 | 204) {
+            return Some(response);
+        }
+        self.last_refusal = response.into_body().collect().await.ok()?.to_bytes();
+        None
     }
 
     /// Prints a refusal, and tries up to ten times.

@@ -49,7 +49,7 @@ pub async fn rate_with_finish(
         let mut client = Http::open(ours.ports[ours.ports.len() - 3 + number % 3], &ours.token, None).await.unwrap();
         let mut done = 0.0;
         while began.elapsed() < time {
-            ask(&mut client, number).await.expect("a good answer");
+            assert!(ask(&mut client, number).await.is_some(), "{}: {:?}", ours.name(), client.last_refusal);
             done += 1.0;
         }
         finish(&mut client, number).await;
