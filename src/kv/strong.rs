@@ -4,6 +4,7 @@
 
 mod acceptor;
 mod batcher;
+mod orphans;
 mod promises;
 mod queue;
 
@@ -33,7 +34,7 @@ use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::kv::object::{Action, Sibling, Stamp};
+use ringfort_proto::kv::object::{Action, Object, Sibling, Stamp};
 use ringfort_proto::kv::strong::Rules;
 use ringfort_proto::kv::strong::cell::{self, Ballot, Cell};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, Request};
@@ -147,15 +148,32 @@ impl Strong {
         self.read_including(key, &rules.owners()).await
     }
 
+    /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a majority. No other node
+    /// can have skipped a first round since then, and its own proposals are in its replica.
+    pub async fn read_settled_as_writer(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
+        let is_own = |cell: Option<&Object>| cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor();
+        if self.local_cell(key).is_some_and(|local| is_own(local.as_deref()))
+            && let Verdict::Chosen(chosen) = self.fast_read(key, &[self.cluster.who.node]).await?
+            && is_own(chosen.as_deref())
+        {
+            return Ok(chosen.as_deref().and_then(cell::value).cloned());
+        }
+        Box::pin(self.read_settled(key)).await
+    }
+
     /// The newest value in this node's replica, which may be stale or may never be chosen. The outer `None` means that
     /// this node has no readable replica.
     pub fn read_local(&self, key: &IndexKey) -> Option<Option<Sibling>> {
+        Some(self.local_cell(key)?.as_deref().and_then(cell::value).cloned())
+    }
+
+    fn local_cell(&self, key: &IndexKey) -> Option<Option<Arc<Object>>> {
         let view = self.control.view();
         let numbers = view.bucket(key.bucket())?.numbers;
         if !self.cluster.is_serving() || !view.assignment(key.partition()).is_owner(self.cluster.who.node, numbers) {
             return None;
         }
-        Some(self.store.newest(key).ok()?.as_deref().and_then(cell::value).cloned())
+        self.store.newest(key).ok()
     }
 
     /// Like [`Self::read`], but also decides the outcome of any proposal that these owners have accepted.

@@ -18,6 +18,7 @@ use super::view::JobView;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::due;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
@@ -127,11 +128,13 @@ impl Queues {
 
         let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, &receipt.id, options));
         let found = search.await.unwrap_or(Err(NodeError::TooSlow { budget: NEXT_SEARCH_TIMEOUT }));
-        let is_same_row = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
-        let reply = self.apply_report(queue, receipt, report, is_same_row.then(|| options.terms())).await?;
+        // Release 0.4.0 cannot decode the combined step.
+        let is_one_step =
+            matches!(&found, Ok(Some(key)) if *key == receipt.id.key) && self.control.state().level() >= Level::THREE;
+        let reply = self.apply_report(queue, receipt, report, is_one_step.then(|| options.terms())).await?;
 
         let leased = match found {
-            Ok(Some(key)) if is_same_row => self.leased_jobs(queue, options, &[key], vec![Ok(reply)]),
+            Ok(Some(key)) if is_one_step => self.leased_jobs(queue, options, &[key], vec![Ok(reply)]),
             Ok(Some(key)) => self.lease(queue, options, &[key]).await,
             Ok(None) => return Ok(None),
             Err(error) => Err(error),

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::batcher::{Heard, Letter, Reply};
 use super::promises::CachedPromise;
-use super::{CHECK_EVERY, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, rules_of};
+use super::{CHECK_EVERY, NO_MAJORITY_WAIT, SLOW_MAJORITY_WAIT, Strong, count, orphans, rules_of};
 use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
@@ -250,6 +250,13 @@ impl Queue {
             };
             self.core.postpone(now.as_millis(), later);
             self.core.prolong_round((now + CHECK_EVERY).min(self.basis.began + 2 * ANSWER_BUDGET).as_millis());
+        }
+
+        // Release 0.4.0 cannot decode these steps.
+        if self.strong.control.state().level() >= Level::THREE {
+            for step in self.core.expired(now.as_millis()).flat_map(Request::releases) {
+                orphans::release(&self.strong, &self.key, step);
+            }
         }
         self.core.handle_timeout(now.as_millis());
     }

@@ -198,6 +198,21 @@ impl Step {
     pub fn new_job(&self) -> Option<&NewJob> {
         if let Self::Put(new) | Self::PutByJob(new, ..) | Self::PutByDevice(new, _) = self { Some(new) } else { None }
     }
+
+    /// The step that gives back the job that this one has leased, with its try.
+    #[must_use]
+    pub fn release(&self, reply: &Reply) -> Option<Self> {
+        let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else { return None };
+        let report = if matches!(
+            self,
+            Self::Take { .. } | Self::ReportAndTake { next: LeaseTerms { uses_a_try: true, .. }, .. }
+        ) {
+            Report::Release
+        } else {
+            Report::Defer { reason: "its take timed out".to_owned(), delay_ms: 0 }
+        };
+        Some(Self::Report { job: taken.job, take: taken.take, report })
+    }
 }
 
 impl Reply {

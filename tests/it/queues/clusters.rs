@@ -1,5 +1,6 @@
 //! A queue on several nodes: a node that owns nothing, a split, and clocks that jump together.
 
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -80,4 +81,30 @@ async fn only_a_put_under_a_random_key_skips_the_first_round() {
         assert_eq!(call(&node, "POST", path, headers, "1").await.status, 200);
         assert!(prepares().await > before, "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_whose_take_timed_out_is_released_with_its_try() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = cluster.client(2);
+    let signal_others = |signal| [0, 1].map(|other| cluster.signal(other, signal));
+
+    // A node that already doubts its majority refuses the take with 503.
+    let group = eventually("a take with an unknown outcome", async || {
+        let group = format!("group={}", WallTime::now().as_millis());
+        if call(&node, "POST", &format!("/v1/queue/q?{group}&tries=1"), &[], "1").await.status != 200 {
+            return None;
+        }
+        signal_others(Signal::STOP);
+        let taken = call(&node, "POST", &format!("/v1/queue/q/take?{group}&lease=1h"), &[], "").await;
+        signal_others(Signal::CONT);
+        (taken.status == 504).then_some(group)
+    })
+    .await;
+
+    let nth_try = eventually("the released job", async || {
+        call(&node, "POST", &format!("/v1/queue/q/take?{group}"), &[], "").await.json()["jobs"][0]["try"].as_u64()
+    });
+    assert_eq!(nth_try.await, 1);
 }

@@ -106,6 +106,14 @@ impl Request {
     pub fn is_untried(&self) -> bool {
         self.tried.is_empty()
     }
+
+    /// The steps that give back the jobs that its tries may have leased.
+    pub fn releases(&self) -> impl Iterator<Item = Step> {
+        self.tried.iter().filter_map(|(_, outcome)| match (&self.operation, outcome) {
+            (Operation::Queue(step), Outcome::Stepped { reply, .. }) => step.release(reply),
+            _ => None,
+        })
+    }
 }
 
 /// The ETag of a value, as every other kind of bucket makes it.

@@ -353,6 +353,11 @@ impl<T> Proposer<T> {
         }
     }
 
+    /// The requests that [`Self::handle_timeout`] ends at this time.
+    pub fn expired(&self, now_ms: u64) -> impl Iterator<Item = &Request> {
+        self.queue.iter().filter(move |it| it.deadline_ms <= now_ms).map(|it| &it.request)
+    }
+
     pub fn handle_timeout(&mut self, now_ms: u64) {
         let end =
             |it: Waiting<T>| Effect::End(it.ticket, if it.request.is_untried() { End::Failed } else { End::Unknown });
