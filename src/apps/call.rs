@@ -8,6 +8,7 @@ use http::{Method, Response};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
+pub use crate::version::unconfirmed::UnconfirmedFailure;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_proto::access::fleet::Device;
 use ringfort_runtime::admission::share::{Part, Share};
@@ -54,8 +55,10 @@ pub enum CallError {
         status: u16,
     },
     /// Ringfort refused a task's request before the task had changed anything, so the task can run again later. Or a
-    /// speculative method threw, and must run again on the current state.
+    /// speculative method has not begun, and must wait for a read of its row.
     Deferred,
+    /// A speculative method failed.
+    Unconfirmed(Box<UnconfirmedFailure>),
     /// The engine process ended before the call had sent any write.
     Interrupted,
     /// The call may or may not have taken effect.
@@ -91,7 +94,7 @@ pub(crate) enum Work {
     Method {
         export: String,
         input: String,
-        /// The state may be stale, so a thrown error is not recorded. It ends the call with [`CallError::Deferred`].
+        /// The state may be stale, so a failure ends the call with [`CallError::Unconfirmed`].
         is_speculative: bool,
     },
     Job {
@@ -111,6 +114,10 @@ impl Work {
             Self::Method { .. } => Role::Methods,
             Self::Job { role, .. } => *role,
         }
+    }
+
+    pub(crate) fn is_speculative(&self) -> bool {
+        matches!(self, Self::Method { is_speculative: true, .. })
     }
 
     pub(crate) fn is_timer(&self) -> bool {

@@ -20,7 +20,7 @@ impl From<CallError> for JobError {
             CallError::NoApp | CallError::NotRunning => Self::NotBegun("the app does not run"),
             CallError::Busy | CallError::Barred | CallError::Refused(_) => Self::NotBegun("the app has too many calls"),
             CallError::Deferred => Self::NotBegun("the app waits for its data, or for the address of a server"),
-            CallError::Failed(_) | CallError::Store { status: 500 } => {
+            CallError::Failed(_) | CallError::Unconfirmed(_) | CallError::Store { status: 500 } => {
                 Self::Failed("the app failed, and `ringfort app logs` says why")
             }
             CallError::Store { .. } => {

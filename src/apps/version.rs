@@ -5,6 +5,7 @@
 
 pub(crate) mod process;
 pub(crate) mod shared;
+pub(crate) mod unconfirmed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -47,6 +48,9 @@ const EXTRA_PROCESSES_MAX: usize = 3;
 const START_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The delay after a process has failed to start.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// After a speculative method has exceeded a limit, methods run only on confirmed rows for this long. Otherwise each
+/// stale row could cost a process.
+const SPECULATION_PAUSE: Duration = Duration::from_secs(60);
 /// The most distinct failures of one version that get a crash report. More would evict the node's own reports.
 pub(crate) const CRASH_REPORTS_MAX: usize = 16;
 /// A response header with the app's version. It distinguishes the app's responses from errors that the node generated.
@@ -72,6 +76,8 @@ pub(crate) struct Version {
     pub(crate) methods: OnceLock<BTreeSet<String>>,
     /// The devices whose call has exceeded a limit, each with the time at which that happened.
     barred: Mutex<BTreeMap<u64, Instant>>,
+    /// When a speculative method last exceeded a limit.
+    speculation_failed: Mutex<Option<Instant>>,
     /// Limits the processes that [`Self::run_isolated`] starts.
     isolated: Arc<Semaphore>,
 }
@@ -137,6 +143,7 @@ impl Version {
             queues: Mutex::default(),
             methods: OnceLock::new(),
             barred: Mutex::default(),
+            speculation_failed: Mutex::default(),
             isolated: Arc::new(Semaphore::new(EXTRA_PROCESSES_MAX)),
         })
     }
@@ -329,8 +336,11 @@ impl Version {
         }
     }
 
-    /// Refuses the device's calls for the next [`DEVICE_BAN_DURATION`].
-    pub(crate) fn bar_device(&self, device: u64) {
+    /// Refuses the calls of a device that has exceeded a limit for [`DEVICE_BAN_DURATION`], unless it only timed out.
+    fn bar_sender(&self, call: &Call, failure: &Failure) {
+        let Some(device) = call.sender.filter(|_| !matches!(failure, Failure::Call(Cause::OutOfTime, _))) else {
+            return;
+        };
         let mut barred = self.barred.lock();
         barred.retain(|_, since| since.elapsed() < DEVICE_BAN_DURATION);
         barred.insert(device, time::mono());
@@ -338,6 +348,10 @@ impl Version {
 
     pub(crate) fn is_barred(&self, device: u64, now: Instant) -> bool {
         self.barred.lock().get(&device).is_some_and(|since| now < *since + DEVICE_BAN_DURATION)
+    }
+
+    fn may_speculate(&self, now: Instant) -> bool {
+        self.speculation_failed.lock().is_none_or(|since| now >= since + SPECULATION_PAUSE)
     }
 
     /// Records a call's outcome, and sends it to the caller. `met_obstacle` means that Ringfort or an external server

@@ -111,7 +111,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
             Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app that answers requests")
         }
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
-        CallError::Busy | CallError::Deferred => unavailable("the app has too many calls"),
+        CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => unavailable("the app has too many calls"),
         CallError::Barred => {
             let why = "an earlier call of this device broke a limit of the app; nothing was changed";
             Problem {

@@ -151,7 +151,7 @@ impl Objects {
                 Step::End => return Ok(()),
                 Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
                 Step::Read | Step::Confirm => {
-                    let value = self.keys.strong().read(&object.key).await.map_err(unavailable)?;
+                    let value = self.read_row(&object, call).await?;
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
                 Step::Run { wake_at } => {
@@ -199,6 +199,15 @@ impl Objects {
         }
     }
 
+    async fn read_row(&self, object: &ResolvedObject, call: &ObjectCall) -> Result<Option<Sibling>, ObjectError> {
+        let read = match call.trigger {
+            Trigger::Timer => self.keys.strong().read(&object.key).await,
+            // A call that changes nothing may be meant to undo one that timed out, which must then not take effect.
+            Trigger::Call { .. } | Trigger::Wake => self.keys.strong().read_settled_as_writer(&object.key).await,
+        };
+        read.map_err(unavailable)
+    }
+
     fn first_step(&self, object: &ResolvedObject, turn: &mut Turn) -> Step {
         match self.keys.strong().read_local(&object.key) {
             // A full log refuses a write before its condition is checked, but the current row may need no write.
@@ -239,7 +248,7 @@ impl Objects {
     }
 
     /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
-    /// the method could not be run. `None` means that it threw on an unconfirmed row.
+    /// the method could not be run. `None` means that it must run again after a read.
     async fn run_method(
         &self,
         object: &ResolvedObject,
@@ -301,8 +310,16 @@ impl Objects {
             outcome => outcome,
         };
 
+        let outcome = match outcome {
+            Err(CallError::Unconfirmed(failure)) => {
+                let current = Box::pin(self.read_row(object, call)).await?.map(|value| etag(value.dot));
+                Err(if current.as_ref() == turn.etag() { failure.confirm() } else { CallError::Deferred })
+            }
+            outcome => outcome,
+        };
+
         let result = match outcome.map(http::Response::into_body) {
-            Err(CallError::Deferred) => return Ok(None),
+            Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
             Ok(json) => self.parse_change(call, &json, time),
             Err(CallError::Store { .. }) if input.now.is_none() => Err(unavailable(NodeError::ClockDisputed)),
             Err(CallError::Failed(why)) => Ok(Err(why)),

@@ -23,9 +23,10 @@ use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
-use crate::call::{Call, CallError, Outcome, Role, Work};
+use crate::call::{Call, CallError, Outcome, Role};
 use crate::failure::Failure;
 use crate::messages;
+use crate::version::unconfirmed::UnconfirmedFailure;
 use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
@@ -298,6 +299,9 @@ impl Process {
         if call.is_stale(now) {
             return call.refuse(CallError::Busy);
         }
+        if call.work.is_speculative() && !self.version.may_speculate(now) {
+            return call.refuse(CallError::Deferred);
+        }
 
         // An abandoned job is about to be cancelled, so leave the new job to the replacement process.
         if self.role.runs_jobs() && self.is_replaceable && self.calls.values().any(|open| open.call.reply.is_closed()) {
@@ -418,14 +422,6 @@ impl Process {
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
-        let is_speculative = |open: &OpenCall| matches!(open.call.work, Work::Method { is_speculative: true, .. });
-        if matches!(cause, Cause::Threw)
-            && self.calls.get(&call).is_some_and(is_speculative)
-            && let Some(open) = self.calls.remove(&call)
-        {
-            return open.call.refuse(CallError::Deferred);
-        }
-
         let open = if self.role == Role::Handlers { None } else { self.calls.get(&call) };
         let failure =
             Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
@@ -443,6 +439,7 @@ impl Process {
             Cause::Status500 if refusal.is_some() => return,
             Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
+            _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
             Cause::Threw => self.version.record_failure(failure),
             // A timeout also replaces the process, because a promise that later calls need may be stuck too.
             Cause::OutOfCpu | Cause::OutOfMemory | Cause::OutOfTime => self.handle_exceeded_limit(call, failure),
@@ -450,14 +447,25 @@ impl Process {
         self.finish_call(call, Err(error));
     }
 
+    fn is_speculative(&self, call: u64) -> bool {
+        self.calls.get(&call).is_some_and(|open| open.call.work.is_speculative())
+    }
+
+    fn fail_speculative_call(&mut self, call: u64, failure: Failure) {
+        let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else { return };
+        let mut broke_process = false;
+        if !matches!(failure, Failure::Call(Cause::Threw, _)) {
+            *self.version.speculation_failed.lock() = Some(time::mono());
+            broke_process = std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken;
+        }
+        UnconfirmedFailure::send(Arc::clone(&self.version), call, failure, broke_process, obstacle.is_some());
+    }
+
     /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only
     /// timed out.
     fn handle_exceeded_limit(&mut self, call: u64, failure: Failure) {
-        let device = self.calls.get(&call).and_then(|open| open.call.sender);
-        if let Some(device) = device
-            && !matches!(failure, Failure::Call(Cause::OutOfTime, _))
-        {
-            self.version.bar_device(device);
+        if let Some(open) = self.calls.get(&call) {
+            self.version.bar_sender(&open.call, &failure);
         }
         self.mark_broken(failure, Some(call));
     }
@@ -467,7 +475,9 @@ impl Process {
     fn handle_stuck_call(&mut self, call: u64) -> Failure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
         let failure = Failure::Process(why.to_owned());
-        if self.phase != Phase::Loading {
+        if self.is_speculative(call) {
+            self.fail_speculative_call(call, failure.clone());
+        } else if self.phase != Phase::Loading {
             self.handle_exceeded_limit(call, failure.clone());
         }
 

@@ -227,6 +227,12 @@ impl Turn {
         self.is_unconfirmed
     }
 
+    /// The ETag of [`Self::row`], if the object exists.
+    #[must_use]
+    pub fn etag(&self) -> Option<&String> {
+        self.etag.as_ref()
+    }
+
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, kill};
 use crate::support::http::get;
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
@@ -235,7 +235,7 @@ async fn a_repeated_change_costs_one_sync_and_a_reading_call_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_method_that_throws_only_on_a_stale_replica_has_not_failed() {
+async fn a_method_that_throws_or_loops_only_on_a_stale_replica_has_not_failed() {
     let cluster = Cluster::start(3).await;
     let [current, stale] = [0, 2].map(|node| cluster.owner(node));
     furnish(&current).await;
@@ -243,7 +243,7 @@ async fn a_method_that_throws_only_on_a_stale_replica_has_not_failed() {
 
     cluster.cut("requests@3 bulk@3");
     eventually("the cut", async || serves(503).await).await;
-    let ids: Vec<_> = (0..20).map(|id| id.to_string()).collect();
+    let ids: Vec<_> = (0..40).map(|id| id.to_string()).collect();
     for id in &ids {
         eventually("a call", async || run(&current, id, "add", ()).await.as_u64()).await;
     }
@@ -251,10 +251,56 @@ async fn a_method_that_throws_only_on_a_stale_replica_has_not_failed() {
     // Repairs use the bulk lane, so the third replica stays behind.
     cluster.cut("bulk@3");
     eventually("the reconnection", async || serves(200).await).await;
-    for id in &ids {
-        assert!(run(&stale, id, "spend", ()).await.is_u64());
+    for (method, ids) in ["spend", "divide"].into_iter().zip(ids.chunks(20)) {
+        for id in ids {
+            assert!(run(&stale, id, method, ()).await.is_u64(), "{method}");
+        }
     }
     let status = get(&stale, "/v1/app").await.json();
     let machines = status["machines"].as_array().unwrap();
     assert!(!machines.is_empty() && machines.iter().all(|machine| machine["causes"] == json!([])), "{status}");
+}
+
+#[tokio::test]
+async fn a_method_that_throws_on_the_current_row_runs_once() {
+    let (_vendor, _node, owner) = start("").await;
+    run(&owner, "a", "add", ()).await;
+    let failed = call(&owner, "POST", "/v1/app/call", &[], r#"{"class":"Counter","id":"a","method":"complain"}"#).await;
+    assert_eq!(failed.status, 500);
+
+    let logs = get(&owner, "/v1/app/logs").await;
+    assert_eq!(logs.text().matches("a complaint").count(), 1, "{logs:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_that_timed_out_takes_no_effect_after_a_later_call() {
+    let mut cluster = Cluster::start(3).await;
+    let [majority, minority] = [0, 2].map(|node| cluster.owner(node));
+    furnish(&majority).await;
+    let ids: Vec<_> = (0..20).map(|id| id.to_string()).collect();
+    let call_all = async |client: &Client, method: &str| {
+        join_all(ids.iter().map(|id| eventually(method, async move || run(client, id, method, ()).await.as_u64())))
+            .await
+    };
+    call_all(&minority, "add").await;
+
+    // A repeated change has no first round, so the frozen owners keep no trace of it.
+    cluster.signal(0, Signal::STOP);
+    cluster.signal(1, Signal::STOP);
+    join_all(ids.iter().map(|id| run(&minority, id, "add", ()))).await;
+    for node in 0..3 {
+        kill(&cluster, node).await;
+    }
+
+    cluster.start_again(0);
+    cluster.start_again(1);
+    cluster.ready(0).await;
+    cluster.ready(1).await;
+    until(&cluster.owner(0), "/v1/app/object?class=Counter&id=0", "\"count\"", true).await;
+    let counts = call_all(&cluster.owner(0), "read").await;
+
+    cluster.start_again(2);
+    cluster.ready(2).await;
+    kill(&cluster, 1).await;
+    assert_eq!(call_all(&cluster.owner(0), "read").await, counts);
 }

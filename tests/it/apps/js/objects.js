@@ -31,6 +31,12 @@ export const Counter = {
     if (me.state.count === 0) throw new Error("nothing to spend");
     return --me.state.count;
   },
+  // Never ends for a new object.
+  divide(me) {
+    let quotient = 0;
+    for (let rest = 10; rest > 0; rest -= me.state.count) quotient++;
+    return quotient;
+  },
   emit(me, bytes = 1) {
     me.put("out", `${me.id}/${++me.state.count}`, new Uint8Array(bytes).fill(255));
   },
@@ -43,6 +49,10 @@ export const Counter = {
     me.state.list = Array.from({ length: 14_000 }, () => ({ a: [] }));
   },
   linger: (me, until) => pause(until - Date.now()).then(() => "done"),
+  complain(me) {
+    console.log("a complaint");
+    throw new Error(me.id);
+  },
   keep: (me, value) => (me.state.value = value),
   remove: (me) => (me.state = null),
   alarm: (me, on) => me.alarm("leak", on),
