@@ -1,5 +1,6 @@
 //! A call into the app's code: the work that is queued for an engine process, and its outcome.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use http::{Method, Response};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
-pub use crate::version::unconfirmed::UnconfirmedFailure;
+use crate::failure::Failure;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_proto::access::fleet::Device;
 use ringfort_runtime::admission::share::{Part, Share};
@@ -55,7 +56,7 @@ pub enum CallError {
         status: u16,
     },
     /// Ringfort refused a task's request before the task had changed anything, so the task can run again later. Or a
-    /// speculative method has not begun, and must wait for a read of its row.
+    /// speculative method must run after a read of its row.
     Deferred,
     /// A speculative method failed.
     Unconfirmed(Box<UnconfirmedFailure>),
@@ -68,6 +69,29 @@ pub enum CallError {
 impl From<NodeError> for CallError {
     fn from(error: NodeError) -> Self {
         Self::Refused(Box::new(error))
+    }
+}
+
+/// A failure that is not recorded yet, because a stale row may have caused it.
+pub struct UnconfirmedFailure {
+    pub(crate) call: Call,
+    pub(crate) failure: Failure,
+    /// It was the first failure that broke its process.
+    pub(crate) broke_process: bool,
+    pub(crate) met_obstacle: bool,
+}
+
+impl UnconfirmedFailure {
+    /// Ends its call with [`CallError::Unconfirmed`].
+    pub(crate) fn send(mut self) {
+        let reply = std::mem::replace(&mut self.call.reply, oneshot::channel().0);
+        let _caller_left = reply.send(Err(CallError::Unconfirmed(Box::new(self))));
+    }
+}
+
+impl fmt::Debug for UnconfirmedFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.failure.fmt(formatter)
     }
 }
 

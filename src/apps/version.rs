@@ -5,7 +5,7 @@
 
 pub(crate) mod process;
 pub(crate) mod shared;
-pub(crate) mod unconfirmed;
+mod unconfirmed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

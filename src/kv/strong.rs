@@ -149,10 +149,11 @@ impl Strong {
     }
 
     /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a majority. No other node
-    /// can have skipped a first round since then, and its own proposals are in its replica.
+    /// can have skipped a first round since then, and its own proposals show in its replica or its cache.
     pub async fn read_settled_as_writer(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
         let is_own = |cell: Option<&Object>| cell.is_none() || cell::ballots(cell).1.dot.actor == self.store.actor();
         if self.local_cell(key).is_some_and(|local| is_own(local.as_deref()))
+            && !self.promises.is_spent(key)
             && let Verdict::Chosen(chosen) = self.fast_read(key, &[self.cluster.who.node]).await?
             && is_own(chosen.as_deref())
         {

@@ -135,6 +135,7 @@ impl Objects {
         let mut turn = Turn::new(call.trigger.clone(), object.format).with_calling_job(job);
         let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
+        let mut just_read = None;
         loop {
             if let Some(result) = turn.take_response() {
                 answer(
@@ -151,11 +152,14 @@ impl Objects {
                 Step::End => return Ok(()),
                 Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
                 Step::Read | Step::Confirm => {
-                    let value = self.read_row(&object, call).await?;
+                    let value = match just_read.take() {
+                        Some(value) => value,
+                        None => self.read_row(&object, call).await?,
+                    };
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
                 Step::Run { wake_at } => {
-                    let Some(outcome) = self.run_method(&object, call, &turn, wake_at).await? else {
+                    let Some(outcome) = self.run_method(&object, call, &turn, wake_at, &mut just_read).await? else {
                         step = Step::Read;
                         continue;
                     };
@@ -249,12 +253,15 @@ impl Objects {
 
     /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
     /// the method could not be run. `None` means that it must run again after a read.
+    ///
+    /// A failure on an unconfirmed row needs a read. Its result is left in `just_read` for the next step.
     async fn run_method(
         &self,
         object: &ResolvedObject,
         call: &ObjectCall,
         turn: &Turn,
         wake_at: Option<u64>,
+        just_read: &mut Option<Option<Sibling>>,
     ) -> Result<Option<Result<Change, String>>, ObjectError> {
         let row = turn.row();
         let ObjectCall { class, id, trigger, sender } = call;
@@ -312,8 +319,12 @@ impl Objects {
 
         let outcome = match outcome {
             Err(CallError::Unconfirmed(failure)) => {
-                let current = Box::pin(self.read_row(object, call)).await?.map(|value| etag(value.dot));
-                Err(if current.as_ref() == turn.etag() { failure.confirm() } else { CallError::Deferred })
+                let value = just_read.insert(Box::pin(self.read_row(object, call)).await?);
+                let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
+                Err(match &object.current.version {
+                    Some(version) if is_current => version.confirm_failure(*failure),
+                    _ => CallError::Deferred,
+                })
             }
             outcome => outcome,
         };

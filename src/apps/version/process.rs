@@ -23,10 +23,9 @@ use tokio::process::{Child, Command};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
-use crate::call::{Call, CallError, Outcome, Role};
+use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
 use crate::failure::Failure;
 use crate::messages;
-use crate::version::unconfirmed::UnconfirmedFailure;
 use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
@@ -437,6 +436,9 @@ impl Process {
         match cause {
             // A failure that follows a refusal by Ringfort needs no crash report.
             Cause::Status500 if refusal.is_some() => return,
+            Cause::Threw if refusal.is_some() && self.is_speculative(call) => {
+                return self.calls.remove(&call).into_iter().for_each(|open| open.call.refuse(CallError::Deferred));
+            }
             Cause::Threw if refusal.is_some() => self.version.log("warn", &["after a refusal by Ringfort,", &why]),
             Cause::Status500 | Cause::Unhandled => return self.version.record_failure(failure),
             _ if self.is_speculative(call) => return self.fail_speculative_call(call, failure),
@@ -455,10 +457,11 @@ impl Process {
         let Some(OpenCall { call, obstacle, .. }) = self.calls.remove(&call) else { return };
         let mut broke_process = false;
         if !matches!(failure, Failure::Call(Cause::Threw, _)) {
+            tracing::info!("a method exceeded a limit on a row that may be stale; its process is replaced");
             *self.version.speculation_failed.lock() = Some(time::mono());
             broke_process = std::mem::replace(&mut self.phase, Phase::Broken) != Phase::Broken;
         }
-        UnconfirmedFailure::send(Arc::clone(&self.version), call, failure, broke_process, obstacle.is_some());
+        UnconfirmedFailure { call, failure, broke_process, met_obstacle: obstacle.is_some() }.send();
     }
 
     /// Marks the process as broken because `call` exceeded a limit. Also bars the calling device, unless the call only

@@ -75,6 +75,11 @@ impl Promises {
         self.cache.lock().insert(key, Entry::Revoked);
     }
 
+    /// Whether a proposal has used the key's promise, and has not left a new one.
+    pub(super) fn is_spent(&self, key: &IndexKey) -> bool {
+        matches!(self.cache.lock().peek(key), Some(Entry::Taken | Entry::Revoked))
+    }
+
     pub(super) fn remove(&self, key: &IndexKey) {
         self.cache.lock().remove(key);
     }
@@ -108,7 +113,9 @@ mod tests {
         let choose = || promises.insert(&key, CachedPromise { promise: promise.clone(), cell: None });
 
         choose();
+        assert!(!promises.is_spent(&key));
         assert!(promises.take(&key).is_some());
+        assert!(promises.is_spent(&key));
         assert!(promises.take(&key).is_none());
 
         promises.revoke(key.clone());
