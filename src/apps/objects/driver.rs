@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
 use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
-use crate::call::{CallError, Work};
+use crate::call::{CallError, Outcome, Work};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
@@ -181,25 +181,29 @@ impl Objects {
                 Step::Write(action, condition) => match self.write(&object, &turn, action, condition).await {
                     Ok(etag) => turn.on_written(etag, now_ms()),
                     Err(NodeError::Refused(apply::Refusal::ConditionFailed)) => turn.on_conflict(),
-                    Err(NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) => {
-                        return Err(ObjectError::DiskFull);
-                    }
-                    // Older releases cannot decode this variant.
-                    Err(NodeError::LogFull) if self.control.state().level() >= Level::THREE => {
-                        return Err(ObjectError::LogFull);
-                    }
-                    Err(
-                        error @ (NodeError::TooFewOwners { .. }
-                        | NodeError::Busy
-                        | NodeError::LogFull
-                        | NodeError::OutboxFull
-                        | NodeError::Refused(_)),
-                    ) => {
-                        return Err(unavailable(error));
-                    }
-                    Err(_) => return Err(ObjectError::Unknown),
+                    Err(error) => return Err(self.write_error(error)),
                 },
             };
+        }
+    }
+
+    fn write_error(&self, error: NodeError) -> ObjectError {
+        if matches!(error, NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) {
+            ObjectError::DiskFull
+        } else if matches!(error, NodeError::LogFull) && self.control.state().level() >= Level::THREE {
+            // Older releases cannot decode this variant.
+            ObjectError::LogFull
+        } else if matches!(
+            error,
+            NodeError::TooFewOwners { .. }
+                | NodeError::Busy
+                | NodeError::LogFull
+                | NodeError::OutboxFull
+                | NodeError::Refused(_)
+        ) {
+            unavailable(error)
+        } else {
+            ObjectError::Unknown
         }
     }
 
@@ -253,8 +257,6 @@ impl Objects {
 
     /// Runs the method in an engine process. The inner error is a failure of the app's code; the outer one means that
     /// the method could not be run. `None` means that it must run again after a read.
-    ///
-    /// A failure on an unconfirmed row needs a read. Its result is left in `just_read` for the next step.
     async fn run_method(
         &self,
         object: &ResolvedObject,
@@ -317,17 +319,7 @@ impl Objects {
             outcome => outcome,
         };
 
-        let outcome = match outcome {
-            Err(CallError::Unconfirmed(failure)) => {
-                let value = just_read.insert(Box::pin(self.read_row(object, call)).await?);
-                let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
-                Err(match &object.current.version {
-                    Some(version) if is_current => version.confirm_failure(*failure),
-                    _ => CallError::Deferred,
-                })
-            }
-            outcome => outcome,
-        };
+        let outcome = self.confirm_failure(object, call, turn, outcome, just_read).await?;
 
         let result = match outcome.map(http::Response::into_body) {
             Err(CallError::Deferred | CallError::Unconfirmed(_)) => return Ok(None),
@@ -348,6 +340,25 @@ impl Objects {
             Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
         };
         result.map(Some)
+    }
+
+    /// Checks whether a speculative method failed on the current row. Leaves that row in `just_read` for the next step.
+    async fn confirm_failure(
+        &self,
+        object: &ResolvedObject,
+        call: &ObjectCall,
+        turn: &Turn,
+        outcome: Outcome,
+        just_read: &mut Option<Option<Sibling>>,
+    ) -> Result<Outcome, ObjectError> {
+        let Err(CallError::Unconfirmed(failure)) = outcome else { return Ok(outcome) };
+        let value = just_read.insert(Box::pin(self.read_row(object, call)).await?);
+        let is_current = value.as_ref().map(|value| etag(value.dot)).as_ref() == turn.etag();
+
+        Ok(Err(match &object.current.version {
+            Some(version) if is_current => version.confirm_failure(*failure),
+            _ => CallError::Deferred,
+        }))
     }
 
     /// Parses a method's output, and prepares its jobs. The inner error means that the output is invalid; the outer one
