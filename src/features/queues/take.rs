@@ -26,7 +26,7 @@ use ringfort_proto::queue::id::{JobId, Receipt};
 use ringfort_proto::queue::options::{check_group, check_lease};
 use ringfort_proto::queue::progress::Progress;
 use ringfort_proto::queue::request::{QueueRequest, QueueResponse};
-use ringfort_proto::queue::row::{Head, SKEW_MS};
+use ringfort_proto::queue::row::{Head, Row, SKEW_MS};
 use ringfort_proto::queue::step::{LeaseTerms, Reply, Report, Step};
 use ringfort_proto::watch::feed::POLL_WAIT_MS;
 use ringfort_runtime::caller::Caller;
@@ -126,7 +126,7 @@ impl Queues {
         options.check()?;
         queue.asked_ms.store(self.cluster.wait_for_time().await?.now_ms, Ordering::Relaxed);
 
-        let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, &receipt.id, options));
+        let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, receipt, options));
         let found = search.await.unwrap_or(Err(NodeError::TooSlow { budget: NEXT_SEARCH_TIMEOUT }));
         // Release 0.4.0 cannot decode the combined step.
         let is_one_step =
@@ -150,16 +150,22 @@ impl Queues {
         }
     }
 
-    /// The key of the row from which the worker of `finished` should get its next job.
+    /// The key of the row from which the worker with this receipt should get its next job.
     async fn find_next_row(
         self: &Arc<Self>,
         queue: &Queue,
-        finished: &JobId,
+        receipt: &Receipt,
         options: &TakeOptions,
     ) -> Result<Option<String>, NodeError> {
+        let finished = &receipt.id;
         if let Some(group) = &options.group {
             let is_worth_trying = *group == finished.key || self.appears_ready(queue, group).await?;
             return Ok(is_worth_trying.then(|| group.clone()));
+        }
+
+        // An offer reserves its job. If the report were then refused, no worker would see that job for a second.
+        if self.appears_stale(queue, receipt).await? {
+            return Ok(None);
         }
 
         // Groups take turns, so the same group goes on only if no other is ready. A lagging replica may still offer
@@ -172,6 +178,19 @@ impl Queues {
             }
         }
         Ok(None)
+    }
+
+    /// Whether the receipt's job has been taken again, according to the local replica if there is one.
+    async fn appears_stale(&self, queue: &Queue, Receipt { take, id }: &Receipt) -> Result<bool, NodeError> {
+        let key = queue.key(&id.key)?;
+        let value = match self.keys.strong().read_local(&key) {
+            Some(value) => value,
+            None => Box::pin(self.keys.strong().read(&key)).await?,
+        };
+        let Some((_, body)) = value.as_ref().and_then(|it| it.live(0)) else { return Ok(false) };
+
+        let row = Row::decode(&body.0).ok_or_else(corrupt_row_error)?;
+        Ok(row.jobs.iter().any(|job| job.id == id.job && job.take.is_some_and(|latest| latest != *take)))
     }
 
     /// Checks the local replica first, then a quorum. A stale local "ready" is harmless, because the Paxos round checks

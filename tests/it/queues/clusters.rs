@@ -108,3 +108,18 @@ async fn a_job_whose_take_timed_out_is_released_with_its_try() {
     });
     assert_eq!(nth_try.await, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stale_report_with_next_hides_no_job() {
+    let cluster = Cluster::start(1).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = cluster.client(0);
+    put(&node, "", "1").await;
+    let stale = take(&node, "wait=50s").await;
+    assert_eq!(report(&node, "fail", &stale, json!({ "delay": "0s" })).await, 204);
+    assert_eq!(take(&node, "wait=50s&lease=1h").await["try"], 2);
+
+    let id = put(&node, "", "2").await;
+    assert_eq!(report(&node, "done", &stale, json!({ "next": {} })).await, 409);
+    assert_eq!(take(&node, "").await["id"], id);
+}
