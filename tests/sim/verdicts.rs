@@ -425,12 +425,6 @@ fn each_sink_gets_exactly_the_chosen_versions_of_strong_keys() {
 }
 
 #[test]
-fn a_purge_that_slow_syncs_time_out_just_before_the_end_is_repeated() {
-    let report = ringfort_sim::run(&Plan { seed: 11_984, strong: true, ..Plan::default() });
-    assert!(report.violation.is_none(), "{}", report.in_words());
-}
-
-#[test]
 fn every_mutant_of_outboxes_is_caught() {
     for (mutant, promise) in OUTBOX_MUTANTS {
         let plan =

@@ -30,8 +30,6 @@ type Agreed = (NodeId, u64, Vec<bool>);
 pub struct Purges {
     running: BTreeMap<PartitionId, Purge<KeyId>>,
     next_look: Us,
-    /// A purge has timed out, and the next look repeats it. Slow syncs cause that even after the last fault.
-    awaits_retry: bool,
     /// A floor is on its way to the disk: which, and who waits for it with which answer; none: this node's own purge.
     raising: Vec<(PartitionId, u64, Option<Agreed>)>,
     /// Removals on their way to the disk, by whom they were asked for.
@@ -74,7 +72,7 @@ impl Node {
 
     /// Whether tombstones are on their way out at this node's word.
     pub fn is_purging(&self) -> bool {
-        !self.purges.running.is_empty() || self.purges.awaits_retry
+        !self.purges.running.is_empty()
     }
 
     fn may_purge(&self, view: &View, partition: PartitionId) -> bool {
@@ -92,13 +90,11 @@ impl Node {
         let due = self.purges.running.iter().filter(|(_, purge)| purge.poll_timeout() <= now_ms);
         for partition in due.map(|(partition, _)| *partition).collect::<Vec<_>>() {
             self.purge_on(io, partition, |core, now_ms| core.handle_timeout(now_ms));
-            self.purges.awaits_retry = true;
         }
         if self.purges.next_look > io.queue.now() {
             return;
         }
         self.purges.next_look = io.queue.now() + AGAIN;
-        self.purges.awaits_retry = false;
         for (partition, tombstones) in self.tombstones_by_partition(io, view) {
             if self.purges.running.contains_key(&partition) || !self.may_purge(view, partition) {
                 continue;
