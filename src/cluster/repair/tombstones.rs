@@ -78,7 +78,7 @@ struct DuePage {
 enum PurgeAnswer {
     Agreed(NodeId, Vec<bool>),
     Removed(NodeId),
-    Refused,
+    Refused(NodeId),
     Silent,
 }
 
@@ -229,7 +229,7 @@ impl Repair {
                         Some(heard) = waits.next(), if !waits.is_empty() => match heard {
                             PurgeAnswer::Agreed(from, agreed) => core.agreed(from, &agreed, SteadyTime::now().as_millis()),
                             PurgeAnswer::Removed(from) => core.removed(from),
-                            PurgeAnswer::Refused => core.refused(),
+                            PurgeAnswer::Refused(from) => core.refused_by(from),
                             PurgeAnswer::Silent => {}
                         },
                         () = tokio::time::sleep(rest) => core.handle_timeout(SteadyTime::now().as_millis()),
@@ -282,7 +282,7 @@ impl Repair {
                 | Response::Task(_) => {
                     // The next attempt needs a higher floor than any failed one.
                     this.store.raise_floor(partition, answer.floor);
-                    PurgeAnswer::Refused
+                    PurgeAnswer::Refused(to)
                 }
             }
         })

@@ -233,6 +233,15 @@ impl<P: Clone> Purge<P> {
         }
     }
 
+    /// A member has refused a request. A refused removal is not repeated: a member that has lost its floor or left the
+    /// epoch would refuse again, and the retries would delay the partition's next purge.
+    pub fn refused_by(&mut self, from: NodeId) {
+        match self.step {
+            Step::Telling => self.removed(from),
+            Step::Asking | Step::Raising | Step::End => self.refused(),
+        }
+    }
+
     fn decide(&mut self, now_ms: u64) {
         let is_early = Mutant::CollectATombstoneEarly.is_on() && self.waits.len() < self.others.len();
         if self.keeps_all() {
@@ -376,6 +385,21 @@ mod tests {
         let mut purge = begin();
         purge.agreed(B, &[true], 1);
         assert!(purge.has_ended(), "an answer to something else");
+    }
+
+    #[test]
+    fn a_refused_removal_is_not_repeated() {
+        let mut purge = begin();
+        purge.agreed(B, &[true, true], 0);
+        purge.agreed(C, &[true, true], 0);
+        purge.raised(0);
+        while purge.poll_effect().is_some() {}
+
+        purge.refused_by(B);
+        purge.handle_timeout(ANSWER_MS);
+        assert!(matches!(purge.poll_effect(), Some(Effect::Tell { to: C, .. })));
+        purge.removed(C);
+        assert!(purge.has_ended());
     }
 
     #[test]

@@ -174,7 +174,7 @@ impl Node {
         self.purge_on(io, partition, |core, now_ms| match tell {
             Tell::Agreed(agreed) => core.agreed(from, agreed, now_ms),
             Tell::Removed => core.removed(from),
-            _ => core.refused(),
+            _ => core.refused_by(from),
         });
     }
 
