@@ -67,6 +67,7 @@ impl Fault {
 pub struct Faults {
     enabled: Vec<Fault>,
     hits: [u64; Fault::Receiver as usize + 1],
+    are_disks_healed: bool,
 }
 
 impl Faults {
@@ -97,12 +98,12 @@ impl Faults {
             }
         }
         enabled.sort_unstable();
-        Self { enabled, hits: Default::default() }
+        Self::only(&enabled)
     }
 
     /// Only these.
     pub fn only(enabled: &[Fault]) -> Self {
-        Self { enabled: enabled.to_vec(), hits: Default::default() }
+        Self { enabled: enabled.to_vec(), hits: Default::default(), are_disks_healed: false }
     }
 
     /// Those of this run.
@@ -132,9 +133,14 @@ impl Faults {
         }
     }
 
+    /// Ends [`Fault::SlowDisk`]. It is drawn for each sync, so no scheduled event ends it.
+    pub fn heal_disks(&mut self) {
+        self.are_disks_healed = true;
+    }
+
     /// How long a sync takes.
     pub fn sync_time(&mut self, rng: &mut Rng) -> Us {
-        if self.has(Fault::SlowDisk) && rng.chance(20_000) {
+        if self.has(Fault::SlowDisk) && rng.chance(20_000) && !self.are_disks_healed {
             self.hit(Fault::SlowDisk);
             return rng.within(50_000, 1_500_000);
         }

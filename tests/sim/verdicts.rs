@@ -441,3 +441,12 @@ fn a_stale_read_is_a_flaw_and_a_late_unknown_write_is_none() {
     assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1)]).is_none());
     assert!(find_flaw(&[write(0, None, 1), write(2, Some(3), 2), read(4, 1), read(6, 2)]).is_some());
 }
+
+/// The first run ends with a slow disk. In the second, a member loses its disk between the two steps of a purge.
+#[test]
+fn tombstones_are_purged_soon_after_the_last_fault() {
+    for seed in [11_984, 20_508] {
+        let report = ringfort_sim::run(&Plan { seed, strong: true, ..Plan::default() });
+        assert!(report.violation.is_none(), "{}", report.in_words());
+    }
+}

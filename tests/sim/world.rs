@@ -434,6 +434,7 @@ impl World {
         self.io.fanout = Fanout::All;
         self.io.trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
+        self.io.faults.heal_disks();
 
         for host in 0..self.nodes.len() {
             // The views that were held back are queued for the planned end of that fault.
