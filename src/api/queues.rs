@@ -134,7 +134,7 @@ const TAKE_PARAMETERS: &[Parameter] = &[
 ];
 
 #[derive(Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, expecting = "an object such as {}")]
 pub struct NextJob {
     /// Takes only a job of this group.
     pub group: Option<String>,
