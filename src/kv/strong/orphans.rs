@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{CHECK_EVERY, Strong};
+use super::Strong;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::step::Step;
@@ -12,6 +12,8 @@ use ringfort_runtime::worker;
 
 /// How long a release waits for a majority. After that, only the end of the lease frees the job.
 const RETRY_FOR: Duration = Duration::from_secs(600);
+/// Short, because the release must come before any other step finds the lease expired.
+const RETRY_EVERY: Duration = Duration::from_millis(50);
 
 /// If the take has had no effect, the release changes nothing, and keeps it from having one later.
 pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
@@ -23,7 +25,7 @@ pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
             if strong.reaches_majority(&key, &[]) && strong.step(&key, step.clone()).await.is_ok() {
                 return;
             }
-            tokio::time::sleep(CHECK_EVERY).await;
+            tokio::time::sleep(RETRY_EVERY).await;
         }
     });
 }

@@ -77,6 +77,11 @@ pub enum Step {
         report: Report,
         next: LeaseTerms,
     },
+    /// Releases a job whose take has reached no worker. See [`Row::undo_take`].
+    UndoTake {
+        job: Tag,
+        take: Tag,
+    },
 }
 
 /// The terms on which a worker takes a job.
@@ -203,14 +208,10 @@ impl Step {
     #[must_use]
     pub fn release(&self, reply: &Reply) -> Option<Self> {
         let (Reply::Taken(taken) | Reply::TakenWith { taken, .. }) = reply else { return None };
-        let report = if matches!(
-            self,
-            Self::Take { .. } | Self::ReportAndTake { next: LeaseTerms { uses_a_try: true, .. }, .. }
-        ) {
-            Report::Release
-        } else {
-            Report::Defer { reason: "its take timed out".to_owned(), delay_ms: 0 }
-        };
+        if matches!(self, Self::Take { .. } | Self::ReportAndTake { next: LeaseTerms { uses_a_try: true, .. }, .. }) {
+            return Some(Self::UndoTake { job: taken.job, take: taken.take });
+        }
+        let report = Report::Defer { reason: "its take timed out".to_owned(), delay_ms: 0 };
         Some(Self::Report { job: taken.job, take: taken.take, report })
     }
 }
@@ -234,6 +235,13 @@ impl NewJob {
 }
 
 impl Row {
+    /// Applies a [`Step::UndoTake`], and returns whether the row has changed. Call it before [`Self::advance`], which
+    /// would kill the job if an outage has outlasted the lease of its last try.
+    pub fn undo_take(&mut self, step: &Step) -> bool {
+        let Step::UndoTake { job, take } = step else { return false };
+        self.apply_report(*job, *take, &Report::Release).is_a_change()
+    }
+
     /// Applies a step at the row's time; call [`Self::advance`] first. `tag` becomes the id of the new job or take.
     pub fn apply(&mut self, step: &Step, tag: Tag) -> Reply {
         let reply = match step {
@@ -268,7 +276,7 @@ impl Row {
                 if taken.is_a_change() { taken } else { reported }
             }
             Step::Order(order, which) => self.apply_command(*order, *which),
-            Step::Advance => Reply::Nothing,
+            Step::Advance | Step::UndoTake { .. } => Reply::Nothing,
         };
 
         // A job may have expired before its put, or while it ran.

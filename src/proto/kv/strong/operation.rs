@@ -209,6 +209,7 @@ impl State {
         let Some(mut row) = stored.map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0)) else {
             return (outcome(Reply::Unreadable, time.now_ms), false);
         };
+        let has_undone = row.undo_take(step);
         let has_advanced = row.advance_to(time);
         let (name, digest) = step.new_job().map_or((None, 0), |new| (new.name, new.name.map_or(0, |_| new.digest())));
         if let Step::PutByJob(_, by, _) = step
@@ -232,7 +233,7 @@ impl State {
             None => row.apply(step, Tag::from_version(version.stamp, version.dot)),
         };
         self.remember(name.filter(|_| reply.is_a_change()), digest, version, keeping);
-        let is_changed = has_advanced || reply.is_a_change();
+        let is_changed = has_undone || has_advanced || reply.is_a_change();
         if is_changed {
             self.set(row.encode().map(|json| (map::JSON.to_owned(), Blob(json.into()))), version);
         }

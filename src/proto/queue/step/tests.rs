@@ -135,6 +135,20 @@ fn a_release_gives_the_try_back_once() {
 }
 
 #[test]
+fn a_take_is_undone_after_its_lease_unless_the_death_is_stored() {
+    let mut row = Row::default();
+    at(&mut row, 1, &Step::Put(NewJob { tries: 1, ..job(b"") }));
+    let undo = TAKE.release(&at(&mut row, 2, &TAKE)).unwrap();
+
+    let mut advanced = row.clone();
+    advanced.advance(9000);
+    assert!(!advanced.undo_take(&undo));
+
+    assert!(row.undo_take(&undo) && !row.undo_take(&undo));
+    assert!(matches!(at(&mut row, 9000, &TAKE), Reply::Taken(LeasedJob { nth_try: 1, .. })));
+}
+
+#[test]
 fn a_row_stays_within_a_value_and_loses_no_job_while_the_archive_fails() {
     for bytes in [8 << 10, JOB_BYTES_MAX] {
         let put = Step::Put(NewJob { ttl_ms: Some(YEAR), ..job(&vec![b'a'; bytes]) });
