@@ -217,8 +217,13 @@ impl Strong {
     /// Lets the first write of a key take one round. The key must meet the terms of [`Promise::of_unused_key`].
     pub fn claim_unused_key(&self, key: &IndexKey) {
         let view = self.control.view();
-        if view.state.level() >= Level::THREE {
-            let basis = (view.assignment(key.partition()).epoch, self.store.floor(key.partition()));
+        let assignment = view.assignment(key.partition());
+
+        // Only an owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
+        let is_owner =
+            view.bucket(key.bucket()).is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
+        if is_owner && view.state.level() >= Level::THREE {
+            let basis = (assignment.epoch, self.store.floor(key.partition()));
             self.promises.insert(key, CachedPromise { promise: Promise::of_unused_key(basis), cell: None });
         }
     }
