@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_base::rng;
+use ringfort_base::{pulse, rng};
 use ringfort_runtime::join::join_all;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -150,7 +150,10 @@ impl Objects {
 
             step = match step {
                 Step::End => return Ok(()),
-                Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(busy()),
+                Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(unavailable("the call timed out")),
+                Step::Run { .. } if self.may_be_overtaken(call, began) => {
+                    return Err(unavailable("its machine was frozen"));
+                }
                 Step::Read | Step::Confirm => {
                     let value = match just_read.take() {
                         Some(value) => value,
@@ -185,6 +188,14 @@ impl Objects {
                 },
             };
         }
+    }
+
+    /// Whether this process has stood still since the call arrived. Its caller may have given up, and made later calls on
+    /// another node, after which this one must not run.
+    fn may_be_overtaken(&self, call: &ObjectCall, began: Instant) -> bool {
+        call.trigger != Trigger::Timer
+            && !pulse::stood_still_within(began.elapsed()).is_zero()
+            && self.control.state().members.len() > 1
     }
 
     fn write_error(&self, error: NodeError) -> ObjectError {

@@ -304,3 +304,29 @@ async fn a_call_that_timed_out_takes_no_effect_after_a_later_call() {
     kill(&cluster, 1).await;
     assert_eq!(call_all(&cluster.owner(0), "read").await, counts);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_that_froze_during_a_call_does_not_repeat_it_after_a_later_call() {
+    let cluster = Cluster::start(3).await;
+    let caller = &cluster.owner(0);
+    furnish(caller).await;
+    let ids: Vec<_> = (0..20).map(|id| id.to_string()).collect();
+    let call_all = async |method: &str| {
+        join_all(ids.iter().map(|id| eventually(method, async move || run(caller, id, method, ()).await.as_u64())))
+            .await
+    };
+    call_all("add").await;
+
+    let freeze = async {
+        until(caller, "/v1/app/logs", "adding slowly", true).await;
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        cluster.signal(2, Signal::STOP);
+    };
+    tokio::join!(join_all(ids.iter().map(|id| run(caller, id, "addSlowly", ()))), freeze);
+    let counts = call_all("add").await;
+
+    // Long enough for the method to end and to run again.
+    cluster.signal(2, Signal::CONT);
+    tokio::time::sleep(std::time::Duration::from_secs(6)).await;
+    assert_eq!(call_all("read").await, counts);
+}

@@ -49,6 +49,11 @@ export const Counter = {
     me.state.list = Array.from({ length: 14_000 }, () => ({ a: [] }));
   },
   linger: (me, until) => pause(until - Date.now()).then(() => "done"),
+  async addSlowly(me) {
+    console.log("adding slowly");
+    await pause(2000);
+    me.state.count += 100;
+  },
   complain(me) {
     console.log("a complaint");
     throw new Error(me.id);
