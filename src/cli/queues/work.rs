@@ -35,6 +35,10 @@ use ringfort_net::client::full_body;
 const LONG_POLL_MS: u64 = 30_000;
 /// The delay between two attempts to send a report. The other short waits are derived from it.
 const BASE_DELAY: Duration = Duration::from_millis(250);
+/// How long a stopping worker waits for its open take, which may already have leased a job.
+const TAKE_GRACE: Duration = Duration::from_secs(1);
+/// After a node has refused `next`, the worker tries it again after this time, because the node may have been updated.
+const NEXT_RETRY_AFTER: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Args, Debug)]
 pub struct WorkArguments {
@@ -62,8 +66,8 @@ struct Worker<'w> {
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     last_message: RefCell<String>,
-    /// The node has refused `next`, as release 0.4.0 does. Repeated refusals would raise an alarm there.
-    lacks_next: Cell<bool>,
+    /// When the node refused `next`, as release 0.4.0 does. Repeated refusals would raise an alarm there.
+    next_refused: Cell<Option<Instant>>,
 }
 
 /// Counts termination signals. The first lets the running job finish, and the second kills it.
@@ -115,7 +119,7 @@ impl StopSignals {
 
 pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &WorkArguments) -> Done {
     let mut stop_signals = StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
-    let worker = Worker { connect, options, last_message: RefCell::default(), lacks_next: Cell::new(false) };
+    let worker = Worker { connect, options, last_message: RefCell::default(), next_refused: Cell::new(None) };
     check_program(&options.command)?;
 
     let mut failures = 0;
@@ -125,7 +129,7 @@ pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: 
         let taken = tokio::select! {
             biased;
             taken = worker.take_job() => taken,
-            () = stop_signals.wait_for(1) => break,
+            () = stop_signals.wait_for(1).then(|()| sleep(TAKE_GRACE)) => break,
         };
 
         failures = if taken.is_ok() { 0 } else { failures + 1 };
@@ -251,6 +255,12 @@ impl Worker<'_> {
     /// time of the successful attempt.
     async fn report(&self, suffix: &str, document: &Value, deadline: Instant) -> Result<Instant, Failure> {
         let path = queue_api_path(&self.options.queue, suffix, &[]);
+        // One request that hangs must leave time for another within the lease.
+        let limit = if suffix == "/extend" {
+            (self.lease() * 2 / 5).clamp(8 * BASE_DELAY, OPERATION_BUDGET)
+        } else {
+            OPERATION_BUDGET
+        };
         loop {
             let began = Instant::now();
             let send = async {
@@ -259,7 +269,7 @@ impl Worker<'_> {
                 let is_accepted = response.head.status == StatusCode::NO_CONTENT;
                 response.bytes().await.and_then(|_| if is_accepted { Ok(began) } else { Err(no_response_error()) })
             };
-            match timeout_at(deadline.min(began + OPERATION_BUDGET), Box::pin(send))
+            match timeout_at(deadline.min(began + limit), Box::pin(send))
                 .await
                 .unwrap_or_else(|_elapsed| Err(no_response_error()))
             {
@@ -293,7 +303,7 @@ impl Worker<'_> {
         let mut extended = Instant::now();
         loop {
             tokio::time::sleep_until(extended + left / 4).await;
-            match self.report("/extend", &extension, extended + self.lease() * 9 / 10).await {
+            match self.report("/extend", &extension, extended + left * 9 / 10).await {
                 Ok(at) => (extended, left) = (at, self.lease()),
                 Err(failure) => return failure,
             }
@@ -374,10 +384,10 @@ impl Worker<'_> {
                 self.log(&format!("job {} gets that try back", job.id));
                 return Ok(None);
             }
-        } else if next.is_some() && !self.lacks_next.get() {
+        } else if next.is_some() && self.next_refused.get().is_none_or(|at| at.elapsed() > NEXT_RETRY_AFTER) {
             match self.report_and_take(suffix, &document(next)).await {
                 Ok(taken) => return Ok(taken),
-                Err(failure) => self.lacks_next.set(failure.has_code("bad_document")),
+                Err(failure) => self.next_refused.set(failure.has_code("bad_document").then(Instant::now)),
             }
         }
         self.report(suffix, &document(None), deadline).await.map(|_| None)
@@ -394,8 +404,17 @@ impl Worker<'_> {
         let (receipt, input) = job.receipt.clone().zip(job.body()).ok_or_else(incomplete)?;
 
         let time_left = |within_ms| (sent + Duration::from_millis(within_ms)).since(BootTime::now());
-        let left = job.start_within_ms.map_or(self.lease(), time_left);
-        let is_in_time = !left.is_zero();
+        let start_within = || job.start_within_ms.map_or(self.lease(), time_left);
+        let mut left = start_within().max(time_left(self.options.lease));
+
+        // A TTL may hide how long the lease lasts. Renew it first, rather than kill the command just after its start.
+        if !start_within().is_zero() && left < (self.lease() / 2).min(4 * BASE_DELAY) {
+            let extension = json!(LeaseExtension { receipt: receipt.clone(), lease: None });
+            let extended = self.report("/extend", &extension, Instant::now() + start_within()).await;
+            left = extended.map_or(Duration::ZERO, |at| self.lease().saturating_sub(at.elapsed()));
+        }
+
+        let is_in_time = !start_within().is_zero() && !left.is_zero();
         let is_stopping = stop_signals.has_received_one();
         let child = (is_in_time && !is_stopping).then(|| self.spawn_command(job)).transpose();
         let mut child =

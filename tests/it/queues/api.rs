@@ -1,6 +1,7 @@
 //! Queues on a lone node: the manual, leases, rights, bad input, backups and the command's worker.
 
 use std::fs;
+use std::time::Duration;
 
 use ringfort::cli::client::Client;
 use rustix::process::{Pid, Signal, kill_process};
@@ -9,6 +10,7 @@ use serde_json::{Value, json};
 use crate::support::api::{ask, get};
 use crate::support::bundle::unpacked;
 use crate::support::cli::run;
+use crate::support::line::{Line, State};
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
 use crate::support::queues::{MANUAL, put, report, take, until_alarm};
@@ -222,6 +224,43 @@ async fn the_command_extends_its_lease_kills_a_lost_job_and_finishes_one_at_sigt
     assert_eq!(counts(&admin).await, [1, 0, 0, 0]);
 }
 
+/// Starts a worker whose requests take this long to return.
+async fn distant_worker(node: &Node, round_trip: Duration, lease: &str) -> (Line, std::process::Child) {
+    let line = Line::to(&[node.url().await]).await;
+    line.set_round_trip(round_trip);
+    let words = ["--url", &line.urls[0], "queue", "work", "q", "--lease", lease, "--", "sh"];
+    let mut worker = command(node.data.parent().unwrap(), &words);
+    let worker = worker.env("RINGFORT_TOKEN", node.token("worker", &["data"]).await).spawn().unwrap();
+    (line, worker)
+}
+
+#[tokio::test]
+async fn the_command_ends_with_its_lease_after_a_slow_take() {
+    let (dir, node, admin) = start().await;
+    put(&admin, "", "touch begun; sleep 6.5; touch overran").await;
+    let (line, mut worker) = distant_worker(&node, Duration::from_secs(6), "9s").await;
+    eventually("the start", async || dir.path().join("begun").exists().then_some(())).await;
+
+    // The response took 3 s of the lease.
+    line.set(State::Cut);
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    worker.kill().and_then(|()| worker.wait()).unwrap();
+    assert!(!dir.path().join("overran").exists());
+}
+
+#[tokio::test]
+async fn a_worker_that_is_stopped_during_a_take_gives_the_job_back() {
+    let (_dir, node, admin) = start().await;
+    let (_line, mut worker) = distant_worker(&node, Duration::from_millis(400), "1h").await;
+    eventually("the wait", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
+
+    put(&admin, "tries=1", "true").await;
+    while metric(&admin, "ringfort_long_polls").await == 1 && counts(&admin).await[0] == 1 {}
+    kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
+    eventually("the worker's end", async || worker.try_wait().unwrap()).await;
+    assert_eq!(counts(&admin).await[1], 0, "the job is still leased");
+}
+
 #[tokio::test]
 async fn a_retry_restores_the_order_of_the_puts() {
     let (_dir, _node, admin) = start().await;
@@ -262,7 +301,7 @@ async fn a_frozen_worker_does_not_start_a_job_that_has_expired_meanwhile() {
     signal(Signal::STOP);
     put(&admin, "group=a&ttl=1s", "open").await;
     put(&admin, "group=a", "close").await;
-    tokio::time::sleep(std::time::Duration::from_millis(1500)).await;
+    tokio::time::sleep(Duration::from_millis(1500)).await;
     signal(Signal::CONT);
     eventually("both jobs", async || (counts(&admin).await[..3] == [0; 3]).then_some(())).await;
     signal(Signal::TERM);
