@@ -344,7 +344,7 @@ async fn take_jobs(
         return Err(Problem::bad_request("bad_parameter", "a take has no body; give its options in the query"));
     }
 
-    let jobs = node.queues.take(&queue, &options).await?;
+    let jobs = node.queues.take(&queue, &options).await.map_err(|error| with_advice(error, TAKE_ADVICE))?;
     let respond = |jobs: Vec<_>| {
         (OutcomeOverride::nothing_new_if(jobs.is_empty()), Json(Jobs { jobs, next: None })).into_response()
     };
@@ -355,8 +355,20 @@ async fn take_jobs(
 
     Ok(long_poll::answer(&node.clone(), &caller.clone(), respond(jobs), async move {
         let end = async { tokio::time::timeout(wait, node.watches.dismissed(&caller)).await.unwrap_or(Ok(())) };
-        Ok(respond(node.queues.wait_for_jobs(&caller, &queue, &options, end).await?))
+        let jobs = node.queues.wait_for_jobs(&caller, &queue, &options, end).await;
+        jobs.map(respond).map_err(|error| with_advice(error, TAKE_ADVICE))
     }))
+}
+
+const TAKE_ADVICE: &str = "take again";
+
+/// Converts an error. The default message of a timeout recommends an `Idempotency-Key`, which only a put supports.
+fn with_advice(error: impl Into<Problem>, advice: &str) -> Problem {
+    let mut problem = error.into();
+    if problem.status == StatusCode::GATEWAY_TIMEOUT {
+        problem.detail = format!("too few machines confirmed this in time; it may or may not take effect; {advice}");
+    }
+    problem
 }
 
 async fn report<R: JobReport>(
@@ -382,7 +394,7 @@ async fn report<R: JobReport>(
         .charge_row_rewrite(&caller, &name, &receipt.id.key, (report == Report::Done).then_some(receipt.take))
         .await?;
     let Some(NextJob { group, lease }) = next else {
-        node.queues.report(&queue, &receipt, report).await?;
+        node.queues.report(&queue, &receipt, report).await.map_err(|error| with_advice(error, "repeat the report"))?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     };
 
@@ -391,7 +403,8 @@ async fn report<R: JobReport>(
     }
     let lease_ms = duration_ms("lease", lease.as_deref())?.unwrap_or(DEFAULT_LEASE_MS);
     let options = TakeOptions { group, lease_ms, limit: 1, wait: Duration::ZERO, began, is_for_app: false };
-    Ok(match node.queues.report_and_take(&queue, &receipt, report, &options).await? {
+    let taken = node.queues.report_and_take(&queue, &receipt, report, &options).await;
+    Ok(match taken.map_err(|error| with_advice(error, "repeat the report without `next`"))? {
         Some(job) => Json(Jobs { jobs: vec![job], next: None }).into_response(),
         None => StatusCode::NO_CONTENT.into_response(),
     })

@@ -99,6 +99,7 @@ async fn a_job_whose_take_timed_out_is_released_with_its_try() {
         signal_others(Signal::STOP);
         let taken = call(&node, "POST", &format!("/v1/queue/q/take?{group}&lease=1h"), &[], "").await;
         signal_others(Signal::CONT);
+        assert!(!taken.text().contains("Idempotency-Key"), "{taken:?}");
         (taken.status == 504).then_some(group)
     })
     .await;
