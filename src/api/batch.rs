@@ -7,7 +7,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use parking_lot::Mutex;
-use ringfort_http::{activity, body, count, gate, query};
+use ringfort_http::{body, count, gate, query};
 use ringfort_runtime::join::join_all;
 use schemars::JsonSchema;
 use serde::de::{IgnoredAny, SeqAccess, Visitor};
@@ -28,7 +28,7 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{DELETES, OK};
+use ringfort_observe::outcomes::{DELETES, OK, READS, WRITES};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -280,8 +280,8 @@ async fn run_operation(
     };
 
     let activity = match op.op {
-        OpKind::Get => activity::READS,
-        OpKind::Put | OpKind::Patch => activity::WRITES,
+        OpKind::Get => READS,
+        OpKind::Put | OpKind::Patch => WRITES,
         OpKind::Delete => DELETES,
     };
     let result = match &done {

@@ -26,7 +26,7 @@ use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::OK;
+use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, OK};
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::format::Level;
@@ -303,7 +303,7 @@ impl Queues {
 
         let (Reply::Put(job) | Reply::Duplicate(job)) = reply else { return Err(NodeError::Unknown) };
         self.puts.fetch_add(reply.is_a_change().into(), Ordering::Relaxed);
-        self.record_outcome(&queue, "new jobs", if reply.is_a_change() { OK } else { "duplicate" }, 1);
+        self.record_outcome(&queue, NEW_JOBS, if reply.is_a_change() { OK } else { "duplicate" }, 1);
         Ok(PutJobResponse { id: JobId { job, key }.to_string(), duplicate: !reply.is_a_change() })
     }
 
@@ -345,7 +345,7 @@ impl Queues {
         self.failures.fetch_add((is_failure && reply.is_a_change()).into(), Ordering::Relaxed);
         self.record_outcome(
             queue,
-            "tries of jobs",
+            JOB_TRIES,
             if is_failure { "failed" } else { OK },
             (ends_try && reply.is_a_change()).into(),
         );

@@ -1,16 +1,14 @@
 //! Maps each route to its activity: the label, such as "reads" or "uploads", under which its outcomes are counted.
 
-use ringfort_observe::outcomes::{APP_CALLS, DELETES, OTHER_REQUESTS, SIGN_OFFS};
+use ringfort_observe::outcomes::{
+    APP_CALLS, DELETES, JOB_PUTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS, SIGN_OFFS, TASK_POLLS, WRITES,
+};
 use ringfort_proto::access::scope::Need;
 
 pub(super) const DOWNLOADS: &str = "downloads";
 pub(super) const ROUTED_REQUESTS: &str = "routed requests";
-pub(super) const TASK_POLLS: &str = "requests for a run";
 pub(super) const CACHE_LOOKUPS: &str = "cache lookups";
 pub(super) const DOCUMENT_FETCHES: &str = "fetches";
-pub(super) const OBJECT_CALLS: &str = "calls of objects";
-pub const READS: &str = "reads";
-pub const WRITES: &str = "writes";
 
 /// Each row has a method (empty for any), a path prefix, the activity, and the kind of object that the third path
 /// segment names. The first matching row applies.
@@ -31,11 +29,11 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("PUT", "/v1/presence/", "renewals of presence", "bucket"),
     ("DELETE", "/v1/presence/", SIGN_OFFS, "bucket"),
     ("", "/v1/presence/", "presence lookups", "bucket"),
-    ("POST", "/v1/queue/{queue}/take", "takes of jobs", "queue"),
+    ("POST", "/v1/queue/{queue}/take", JOB_TAKES, "queue"),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
     ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", "queue"),
     ("POST", "/v1/queue/{queue}/", "reports of workers", "queue"),
-    ("POST", "/v1/queue/", "puts of jobs", "queue"),
+    ("POST", "/v1/queue/", JOB_PUTS, "queue"),
     ("POST", "/v1/register/", "takes of ids", "register"),
     ("PUT", "/v1/register/", "saves", "register"),
     ("DELETE", "/v1/register/", "releases of ids", "register"),

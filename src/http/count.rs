@@ -15,9 +15,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::response::Response;
 
-use crate::activity::{
-    Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, OBJECT_CALLS, READS, ROUTED_REQUESTS, TASK_POLLS,
-};
+use crate::activity::{Activity, CACHE_LOOKUPS, DOCUMENT_FETCHES, DOWNLOADS, ROUTED_REQUESTS};
 use crate::count::download::DownloadTracker;
 use crate::path;
 use crate::peer::{self, Peer};
@@ -27,12 +25,15 @@ use ringfort_admin::access::refusals::table::PresentedCredential;
 use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OK, Series};
+use ringfort_observe::outcomes::{
+    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS,
+};
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
+use ringfort_runtime::telemetry::Operation;
 
 /// What a handler knows about its response beyond the status. It is an extension of the response.
 #[derive(Debug, Clone, Default)]
@@ -204,8 +205,14 @@ impl<'r> RequestTracker<'r> {
     }
 
     fn count_latency(&self, status: StatusCode, took: Duration) {
-        if !self.is_nested {
-            self.node.telemetry.record_response(self.row.route.operation, status.as_u16(), took);
+        if self.is_nested {
+            return;
+        }
+
+        let route = self.row.route;
+        self.node.telemetry.record_response(route.operation, status.as_u16(), took);
+        if route.operation == Operation::Other && is_for_devices(route.need) {
+            self.node.telemetry.record_other_data_request();
         }
     }
 
@@ -327,6 +334,14 @@ impl Drop for RequestTracker<'_> {
         };
         let mut outcome = Outcome { detail, ..activity.outcome(summary, BROKE_OFF) };
         self.label_long_poll(&mut outcome);
+
+        // The slowest calls are those that the client gives up on. Other routes may have waited at its request.
+        if [APP_CALLS, OBJECT_CALLS].contains(&activity.name) {
+            outcome.took = self.started.elapsed();
+            if self.node.outcomes.extremes.may_be_slow(outcome.took) {
+                self.record_slow_request(&outcome, outcome.took);
+            }
+        }
         record_outcome(self.node, &outcome);
     }
 }

@@ -1,10 +1,15 @@
 //! Time series of outcomes: the results that clients got for their requests. Each machine keeps a [`history`].
 //! `shift` compares one series of the whole cluster with its own past, and [`trends`] chooses which shifts to report.
+//! [`faults`] finds what fails or has slowed down, and [`causes`] orders all of these along their [`dependencies`].
 
+pub mod causes;
+pub mod dependencies;
+pub mod faults;
 pub mod history;
 mod shift;
 #[cfg(test)]
 mod tests;
+pub mod traffic;
 pub mod trends;
 
 use schemars::JsonSchema;
@@ -18,9 +23,19 @@ pub const APP_CALLS: &str = "calls of the app";
 pub const DELETES: &str = "deletes";
 pub const OTHER_REQUESTS: &str = "other requests for data";
 pub const SIGN_OFFS: &str = "sign-offs";
+pub const OBJECT_CALLS: &str = "calls of objects";
+pub const READS: &str = "reads";
+pub const WRITES: &str = "writes";
+pub const JOB_PUTS: &str = "puts of jobs";
+pub const JOB_TAKES: &str = "takes of jobs";
+pub const JOB_TRIES: &str = "tries of jobs";
+pub const NEW_JOBS: &str = "new jobs";
+pub const TASK_POLLS: &str = "requests for a run";
 
 /// The kind of a series about one function of the app.
 pub const EXPORT: &str = "export";
+/// The export that responds to calls of the app.
+pub const HANDLER: &str = "fetch";
 /// The kind of a series about a server that the app calls.
 pub const SERVER: &str = "server";
 
@@ -100,8 +115,8 @@ impl Series {
         let (meaning, phrase) = match self.result.as_str() {
             // Tools and standby instances of a program poll at arbitrary rates, so a change of rate means nothing.
             OK if self.activity == OTHER_REQUESTS => (Meaning::Idle, "succeed"),
-            // The requests and jobs that cause these calls have series of their own, which show a change of rate.
-            OK if self.kind == EXPORT || self.kind == SERVER => (Meaning::Idle, "succeed"),
+            // The calls of the app show the same change, and name the caller.
+            OK if self.kind == EXPORT && self.object == HANDLER => (Meaning::Idle, "succeed"),
             NOTHING_NEW if self.kind == "task" => (Meaning::Idle, "find nothing new"),
             OK if self.activity == SIGN_OFFS => (Meaning::Load, "succeed"),
             OK => (Meaning::Served, "succeed"),
@@ -134,7 +149,7 @@ impl Series {
             "status" => (Meaning::Failed, "get the status"),
             "unfinished" => (Meaning::Failed, "end before their last byte"),
             "rejected" => (Meaning::Failed, "get rejected"),
-            "repeated" => (Meaning::Failed, "repeat a try which failed or outlasted its lease"),
+            "repeated" => (Meaning::Failed, "are retries"),
             "duplicate" => (Meaning::Missed, "are dropped as duplicates of an idempotency key"),
             "taken_over" => (Meaning::Failed, "are taken from a silent holder"),
             _ => return (Meaning::Failed, None),
@@ -151,6 +166,43 @@ impl Series {
             .filter(|it| !it.name.is_empty() || *it == Resource::SITE);
         let caller = (!self.token.is_empty()).then(|| CallerName(&self.token).resource());
         [app, object, caller].into_iter().flatten().collect()
+    }
+
+    /// The part of the site in which the series is counted. Its name is empty if there is no such object.
+    #[must_use]
+    pub fn component(&self) -> Option<Resource> {
+        match self.activity.as_str() {
+            APP_CALLS => Some(Resource::APP),
+            OBJECT_CALLS => Some(Resource::OBJECTS),
+            _ => Some(ResourceKind::parse(&self.kind)?.named(&self.object)),
+        }
+    }
+
+    /// Whether it counts requests that the app's code has sent to Ringfort.
+    #[must_use]
+    pub fn is_nested(&self) -> bool {
+        self.token.starts_with("app:")
+    }
+
+    /// Whether it counts requests of devices or programs. A batch counts as its operations.
+    #[must_use]
+    pub fn is_request(&self) -> bool {
+        let is_batch = self.activity == "batches" && self.result == OK;
+        !self.token.is_empty() && !self.is_nested() && !is_batch
+    }
+
+    /// Whether the result is one that a healthy site does not produce. A failed condition, a missing key or a 4xx of the
+    /// app can be routine, so they are reported only when their rate changes.
+    #[must_use]
+    pub fn is_failure(&self) -> bool {
+        match self.result.as_str() {
+            "failed" | "rejected" => true,
+            "status" if self.detail.starts_with('5') => true,
+            "status" => self.kind == SERVER && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str()),
+            BROKE_OFF => [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str()),
+            "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
+            _ => self.is_refusal() && self.meaning() == Meaning::Failed,
+        }
     }
 
     /// Whether the result is the code of a problem document.
@@ -171,11 +223,13 @@ impl Series {
         first.to_uppercase() + rest
     }
 
-    fn lowercase_subject(&self) -> String {
+    #[must_use]
+    pub fn lowercase_subject(&self) -> String {
         let object = match (self.kind.as_str(), self.object.as_str()) {
             ("", _) => String::new(),
             (kind, "") => format!(" of a {kind} that does not exist"),
             (kind @ ("bucket" | "queue" | "register"), name) => format!(" in {kind} `{name}`"),
+            (SERVER, name) => format!(" to server `{name}`"),
             (kind, name) => format!(" of {kind} `{name}`"),
         };
         let caller = if self.token.is_empty() { String::new() } else { format!(" by {}", CallerName(&self.token)) };

@@ -77,6 +77,8 @@ pub struct Counts {
 #[derive(Default)]
 pub struct Telemetry {
     operations: [OperationCounters; OPERATION_COUNT],
+    /// The part of [`Operation::Other`] that is on routes for devices, such as calls of the app.
+    other_data_requests: AtomicU64,
 }
 
 /// A number with its name, for `/metrics`.
@@ -105,6 +107,11 @@ impl Telemetry {
         counters.latency_us.fetch_add(us, Ordering::Relaxed);
     }
 
+    /// Marks a request of [`Operation::Other`] as a data request.
+    pub fn record_other_data_request(&self) {
+        self.other_data_requests.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// The number of requests served so far.
     #[must_use]
     pub fn requests_total(&self) -> u64 {
@@ -112,11 +119,12 @@ impl Telemetry {
         classes.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
-    /// The number of data requests served so far, which excludes [`Operation::Other`].
+    /// The number of data requests served so far, which excludes the console and the management API.
     #[must_use]
     pub fn data_requests_total(&self) -> u64 {
         let values = OPERATIONS.iter().zip(&self.operations).filter(|((known, _), _)| *known != Operation::Other);
-        values.flat_map(|(_, counters)| &counters.classes).map(|counter| counter.load(Ordering::Relaxed)).sum()
+        let counters = values.flat_map(|(_, counters)| &counters.classes).chain([&self.other_data_requests]);
+        counters.map(|counter| counter.load(Ordering::Relaxed)).sum()
     }
 
     /// The counts so far, in the order of [`OPERATIONS`].
