@@ -227,7 +227,8 @@ impl Event {
         Self { node: Some(node), ..Self::of_cluster(kind, text) }
     }
 
-    fn of_cluster(kind: Kind, text: String) -> Self {
+    #[must_use]
+    pub fn of_cluster(kind: Kind, text: String) -> Self {
         Self { kind, node: None, code: None, text, epoch: 0, by: None, facts: EventFacts::default() }
     }
 

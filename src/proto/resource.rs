@@ -26,6 +26,10 @@ pub enum ResourceKind {
     Class,
     /// The second site.
     Site,
+    /// A server that the app calls.
+    Server,
+    /// A function of the app: its handler, a method or a job.
+    Export,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -64,6 +68,8 @@ impl ResourceKind {
             Self::App => "app",
             Self::Class => "class",
             Self::Site => "site",
+            Self::Server => "server",
+            Self::Export => "export",
         }
     }
 
@@ -82,6 +88,8 @@ impl ResourceKind {
             "app" => Self::App,
             "class" => Self::Class,
             "site" => Self::Site,
+            "server" => Self::Server,
+            "export" => Self::Export,
             _ => return None,
         })
     }
@@ -90,6 +98,18 @@ impl ResourceKind {
 impl Resource {
     pub const APP: Self = Self { kind: ResourceKind::App, name: String::new() };
     pub const SITE: Self = Self { kind: ResourceKind::Site, name: String::new() };
+    /// The objects of all classes.
+    pub const OBJECTS: Self = Self { kind: ResourceKind::Class, name: String::new() };
+}
+
+impl fmt::Display for Resource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.name.is_empty() {
+            write!(f, "the {}", self.kind.name())
+        } else {
+            write!(f, "{} `{}`", self.kind.name(), self.name)
+        }
+    }
 }
 
 /// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, or the name of a token.

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::telemetry::Gauge;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::Series;
+use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::shared::Piece;
 
 pub type Subsystems = Arc<[Arc<dyn Subsystem>]>;
@@ -23,6 +24,11 @@ pub trait Subsystem: Send + Sync {
     /// How many things it has now, such as present devices. The report tells of lasting changes in them.
     fn levels(&self) -> Vec<(Series, u64)> {
         Vec::new()
+    }
+
+    /// Which of its parts use which others, so that a failure can be traced to its cause.
+    fn dependencies(&self) -> Dependencies {
+        Dependencies::default()
     }
 
     /// Problems of this machine, which is `me`. The alarm puts the machine's name before each cause. It is called every

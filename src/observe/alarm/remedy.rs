@@ -24,10 +24,10 @@ const DATA: (&str, &str) = ("/data", "Data");
 const BACKUPS: (&str, &str) = ("/settings/backups", "Settings › Backups");
 const CERTIFICATES: (&str, &str) = ("/settings/certificates", "Settings › Certificates");
 const CONNECTIONS: (&str, &str) = ("/settings/connections", "Settings › Connections");
-const REFUSED: (&str, &str) = ("/refused", "Activity › Refused requests");
-const SINKS: (&str, &str) = ("/sinks", "Jobs › Sinks");
-const SITE: (&str, &str) = ("/site", "Jobs › Second site");
-const APP: (&str, &str) = ("/application", "Jobs › App");
+const REFUSED: (&str, &str) = ("/refused", "Diagnostics › Outcomes › Refused requests");
+const SINKS: (&str, &str) = ("/sinks", "Data › Sinks");
+const SITE: (&str, &str) = ("/site", "Machines › Second site");
+const APP: (&str, &str) = ("/application", "App");
 
 /// The console page for an alarm code, the kind of resource that has subpages there, and the advice.
 #[expect(clippy::too_many_lines, reason = "a table, and a match so that no code lacks its row")]
@@ -67,7 +67,7 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         | Code::MemberFlaps
         | Code::ProgramReplaced => (MACHINE, None, "That machine's page and its log have the details."),
         Code::TransferStuck | Code::HandoffPaused => (RING, None, "Let the copying go on."),
-        Code::LogDropped => (("/logs", "Activity › Logs"), None, "Read that machine's log."),
+        Code::LogDropped => (("/logs", "Diagnostics › Logs"), None, "Read that machine's log."),
         Code::ConfigRefused => (
             ("/settings/configuration", "Settings › Configuration"),
             None,
@@ -85,16 +85,16 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
             (("/settings/mail", "Settings › Mail"), None, "Correct the settings for mail, and test them.")
         }
         Code::SnmpFailing | Code::SyslogFailing => (CONNECTIONS, None, "Correct the settings, and test them."),
-        Code::SignOnFailing => (("/settings/sign-on", "Access › Single sign-on"), None, "Correct that, and test it."),
+        Code::SignOnFailing => (("/settings/sign-on", "Settings › Single sign-on"), None, "Correct that, and test it."),
         Code::AccessRefused => {
-            (("/settings/tokens", "Access › Tokens"), None, "The audit shows who changed tokens and fleets.")
+            (("/settings/tokens", "Settings › Tokens"), None, "The audit shows who changed tokens and fleets.")
         }
         Code::RequestsRefused => (REFUSED, None, "The table of refusals has each reason."),
         Code::TaskFailing => {
-            (("/tasks", "Jobs › Tasks"), Some(ResourceKind::Task), "Read the program's answer in the task's ledger.")
+            (("/tasks", "App › Tasks"), Some(ResourceKind::Task), "Read the program's answer in the task's ledger.")
         }
         Code::SourceFailed => (
-            ("/sources", "Jobs › Sources"),
+            ("/sources", "Data › Sources"),
             Some(ResourceKind::Source),
             "Correct the file or the source. If a mirror holds back a correct file, approve it.",
         ),
@@ -127,12 +127,10 @@ impl Remedy {
 
         let ((path, place), subpage) = match &facts.limiting_fleet {
             // A removed fleet has no page.
-            Some(fleet) => (("/fleets", "Access › Fleets"), (!fleet.name.is_empty()).then(|| fleet.name.clone())),
+            Some(fleet) => (("/fleets", "Devices › Fleets"), (!fleet.name.is_empty()).then(|| fleet.name.clone())),
             None if page == MACHINE => (page, node.map(|node| node.to_string())),
             None if page == SINKS && subject.is_none() && is_about(ResourceKind::Site) => (SITE, None),
-            None if page == APP && is_about(ResourceKind::Class) => {
-                (("/application/objects", "Jobs › App › Objects"), None)
-            }
+            None if page == APP && is_about(ResourceKind::Class) => (("/application/objects", "App › Objects"), None),
             None => (page, subject.map(str::to_owned)),
         };
         Self { path: subpage.map_or_else(|| path.to_owned(), |name| format!("{path}/{name}")), place, advice }

@@ -1,7 +1,9 @@
 //! Feeds histories with made-up sites, and reads the findings.
 
+use super::dependencies::Dependencies;
 use super::history::{History, Merged, PARTS, SERIES_MAX};
-use super::{Measure, OK, PRESENT, Series, WAITING, trends};
+use super::traffic::Traffic;
+use super::{Measure, OK, PRESENT, Series, WAITING, causes, trends};
 use ringfort_base::codec;
 use ringfort_test_deps::rounds;
 
@@ -28,7 +30,7 @@ fn noisy(step: u64, count: u64) -> u64 {
 }
 
 fn texts(histories: &[History]) -> Vec<String> {
-    trends::find(&Merged::of(histories)).into_iter().flatten().map(|trend| trend.text).collect()
+    trends::find(&Merged::of(histories)).into_iter().map(|trend| trend.text).collect()
 }
 
 fn history(steps: u64, site: impl Fn(u64) -> Vec<(Series, u64)>) -> History {
@@ -54,8 +56,8 @@ fn half_of_the_devices_fall_silent() {
         |step| if step < 7 { vec![(devices(), 12), (reads(OK), 20)] } else { vec![(devices(), 6), (reads(OK), 10)] };
     let machine = history(21, site);
     let parts: Vec<History> = (0..3 * PARTS).map(|number| machine.part(number % PARTS)).collect();
-    let groups = trends::find(&Merged::of(&parts));
-    assert_eq!((groups.len(), groups[0][0].age_s), (1, 140));
+    let groups = causes::find(&Traffic { counts: Merged::of(&parts), ..Traffic::default() }, &Dependencies::default());
+    assert_eq!((groups.len(), groups[0].lead.age_s), (1, 140));
     let expected = [
         "Devices in bucket `b` that are present fell from 12 to 6.",
         "Successful reads in bucket `b` by fleet `m` fell from 360 to 180 a minute.",

@@ -13,9 +13,6 @@ use ringfort_proto::resource::{CallerName, Resource};
 /// to one device, which may just be switched off.
 const TOKENS_WATCHED_MAX: usize = 3;
 
-/// Changes that share a resource and begin within this time are reported as one group.
-const GROUP_WITHIN_S: u64 = 60;
-
 /// The fewest failures that count as a flood, in which a large share of the requests gets the same bad result.
 const FAILURES_MIN: f64 = 20.0;
 /// The fewest misses that count as a flood. The threshold is higher, because misses are often normal.
@@ -24,7 +21,7 @@ const MISSES_MIN: f64 = 60.0;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trend {
     pub series: Series,
-    /// `rose`, `began`, `fell`, `stopped`, or `floods` for a result that most requests get.
+    /// `rose`, `began`, `fell`, `stopped`, `floods` for a result that most requests get, `fails` or `slowed`.
     pub change: &'static str,
     pub text: String,
     pub resources: Vec<Resource>,
@@ -33,10 +30,9 @@ pub struct Trend {
     pub uncertainty_s: u64,
 }
 
-/// The lasting changes, in groups of related ones. The groups and their members are sorted with the most informative
-/// first.
+/// The lasting changes of rates and levels, the most informative first.
 #[must_use]
-pub fn find(merged: &Merged) -> Vec<Vec<Trend>> {
+pub fn find(merged: &Merged) -> Vec<Trend> {
     let mut trends: Vec<Trend> =
         merged.series.iter().filter_map(|(it, means)| series_trend(merged, it, means)).collect();
     trends.extend(trends_across_callers(merged, &trends));
@@ -50,15 +46,7 @@ pub fn find(merged: &Merged) -> Vec<Vec<Trend>> {
     });
 
     sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), std::cmp::Reverse(it.age_s)));
-    let mut groups: Vec<Vec<Trend>> = Vec::new();
-    while !trends.is_empty() {
-        let mut group = vec![trends.remove(0)];
-        while let Some(at) = trends.iter().position(|it| group.iter().any(|known| known.is_related_to(it))) {
-            group.push(trends.remove(at));
-        }
-        groups.push(group);
-    }
-    groups
+    trends
 }
 
 fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend> {
@@ -216,13 +204,8 @@ impl Trend {
         }
     }
 
-    fn is_fall(&self) -> bool {
+    pub(super) fn is_fall(&self) -> bool {
         matches!(self.change, "fell" | "stopped")
-    }
-
-    fn is_related_to(&self, other: &Self) -> bool {
-        self.age_s.abs_diff(other.age_s) <= GROUP_WITHIN_S.max(self.uncertainty_s).max(other.uncertainty_s)
-            && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 }
 

@@ -86,10 +86,10 @@ impl Effects {
     }
 }
 
-/// Finds a resource that `change` has altered and that the problem is about, and returns its kind. `code` is the
-/// problem's alarm, if it has one.
+/// Finds a resource that `change` has altered and that the problem is about. `code` is the problem's alarm, if it
+/// has one.
 #[must_use]
-pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<ResourceKind> {
+pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<Code>) -> Option<Resource> {
     let action = change.action?;
     // A blocked device raises no alarm.
     if !Effects::of(action).alters() || (code.is_some() && matches!(action, Action::Block | Action::Unblock)) {
@@ -100,12 +100,11 @@ pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<C
     let is_relevant = |kind: &ResourceKind| {
         code != Some(Code::AccessRefused) || matches!(kind, ResourceKind::Token | ResourceKind::Fleet)
     };
-    change
-        .resources
-        .iter()
-        .filter(|resource| problem.contains(resource))
-        .map(|resource| resource.kind)
-        .find(is_relevant)
+
+    // The address of a server belongs to the app, but concerns only the calls of that server.
+    let server = change.resources.iter().find(|resource| resource.kind == ResourceKind::Server);
+    let changed = server.map_or(change.resources.as_slice(), std::slice::from_ref);
+    changed.iter().find(|resource| problem.contains(resource) && is_relevant(&resource.kind)).cloned()
 }
 
 /// Whether an operator's command has caused `effect`.

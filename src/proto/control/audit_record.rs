@@ -17,7 +17,7 @@ use crate::kv::bucket::Definition;
 use crate::legacy;
 use crate::log::sink::SinkCommand;
 use crate::resource::Resource;
-use crate::resource::ResourceKind::{Bucket, Document, Fleet, Index, Sink, Source, Task, Token, User};
+use crate::resource::ResourceKind::{Bucket, Document, Fleet, Index, Server, Sink, Source, Task, Token, User};
 use crate::site::SiteCommand;
 use crate::sources::state::SourceCommand;
 use crate::tasks::state::{self as tasks, TaskCommand};
@@ -82,6 +82,9 @@ impl Command {
             Self::Site(command) => AuditRecord::from(site_action(command)).with_resources([Resource::SITE]),
             Self::Schema(command) => schema_record(state, command),
             Self::Fleet(command) => fleet_record(state, command),
+            Self::App(command @ AppCommand::SetServer { name, .. }) => {
+                app_action(command).on(Server, name).with_resources([Resource::APP])
+            }
             Self::App(command) => AuditRecord::from(app_action(command)).with_resources([Resource::APP]),
             Self::Ordered { command, .. } => command.audit_record(state),
             Self::Audited { record, .. } => AuditRecord::clone(record),

@@ -104,6 +104,34 @@ pub enum Question {
     KeyCounts(BucketId),
     /// Whether it is uploading a backup, and the newest one that it knows. The node must understand format level 3.
     S3Upload,
+    /// What the app's code has used on the node, and its recent errors. The node must understand format level 3.
+    Dependencies,
+    /// The node must understand format level 3.
+    Devices(DevicesRequest),
+}
+
+/// A request for a node's table of device contacts. Variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DevicesRequest {
+    /// The first ids that match.
+    Find(DeviceSearch),
+    /// The last contacts of these ids, in all fleets.
+    Lookup(Vec<String>),
+    /// A sample from which the devices of this fleet, or of all fleets, are counted.
+    Sample(Option<String>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct DeviceSearch {
+    pub fleet: Option<String>,
+    /// A part of the id. The case of ASCII letters is ignored.
+    pub text: String,
+    /// Only greater ids.
+    pub after: String,
+    /// Only devices that have, or have not, made a request recently.
+    pub is_active: Option<bool>,
+    /// Only devices whose last request was refused.
+    pub only_refused: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -110,7 +110,14 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        let needed = if matches!(question, Question::TrustedTime | Question::TablesIntact { .. } | Question::S3Upload) {
+        let needed = if matches!(
+            question,
+            Question::TrustedTime
+                | Question::TablesIntact { .. }
+                | Question::S3Upload
+                | Question::Dependencies
+                | Question::Devices(_)
+        ) {
             Level::THREE
         } else if matches!(question, Question::Outcomes(_) | Question::Load) {
             Level::TWO

@@ -1,0 +1,218 @@
+//! Groups faults and trends by their cause. A symptom is an effect of another if its component uses the other's, and
+//! their times fit. The deepest symptom leads its group.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+
+use super::dependencies::Dependencies;
+use super::faults::{self, FAILS, Faults, SLOWED};
+use super::traffic::Traffic;
+use super::trends::{self, Trend};
+use super::{JOB_PUTS, JOB_TAKES, JOB_TRIES, Meaning, SERVER};
+use ringfort_base::sort;
+use ringfort_proto::resource::{Resource, ResourceKind};
+
+/// Symptoms that begin within this time of each other may belong together.
+const TOGETHER_S: u64 = 60;
+
+#[derive(Debug, Clone)]
+pub struct Cause {
+    pub lead: Trend,
+    /// What follows from the lead, the nearest effect first.
+    pub effects: Vec<Trend>,
+    /// What changed at about the same time in related components.
+    pub beside: Vec<Trend>,
+}
+
+/// The causes, with failures first.
+#[must_use]
+pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
+    let explains = |cause: &Trend, effect: &Trend| explains(traffic, dependencies, cause, effect);
+    let mut symptoms = symptoms(traffic, &explains);
+
+    let mut causes: Vec<Cause> = Vec::new();
+    while !symptoms.is_empty() {
+        // Descend from the most informative symptom. A worker may put into its own queue, so there can be a cycle.
+        let mut chain = vec![symptoms.remove(0)];
+        while let Some(at) = symptoms.iter().position(|it| chain.first().is_some_and(|lead| explains(it, lead))) {
+            chain.insert(0, symptoms.remove(at));
+        }
+        while let Some(at) = symptoms.iter().position(|it| chain.iter().any(|known| explains(known, it))) {
+            chain.push(symptoms.remove(at));
+        }
+
+        causes.push(Cause { lead: chain.remove(0), effects: chain, beside: Vec::new() });
+    }
+
+    let mut groups = Vec::new();
+    while !causes.is_empty() {
+        let mut group = causes.remove(0);
+        while let Some(at) = causes.iter().position(|other| group.is_related_to(other, dependencies)) {
+            group.absorb(causes.remove(at));
+        }
+        groups.push(group);
+    }
+    groups
+}
+
+fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
+    let Faults { certain: mut symptoms, mut possible } = faults::find(traffic);
+    sort::by_key(&mut symptoms, |it| (it.change != FAILS, !it.series.is_request(), std::cmp::Reverse(it.age_s)));
+
+    // A failure already says that failures have risen and successes have fallen.
+    let mut trends = trends::find(&traffic.counts);
+    trends.retain(|trend| {
+        let has_fault = symptoms.iter().any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
+        !(has_fault && (trend.series.is_failure() || trend.is_fall()))
+    });
+    // A change in the requests comes before the work that they cause.
+    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), !it.series.is_request()));
+    possible.retain(|it| it.change == SLOWED || trends.iter().all(|trend| trend.series != it.series));
+    symptoms.extend(trends);
+
+    while let Some(at) = possible.iter().position(|it| symptoms.iter().any(|effect| explains(it, effect))) {
+        symptoms.push(possible.remove(at));
+    }
+    symptoms
+}
+
+fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effect: &Trend) -> bool {
+    let Some((used, user)) = cause.series.component().zip(effect.series.component()) else { return false };
+    let is_in_time = cause.age_s + cause.uncertainty_s + TOGETHER_S >= effect.age_s;
+    let is_backlog = effect.series.meaning() == Meaning::Backlog;
+    if !is_in_time || !(effect.is_bad() || is_backlog) {
+        return false;
+    }
+
+    if used == user {
+        return explains_within_component(traffic, cause, effect);
+    }
+    if !cause.is_bad() {
+        return false;
+    }
+
+    // A removed bucket has no name in its series.
+    let is_used = |it: &Resource| it.kind == used.kind && (it.name == used.name || used.name.is_empty());
+    let is_edge = match used.kind {
+        // Only the jobs of a queue depend on its worker, and its puts do not.
+        ResourceKind::Export => effect.series.activity != JOB_PUTS,
+        ResourceKind::Server => true,
+        // What other callers get from a bucket says nothing about the app.
+        ResourceKind::Bucket | ResourceKind::Document | ResourceKind::Class => cause.series.is_nested(),
+        ResourceKind::Index
+        | ResourceKind::Token
+        | ResourceKind::User
+        | ResourceKind::Fleet
+        | ResourceKind::Sink
+        | ResourceKind::Source
+        | ResourceKind::Task
+        | ResourceKind::App
+        | ResourceKind::Site => false,
+    };
+
+    // A refused token never reaches the handler. A backlog builds up over time, but a call fails with its dependency.
+    is_edge
+        && !effect.is_about_access()
+        && dependencies.used_by(&user).any(is_used)
+        && (is_backlog || cause.began_with(effect))
+}
+
+fn explains_within_component(traffic: &Traffic, cause: &Trend, effect: &Trend) -> bool {
+    let is_of_workers = cause.series.activity != JOB_PUTS && cause.series.meaning() == Meaning::Failed;
+    let workers_have_left = || {
+        [JOB_TAKES, "pulls"].contains(&cause.series.activity.as_str())
+            && cause.change == "stopped"
+            && traffic.total(&|it| it.has_same_object(&cause.series), TOGETHER_S).calls == 0.0
+    };
+
+    match (effect.series.meaning(), effect.series.result.as_str()) {
+        (Meaning::Backlog, _) => is_of_workers || workers_have_left(),
+        (_, "group_full") => is_of_workers || cause.series.meaning() == Meaning::Backlog,
+        (_, "repeated") => is_of_workers && (cause.series.activity == JOB_TRIES || cause.series.is_refusal()),
+        _ => false,
+    }
+}
+
+impl Cause {
+    pub fn symptoms(&self) -> impl Iterator<Item = &Trend> {
+        [&self.lead].into_iter().chain(&self.effects).chain(&self.beside)
+    }
+
+    /// Whether something fails or is slow. Otherwise only rates have changed, which may be intended.
+    #[must_use]
+    pub fn is_fault(&self) -> bool {
+        self.symptoms().any(Trend::is_fault)
+    }
+
+    pub fn absorb(&mut self, other: Self) {
+        self.beside.extend([other.lead].into_iter().chain(other.effects).chain(other.beside));
+    }
+
+    /// The resources whose change could have caused this.
+    #[must_use]
+    pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
+        let series = &self.lead.series;
+        let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
+        if series.kind == SERVER && series.is_failure() && !series.detail.starts_with('5') {
+            // The app's code sees neither the address nor the secret.
+            suspects.remove(&Resource::APP);
+        } else if self.lead.is_bad() && !self.lead.is_about_access() {
+            suspects.extend(series.component().iter().flat_map(|it| dependencies.reachable_from(it)));
+        }
+
+        // The series of a removed bucket does not name it, so any bucket of the failing export may be the one.
+        if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
+            let users = self.effects.iter().filter_map(|effect| effect.series.component());
+            let used = users.flat_map(|user| dependencies.reachable_from(&user));
+            suspects.extend(used.filter(|it| ResourceKind::parse(&series.kind) == Some(it.kind)));
+        }
+
+        // Among changes of rate, the lead need not be the origin.
+        if !self.is_fault() {
+            suspects.extend(self.beside.iter().flat_map(|trend| trend.resources.iter().cloned()));
+        }
+        suspects.into_iter().collect()
+    }
+
+    fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
+        let (own, theirs) = (&self.lead.series, &other.lead.series);
+        if other.lead.change == FAILS || (other.is_fault() && theirs.kind == SERVER) {
+            // Two failures stay apart, unless they are one refusal of one caller or show in one component.
+            let is_same_refusal = own.is_refusal() && own.is_request() && own.result == theirs.result;
+            return (is_same_refusal && own.token == theirs.token)
+                || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
+        }
+
+        let is_of_app = |it: &Trend| it.series.component().is_some_and(|it| dependencies.contains(&it));
+        let is_near = |one: &Trend, other: &Trend| {
+            one.resources.iter().any(|it| other.resources.contains(it)) || (is_of_app(one) && is_of_app(other))
+        };
+        self.symptoms().any(|own| other.symptoms().any(|theirs| own.began_with(theirs) && is_near(own, theirs)))
+    }
+}
+
+impl Trend {
+    #[must_use]
+    pub fn is_fault(&self) -> bool {
+        [FAILS, SLOWED].contains(&self.change)
+    }
+
+    /// Whether callers do not get what they came for, or get it late.
+    fn is_bad(&self) -> bool {
+        self.is_fault() || matches!(self.series.meaning(), Meaning::Failed | Meaning::Missed)
+    }
+
+    #[must_use]
+    pub fn is_about_access(&self) -> bool {
+        ["unauthorized", "forbidden", "device_blocked", "too_many_requests"].contains(&self.series.result.as_str())
+            && !self.series.is_nested()
+    }
+
+    /// Whether the periods in which the two may have begun are close together.
+    fn began_with(&self, other: &Self) -> bool {
+        let earliest_s = |it: &Self| it.age_s + it.uncertainty_s.max(TOGETHER_S);
+        self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)
+    }
+}

@@ -1,0 +1,140 @@
+//! A made-up site: a handler that reads a document and puts jobs, and a worker that calls a server.
+
+use super::{Cause, find};
+use crate::outcomes::dependencies::Dependencies;
+use crate::outcomes::history::{History, Merged};
+use crate::outcomes::traffic::Traffic;
+use crate::outcomes::{APP_CALLS, EXPORT, JOB_TAKES, JOB_TRIES, Measure, OK, READS, SERVER, Series, WAITING};
+use ringfort_proto::resource::Resource;
+use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server};
+
+/// A series, its count in one step, and the milliseconds of each call.
+type Sample = (Series, u64, u64);
+
+fn dependencies() -> Dependencies {
+    let uses = [
+        (Resource::APP, Export.named("fetch")),
+        (Export.named("fetch"), Document.named("tariff")),
+        (Export.named("fetch"), Bucket.named("prices")),
+        (Export.named("fetch"), Bucket.named("invoices")),
+        (Bucket.named("invoices"), Export.named("invoice")),
+        (Export.named("invoice"), Server.named("erp")),
+    ];
+    Dependencies { uses: uses.into(), errors: Vec::new() }
+}
+
+fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Series {
+    let (result, detail) = result.split_once(' ').unwrap_or((result, ""));
+    Series { token: token.into(), detail: detail.into(), ..Series::new(activity, object, result, Measure::Count) }
+}
+
+fn handler(works: bool, count: u64) -> Vec<Sample> {
+    vec![
+        (series(APP_CALLS, ("", ""), "fleet:tills", if works { OK } else { "app_failed" }), count, 2),
+        (series("handler calls", (EXPORT, "fetch"), "", if works { OK } else { "failed" }), count, 2),
+    ]
+}
+
+fn worker(response: &str, ms: u64) -> Vec<Sample> {
+    let result = if response == OK { OK } else { "failed" };
+    vec![
+        (series("outgoing calls", (SERVER, "erp"), "", response), 10, ms),
+        (series("job runs", (EXPORT, "invoice"), "", result), 10, ms),
+        (series(JOB_TRIES, ("queue", "invoices"), "", result), 10, 0),
+    ]
+}
+
+fn backlog(jobs: u64) -> Vec<Sample> {
+    vec![(Series::new("jobs", ("queue", "invoices"), WAITING, Measure::ClusterLevel), jobs, 0)]
+}
+
+fn causes(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Vec<Cause> {
+    let (mut counts, mut times) = (History::default(), History::default());
+    for step in 0..steps {
+        let samples = site(step).concat();
+        counts.add(8640 + step, samples.iter().map(|(series, count, _)| (series.clone(), *count)));
+        times.add(8640 + step, samples.into_iter().map(|(series, count, ms)| (series, count * ms)));
+    }
+    find(&Traffic { counts: Merged::of(&[counts]), times: Merged::of(&[times]), timed_s: u64::MAX }, &dependencies())
+}
+
+fn leads(causes: &[Cause]) -> Vec<&str> {
+    causes.iter().map(|cause| cause.lead.text.as_str()).collect()
+}
+
+#[test]
+fn a_refusing_server_leads_its_worker_and_its_queue() {
+    let found = causes(45, |step| {
+        vec![
+            handler(true, 10),
+            worker(if step < 30 { OK } else { "status 401" }, 5),
+            backlog(10 * step.saturating_sub(30)),
+        ]
+    });
+    assert_eq!(leads(&found), ["Outgoing calls to server `erp` get the status 401: 150 of 150 (100 %)."]);
+    let effects: Vec<_> = found[0].effects.iter().map(|it| it.series.activity.as_str()).collect();
+    assert_eq!(effects, ["job runs", JOB_TRIES, "jobs"]);
+    assert_eq!((found[0].lead.age_s, found[0].lead.uncertainty_s), (150, 10));
+    assert_eq!(found[0].suspects(&dependencies()), [Server.named("erp")]);
+}
+
+#[test]
+fn a_failing_handler_is_not_blamed_on_the_server_behind_its_queue() {
+    let found = causes(33, |step| vec![handler(step < 30, 10), worker(if step < 30 { OK } else { "status 503" }, 5)]);
+    assert_eq!(Vec::from_iter(found.iter().map(|it| it.lead.series.object.as_str())), ["fetch", "erp"]);
+    let suspects = found[0].suspects(&dependencies());
+    assert!(suspects.contains(&Document.named("tariff")) && !suspects.contains(&Server.named("erp")));
+}
+
+#[test]
+fn a_slow_server_leads_a_backlog_that_builds_up_later() {
+    let found =
+        causes(70, |step| vec![worker(OK, if step < 30 { 20 } else { 6000 }), backlog(10 * step.saturating_sub(50))]);
+    assert_eq!(
+        leads(&found),
+        ["Outgoing calls to server `erp` are slow: they take 6.0 s on average, and took 20 ms before."]
+    );
+    assert_eq!(found[0].effects.len(), 2);
+    assert!(causes(70, |_| vec![worker(OK, 6000)]).is_empty(), "it has always been so, and harms nobody");
+}
+
+#[test]
+fn a_missing_key_leads_only_if_it_began_with_the_failure() {
+    let site = |missing_from| {
+        causes(63, move |step| {
+            let read = |result| (series(READS, ("bucket", "prices"), "app:shop", result), 5, 1);
+            vec![handler(step < 60, 10), vec![read(OK), read(if step < missing_from { OK } else { "no_such_key" })]]
+        })
+    };
+    assert_eq!(site(60)[0].lead.series.object, "prices");
+    assert_eq!(site(0)[0].lead.series.object, "fetch");
+}
+
+#[test]
+fn a_failure_that_is_brief_rare_or_over_is_no_finding() {
+    assert_eq!(leads(&causes(31, |step| vec![handler(step < 30, 10)])), [""; 0]);
+    assert_eq!(leads(&causes(35, |step| vec![handler(!(30..34).contains(&step), 10)])), [""; 0]);
+    assert_eq!(leads(&causes(90, |_| vec![handler(true, 100), handler(false, 1)])), [""; 0]);
+    assert_eq!(leads(&causes(90, |step| vec![handler(step % 29 != 2, 1)])), [""; 0]);
+}
+
+#[test]
+fn a_failure_dates_from_its_own_start_despite_earlier_ones() {
+    let found = causes(64, |step| vec![handler(step < 60 && !(10..30).contains(&step), 50), handler(false, 1)]);
+    assert_eq!(found[0].lead.age_s, 40);
+}
+
+#[test]
+fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
+    let found = causes(100, |step| vec![handler(step < 75, u64::from(step % 6 == 0))]);
+    assert_eq!((found[0].lead.age_s, found[0].lead.uncertainty_s), (220, 60));
+}
+
+#[test]
+fn workers_that_have_left_lead_their_backlog() {
+    let found = causes(50, |step| {
+        let takes = (series(JOB_TAKES, ("queue", "invoices"), "office", OK), if step < 30 { 10 } else { 0 }, 1);
+        vec![vec![takes], backlog(10 * step.saturating_sub(30))]
+    });
+    assert_eq!((found.len(), found[0].lead.change, found[0].effects.len()), (1, "stopped", 1));
+}

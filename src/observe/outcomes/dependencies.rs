@@ -1,0 +1,77 @@
+//! Which component of a site uses which: the app its handler, an export its servers, objects, buckets and documents, and
+//! a queue, task or sink its export. Nodes exchange this as JSON.
+
+use std::collections::BTreeSet;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_proto::resource::{Resource, ResourceKind};
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Dependencies {
+    /// Pairs of a component and one that it uses.
+    pub uses: BTreeSet<(Resource, Resource)>,
+    pub errors: Vec<RecentError>,
+}
+
+/// An error of an export or a server, without data of devices.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecentError {
+    /// The export or server, followed by the components that use it.
+    pub resources: Vec<Resource>,
+    pub reason: String,
+    /// How often it has occurred without a long pause.
+    pub count: u64,
+    /// The time since it last occurred.
+    pub age_s: u64,
+}
+
+impl Dependencies {
+    pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
+        let mut merged = Self::default();
+        for Self { uses, errors } in all {
+            merged.uses.extend(uses);
+            for error in errors {
+                let is_same = |it: &&mut RecentError| {
+                    it.reason == error.reason && it.resources.first() == error.resources.first()
+                };
+                match merged.errors.iter_mut().find(is_same) {
+                    Some(known) => {
+                        known.count += error.count;
+                        known.age_s = known.age_s.min(error.age_s);
+                    }
+                    None => merged.errors.push(error),
+                }
+            }
+        }
+        merged
+    }
+
+    pub fn used_by<'d>(&'d self, user: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+        self.uses.iter().filter(move |(it, _)| it == user).map(|(_, used)| used)
+    }
+
+    pub fn users_of<'d>(&'d self, used: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+        self.uses.iter().filter(move |(_, it)| it == used).map(|(user, _)| user)
+    }
+
+    #[must_use]
+    pub fn contains(&self, component: &Resource) -> bool {
+        self.uses.iter().any(|(user, used)| user == component || used == component)
+    }
+
+    /// A component, and all that it uses during a call. The search ends at a queue, because a put does not wait for the
+    /// worker.
+    #[must_use]
+    pub fn reachable_from(&self, component: &Resource) -> BTreeSet<Resource> {
+        let mut found = BTreeSet::new();
+        let mut pending = vec![component];
+        while let Some(next) = pending.pop() {
+            if found.insert(next.clone()) && next.kind != ResourceKind::Bucket {
+                pending.extend(self.used_by(next));
+            }
+        }
+        found
+    }
+}

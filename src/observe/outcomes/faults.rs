@@ -1,0 +1,199 @@
+//! Finds calls that fail or have slowed down. Unlike a change of rate, a failure needs no baseline, so it shows within
+//! half a minute.
+
+use super::shift::DAY_S;
+use super::traffic::{Period, Traffic, duration_text};
+use super::trends::Trend;
+use super::{APP_CALLS, EXPORT, JOB_PUTS, Meaning, Measure, OBJECT_CALLS, OK, READS, SERVER, Series, WRITES};
+
+pub const FAILS: &str = "fails";
+pub const SLOWED: &str = "slowed";
+
+/// A lower share of failures is left to the comparison of rates.
+const FAILED_SHARE_MIN: f64 = 0.05;
+/// Fewer failures count only if they follow each other in separate steps, as with a rare task.
+const FAILURES_MIN: f64 = 5.0;
+/// A component works once it has succeeded so often that this many failures would have been expected.
+const EXPECTED_FAILURES: f64 = 4.0;
+/// A fault is over when calls pause for this long, and for three times their usual interval.
+const PAUSE_S_MAX: u64 = 60;
+
+const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
+/// A smaller rise of the mean duration is within what load on the machine causes.
+const SLOWDOWN_MS_MIN: f64 = 300.0;
+/// A slowdown must last longer than an election or a compaction.
+const SLOWDOWN_S_MIN: u64 = 50;
+/// The slow steps that make a slowdown. The baseline has at most ten times as many.
+const SLOW_STEPS_MIN: usize = 3;
+/// A call that has always taken this long may explain why its callers time out.
+const ALWAYS_SLOW_MS: f64 = 1000.0;
+
+#[derive(Debug, Default)]
+pub struct Faults {
+    pub certain: Vec<Trend>,
+    /// Results that may be routine, such as a missing key. They are reported only if they explain something else.
+    pub possible: Vec<Trend>,
+}
+
+/// A run of bad periods that has not ended.
+struct Run {
+    total: Period,
+    /// The number of periods in which it showed.
+    steps: usize,
+    /// When the first of them began.
+    age_s: u64,
+    /// How much earlier the component was last seen to work.
+    uncertainty_s: u64,
+}
+
+#[must_use]
+pub fn find(traffic: &Traffic) -> Faults {
+    let counters = Vec::from_iter(traffic.series().filter(|series| series.measure == Measure::Count));
+    let mut faults = Faults::default();
+    for siblings in counters.chunk_by(|one, other| one.is_sibling_of(other)) {
+        let Some(first) = siblings.first() else { continue };
+        faults.certain.extend(failure(traffic, siblings, &Series::is_failure));
+
+        if first.is_nested() || first.kind == SERVER {
+            let is_unwanted =
+                |it: &Series| !it.is_failure() && matches!(it.meaning(), Meaning::Failed | Meaning::Missed);
+            faults.possible.extend(failure(traffic, siblings, &is_unwanted));
+        }
+
+        // The time of other requests depends on their size, or includes a wait.
+        let is_timed = [EXPORT, SERVER].contains(&first.kind.as_str())
+            || first.is_nested()
+            || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS].contains(&first.activity.as_str());
+        match is_timed.then(|| slowdown(traffic, first)).flatten() {
+            Some((trend, true)) => faults.certain.push(trend),
+            Some((trend, false)) => faults.possible.push(trend),
+            None => {}
+        }
+    }
+    faults
+}
+
+fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> bool) -> Option<Trend> {
+    let first = siblings.iter().find(|series| is_bad(series))?;
+    let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(first), is_bad);
+    periods.retain(|period| period.calls > 0.0);
+
+    let run = failing_run(&periods)?;
+    let Period { calls, failures, .. } = run.total;
+    let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
+    let is_constant = run.steps >= 3 && run.total.failed_share() > 0.7;
+    if !is_frequent && !is_constant {
+        return None;
+    }
+
+    // Name the result that is most frequent now, which may differ from the one with which the run began.
+    let latest_s = periods.iter().filter(|it| it.failures > 0.0).take(2).last()?.began_s();
+    let count = |series: &Series, span_s| traffic.total(&|it| it == series, span_s).calls;
+    let bad = siblings.iter().filter(|series| is_bad(series));
+    let series = bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
+
+    let predicate = match series.result.as_str() {
+        "server_unavailable" => "cannot reach it".to_owned(),
+        "server_unfinished" => "get no complete response".to_owned(),
+        _ => series.predicate(),
+    };
+    let others = if count(series, run.age_s) + 0.5 < failures { ", or fail in another way" } else { "" };
+    let percent = run.total.failed_percent();
+    let text = format!("{} {predicate}{others}: {failures:.0} of {calls:.0} ({percent}).", series.subject());
+    Some(run.to_trend(series, FAILS, text))
+}
+
+/// `periods` are those with calls, newest first.
+fn failing_run(periods: &[Period]) -> Option<Run> {
+    let failing = || periods.iter().enumerate().filter(|(_, period)| period.failures > 0.0);
+    let (last, _) = failing().next()?;
+    let (third_last, _) = failing().take(3).last()?;
+
+    // Judge successes by the current share of failures. An older burst may lie far back, so it must not dilute that.
+    let latest: Period = periods.get(..=third_last.min(last + 30))?.iter().sum();
+    let newest: Period = periods.iter().skip(last).take(2).sum();
+    let share = if newest.failures >= FAILURES_MIN { newest.failed_share() } else { latest.failed_share() };
+
+    // Walk back until the failures fall short of that share: the start of the run is where their surplus peaks.
+    let mut surplus = 0.0;
+    let mut peak = (0.0, None);
+    let mut worked_s = DAY_S;
+    for (at, period) in periods.iter().enumerate() {
+        surplus += period.failures - period.calls * share / 4.0;
+        if surplus > peak.0 {
+            peak = (surplus, Some(at));
+        } else if peak.0 - surplus >= EXPECTED_FAILURES / 4.0 {
+            worked_s = period.began_s();
+            break;
+        }
+    }
+
+    let run = periods.get(..=peak.1?)?;
+    let age_s = run.last()?.began_s();
+    // If every call fails now, one success proves that it still worked.
+    if let Some(before) = periods.get(run.len()).filter(|_| share > 0.95) {
+        worked_s = before.began_s();
+    }
+
+    let found = Run {
+        total: run.iter().sum(),
+        steps: run.iter().filter(|period| period.failures > 0.0).count(),
+        age_s,
+        uncertainty_s: worked_s.saturating_sub(age_s),
+    };
+    (share.min(found.total.failed_share()) >= FAILED_SHARE_MIN && found.is_ongoing()).then_some(found)
+}
+
+/// A rise of the mean duration, and whether it is certain.
+fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
+    let mut periods = traffic.periods(&|it| it.is_sibling_of(series));
+    periods.retain(|period| period.mean_ms().is_some());
+
+    let latest_ms = periods.iter().take(SLOW_STEPS_MIN).sum::<Period>().mean_ms()?;
+    let steps = periods.iter().take_while(|it| it.mean_ms() >= Some(latest_ms / 3.0)).count();
+    let (slow, earlier) = periods.split_at(steps);
+    let age_s = slow.last()?.began_s();
+    // The step before the run may hold its first calls, and a call counts only when it has ended.
+    let earlier = earlier.get(1..).filter(|rest| !rest.is_empty()).unwrap_or(earlier);
+    let worked_s = earlier.first().map_or(DAY_S, Period::began_s);
+    let run = Run { total: slow.iter().sum(), steps, age_s, uncertainty_s: worked_s.saturating_sub(age_s) };
+    if steps < 2 || !run.is_ongoing() {
+        return None;
+    }
+
+    let now_ms = run.total.mean_ms()?;
+    let series = Series { result: OK.to_owned(), detail: String::new(), ..series.clone() };
+    let text = format!("{} are slow: they take {} on average", series.subject(), duration_text(now_ms));
+    let Some(before_ms) = earlier.iter().take(10 * SLOW_STEPS_MIN).sum::<Period>().mean_ms() else {
+        return (now_ms >= ALWAYS_SLOW_MS).then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
+    };
+    if now_ms < SLOWDOWN_FACTOR_MIN * before_ms || now_ms - before_ms < SLOWDOWN_MS_MIN {
+        return None;
+    }
+
+    // After a day it is the new normal. So is a load that came at this time yesterday too.
+    let yesterday = DAY_S - 3600..DAY_S + 3600;
+    let is_daily = earlier.iter().any(|it| yesterday.contains(&it.age_s) && it.mean_ms() >= Some(now_ms / 2.0));
+    let is_certain =
+        steps >= SLOW_STEPS_MIN && (SLOWDOWN_S_MIN..DAY_S).contains(&(age_s - run.total.age_s)) && !is_daily;
+    let text = format!("{text}, and took {} before.", duration_text(before_ms));
+    Some((run.to_trend(&series, SLOWED, text), is_certain))
+}
+
+impl Run {
+    fn is_ongoing(&self) -> bool {
+        let interval_s = (self.age_s - self.total.age_s) / self.steps.max(1) as u64;
+        self.total.age_s <= PAUSE_S_MAX.max(3 * interval_s)
+    }
+
+    fn to_trend(&self, series: &Series, change: &'static str, text: String) -> Trend {
+        Trend {
+            series: series.clone(),
+            change,
+            text,
+            resources: series.resources(),
+            age_s: self.age_s,
+            uncertainty_s: self.uncertainty_s,
+        }
+    }
+}
