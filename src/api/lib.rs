@@ -15,6 +15,7 @@ pub mod cluster;
 pub mod config;
 pub mod crashes;
 mod describe;
+mod devices;
 mod direct;
 pub mod documents;
 pub mod endpoint;

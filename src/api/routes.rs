@@ -8,10 +8,10 @@ use serde_json::Value;
 use crate::endpoint::{Describe, Routes};
 use crate::openapi::OpenApiDocument;
 use crate::{
-    admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, documents,
-    events, files, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence, queues,
-    register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status, tasks,
-    timeline, topics, transfer, update,
+    admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, devices,
+    documents, events, files, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence,
+    queues, register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status,
+    tasks, timeline, topics, transfer, update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -47,6 +47,7 @@ fn all_routes() -> Vec<Routes> {
         documents::routes(),
         events::routes(),
         fleets::routes(),
+        devices::routes(),
         indexes::routes(),
         logs::routes(),
         machine::routes(),

@@ -47,6 +47,7 @@ pub mod alarms;
 mod driver;
 mod queue;
 
+pub mod list;
 mod timers;
 pub mod view;
 

@@ -99,6 +99,11 @@ impl FileRef {
         &self.key
     }
 
+    #[must_use]
+    pub fn bucket_name(&self) -> &str {
+        &self.bucket.name
+    }
+
     fn row_key(&self) -> IndexKey {
         IndexKey::new(self.bucket.rows, &self.key)
     }

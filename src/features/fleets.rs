@@ -3,6 +3,7 @@
 
 pub mod jwt;
 pub mod keys;
+pub mod last_seen;
 pub mod manage;
 
 use std::net::IpAddr;
@@ -13,6 +14,8 @@ use quick_cache::sync::Cache;
 use serde_json::json;
 
 use crate::files::Files;
+use crate::fleets::last_seen::LastSeen;
+use crate::fleets::last_seen::table::Refusal;
 use crate::fleets::manage::FleetView;
 use crate::presence::Presence;
 use ringfort_base::checksum;
@@ -21,11 +24,13 @@ use ringfort_kv::Keys;
 use ringfort_observe::shared;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
+use ringfort_proto::control::State;
 use ringfort_proto::control::fleets::Lapse;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
 use ringfort_runtime::admission::share::{Owner, Share};
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::ASK_WITHIN;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
@@ -36,6 +41,7 @@ const REMEMBERED: usize = 16_384;
 pub const NAME_PREFIX: &str = "fleet:";
 
 pub struct Fleets {
+    pub last_seen: Arc<LastSeen>,
     control: Arc<Control>,
     keys: Keys,
     presence: Arc<Presence>,
@@ -50,6 +56,9 @@ struct Checked {
     device: Arc<Device>,
     caller: Caller,
     share: Arc<Share>,
+    /// The last seconds in which a request was admitted, and refused.
+    admitted_s: AtomicU64,
+    refused_s: AtomicU64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,8 +85,15 @@ pub fn admit_batch(caller: &Caller, operations: usize) -> Result<(), ShutOut> {
 }
 
 impl Fleets {
-    pub fn new(runtime: &Runtime, keys: Keys, presence: Arc<Presence>, files: Arc<Files>) -> Self {
+    pub fn new(
+        runtime: &Runtime,
+        keys: Keys,
+        presence: Arc<Presence>,
+        files: Arc<Files>,
+        last_seen: Arc<LastSeen>,
+    ) -> Self {
         Self {
+            last_seen,
             control: runtime.control.clone(),
             keys,
             presence,
@@ -110,16 +126,26 @@ impl Fleets {
                 checked
             }
         };
-        state.check_device(&checked.device, WallTime::now().as_millis()).map_err(|lapse| match lapse {
-            Lapse::Blocked => ShutOut::Blocked,
-            Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
-            Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
-            Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
-        })?;
-        let rate = checked.device.definition.rate;
-        let volume = state.fleet_volume(&checked.device.fleet);
-        checked.share.admit_request(rate, volume).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })?;
-        Ok(Caller { from, ..checked.caller.clone() })
+
+        let now_ms = WallTime::now().as_millis();
+        let admitted = checked.admit(&state, now_ms);
+        self.record_contact(&checked, admitted.as_ref().err(), now_ms);
+        admitted.map(|()| Caller { from, ..checked.caller.clone() })
+    }
+
+    /// Updates the table of contacts for a device's first request and first refusal in each second.
+    fn record_contact(&self, checked: &Checked, shut_out: Option<&ShutOut>, now_ms: u64) {
+        let recorded_s = if shut_out.is_some() { &checked.refused_s } else { &checked.admitted_s };
+        if recorded_s.swap(now_ms / 1000, Ordering::Relaxed) == now_ms / 1000 {
+            return;
+        }
+
+        let refusal = shut_out.map(|why| match why {
+            ShutOut::Invalid(_) => Refusal::Token,
+            ShutOut::Blocked => Refusal::Blocked,
+            ShutOut::TooFast { .. } => Refusal::RateLimit,
+        });
+        self.last_seen.record(&checked.device, refusal);
     }
 
     /// The share of a device whose token was checked lately.
@@ -152,6 +178,11 @@ impl Subsystem for Fleets {
                 value: signatures,
             },
             Gauge { name: "ringfort_fleet_blocked", help: "Devices that are blocked.", value: blocked },
+            Gauge {
+                name: "ringfort_fleet_devices",
+                help: "Devices that this machine has seen.",
+                value: self.last_seen.local_count(),
+            },
         ]
     }
 
@@ -163,7 +194,8 @@ impl Subsystem for Fleets {
                     "read": it.read, "write": it.write, "limit": it.rate, "volume": it.volume, "blocked": it.blocked,
                 })
             };
-            json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>() })
+            let devices = self.last_seen.count(None, ASK_WITHIN).await;
+            json!({ "fleets": self.views().into_iter().map(row).collect::<Vec<_>>(), "devices": devices })
         }))
     }
 
@@ -192,6 +224,19 @@ impl Checked {
             share: Some(Arc::clone(&share)),
             ..Caller::anonymous(None)
         };
-        Self { device, caller, share }
+        Self { device, caller, share, admitted_s: 0.into(), refused_s: 0.into() }
+    }
+
+    fn admit(&self, state: &State, now_ms: u64) -> Result<(), ShutOut> {
+        state.check_device(&self.device, now_ms).map_err(|lapse| match lapse {
+            Lapse::Blocked => ShutOut::Blocked,
+            Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
+            Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
+            Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
+        })?;
+
+        let rate = self.device.definition.rate;
+        let volume = state.fleet_volume(&self.device.fleet);
+        self.share.admit_request(rate, volume).map_err(|wait_s| ShutOut::TooFast { rate, wait_s })
     }
 }

@@ -13,6 +13,7 @@ pub mod cookie;
 mod cors;
 pub mod count;
 pub mod crashes;
+pub mod devices;
 mod erased;
 pub mod etag;
 pub mod frames;

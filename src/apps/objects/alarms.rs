@@ -87,7 +87,7 @@ impl Objects {
         Ok(raised)
     }
 
-    async fn query_alarm_index(
+    pub(super) async fn query_alarm_index(
         &self,
         bucket: &str,
         equals: Option<String>,

@@ -8,7 +8,7 @@ use crate::view::ObjectFailure;
 use ringfort_base::{schema, time};
 use ringfort_proto::app::AppRequest;
 use ringfort_proto::app::call::ObjectError;
-use ringfort_proto::app::row::{Json, Row};
+use ringfort_proto::app::row::Json;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::caller::Caller;
@@ -41,12 +41,7 @@ pub struct ObjectView {
 impl Objects {
     pub async fn view(&self, caller: &Caller, class: &str, id: &str) -> Result<ObjectView, NodeError> {
         let object = self.resolve_and_authorize(caller, class, id).await?;
-        let value = self.keys.strong().read(&object.key).await?;
-        let row = value
-            .as_ref()
-            .and_then(|value| value.live(0))
-            .map_or(Some(Row::default()), |(_, body)| Row::decode(&body.0));
-        let row = row.ok_or(ObjectError::Refused(Refusal::Unreadable))?;
+        let row = self.stored_row(class, id).await?;
 
         let request = Question::App(AppRequest::Failure { class: class.to_owned(), id: id.to_owned() });
         let local = async { self.host.objects.last_failure(class, id) };

@@ -233,7 +233,7 @@ impl Fleets {
         Ok((ids.by_ref().take(limit).cloned().collect(), ids.next().is_some()))
     }
 
-    /// Any valid id is a device, because the cluster keeps no list of them.
+    /// Any valid id is a device, because a device needs no registration.
     pub async fn device(&self, name: &str, id: &str) -> Result<DeviceView, NodeError> {
         let Fleet { definition, blocked } = self.current(name).await?;
         fleet::check_id(id).map_err(|why| Reason::Invalid.because(why))?;

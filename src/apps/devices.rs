@@ -1,0 +1,274 @@
+//! The list of devices: each one's last request, joined with its presence and with the app's objects of the same id.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::objects::Objects;
+use ringfort_base::{schema, time};
+use ringfort_features::fleets::last_seen::table::{self, Contact, Refusal};
+use ringfort_features::fleets::last_seen::{self, DeviceCounts, FOUND_MAX, LastSeen};
+use ringfort_features::presence::Presence;
+use ringfort_proto::diagnostics::diagnosis::DeviceSearch;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
+
+pub const PAGE_SIZE_MAX: usize = FOUND_MAX;
+/// A search that has not filled its page by then returns what it has, and where to continue. Reading the objects of a
+/// page has the same limit.
+const PAGE_TIME: Duration = Duration::from_secs(3);
+const CONCURRENT_READS: usize = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Filter {
+    #[default]
+    All,
+    Active,
+    Quiet,
+    Alarm,
+    Refused,
+    Blocked,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct DeviceQuery {
+    pub fleet: Option<String>,
+    /// A part of the id.
+    pub text: String,
+    pub filter: Filter,
+    pub after: String,
+    pub limit: usize,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct DeviceList {
+    /// Sorted by id, then by fleet.
+    pub devices: Vec<DeviceRow>,
+    /// The `after` of the next page; null at the end. A page may be short or empty before that.
+    pub next: Option<String>,
+    /// With the filter `alarm`: an alarm has more than 1,000 objects, and only the first were searched.
+    pub is_truncated: bool,
+    /// The devices of the fleet or of all fleets, whatever the search.
+    pub counts: DeviceCounts,
+    /// Machines whose contacts are missing.
+    pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct DeviceRow {
+    pub id: String,
+    /// Null for an object with an alarm whose id no fleet has seen.
+    pub fleet: Option<String>,
+    #[schemars(transform = schema::one_of(&["online", "active", "quiet", "blocked", "token_refused", "rate_limited", "not_seen"]))]
+    pub state: String,
+    #[schemars(transform = schema::time)]
+    pub last_contact: Option<String>,
+    /// The alarms of the app's objects with this id.
+    pub alarms: Vec<String>,
+    /// Why its alarms or its presence are unknown.
+    pub error: Option<String>,
+}
+
+pub struct Devices {
+    control: Arc<Control>,
+    last_seen: Arc<LastSeen>,
+    presence: Arc<Presence>,
+    objects: Arc<Objects>,
+}
+
+impl Filter {
+    pub const ALL: [Self; 6] = [Self::All, Self::Active, Self::Quiet, Self::Alarm, Self::Refused, Self::Blocked];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::All => "all",
+            Self::Active => "active",
+            Self::Quiet => "quiet",
+            Self::Alarm => "alarm",
+            Self::Refused => "refused",
+            Self::Blocked => "blocked",
+        }
+    }
+}
+
+impl Devices {
+    pub fn new(runtime: &Runtime, last_seen: Arc<LastSeen>, presence: Arc<Presence>, objects: Arc<Objects>) -> Self {
+        Self { control: runtime.control.clone(), last_seen, presence, objects }
+    }
+
+    pub async fn list(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
+        if let Some(fleet) = &query.fleet {
+            self.control.state().fleet(fleet)?;
+        }
+        let (list, counts) = tokio::join!(self.search(query), self.last_seen.count(query.fleet.as_deref(), ASK_WITHIN));
+        let mut list = DeviceList { counts, ..list? };
+
+        let deadline = (time::mono() + PAGE_TIME).into();
+        for rows in list.devices.chunks_mut(CONCURRENT_READS) {
+            join_all(rows.iter_mut().map(|row| async move {
+                let read = tokio::time::timeout_at(deadline, self.add_details(row)).await;
+                row.error = read.map_or(Some("the read timed out".to_owned()), |it| it.err().map(|it| it.to_string()));
+            }))
+            .await;
+        }
+        Ok(list)
+    }
+
+    /// One device without its alarms and presence, and the machines that did not respond.
+    pub async fn get(&self, fleet: &str, id: &str) -> (DeviceRow, Vec<Unanswered>) {
+        let (contacts, unanswered) = self.last_seen.lookup(&[id.to_owned()]).await;
+        (self.row(id, Some(fleet), contacts.get(id).and_then(|it| it.get(fleet)).copied()), unanswered)
+    }
+
+    async fn search(&self, query: &DeviceQuery) -> Result<DeviceList, NodeError> {
+        let began = time::mono();
+        let mut search = DeviceSearch {
+            fleet: query.fleet.clone(),
+            text: query.text.clone(),
+            after: query.after.clone(),
+            is_active: matches!(query.filter, Filter::Active | Filter::Quiet).then_some(query.filter == Filter::Active),
+            only_refused: query.filter == Filter::Refused,
+        };
+
+        let mut list = DeviceList::default();
+        loop {
+            let ids = self.candidates(query.filter, &search, &mut list).await?;
+            let (mut contacts, unanswered) = self.last_seen.lookup(&ids).await;
+            list.add_unanswered(unanswered);
+
+            for id in &ids {
+                let rows = self.matching_rows(query.filter, &search, id, &contacts.remove(id).unwrap_or_default());
+                if !rows.is_empty() && list.devices.len() >= query.limit {
+                    return Ok(DeviceList { next: Some(search.after), ..list });
+                }
+                list.devices.extend(rows);
+                search.after.clone_from(id);
+            }
+
+            if ids.len() < FOUND_MAX {
+                return Ok(list);
+            }
+            if began.elapsed() >= PAGE_TIME {
+                return Ok(DeviceList { next: Some(search.after), ..list });
+            }
+        }
+    }
+
+    /// The next ids that may match, in order. Fewer than [`FOUND_MAX`] are the last ones.
+    async fn candidates(
+        &self,
+        filter: Filter,
+        search: &DeviceSearch,
+        list: &mut DeviceList,
+    ) -> Result<Vec<String>, NodeError> {
+        let first_of = |ids: &BTreeSet<String>| -> Vec<String> {
+            let later = ids.range::<str, _>((Bound::Excluded(search.after.as_str()), Bound::Unbounded));
+            later.filter(|id| last_seen::id_matches(search, id)).take(FOUND_MAX).cloned().collect()
+        };
+
+        match filter {
+            Filter::Alarm => {
+                let ids;
+                (ids, list.is_truncated) = self.objects.alarmed_ids().await?;
+                Ok(first_of(&ids))
+            }
+            Filter::Blocked => {
+                let state = self.control.state();
+                Ok(first_of(&state.sections.fleets.values().flat_map(|fleet| first_of(&fleet.blocked)).collect()))
+            }
+            Filter::All | Filter::Active | Filter::Quiet | Filter::Refused => {
+                let (ids, unanswered) = self.last_seen.find(search).await?;
+                list.add_unanswered(unanswered);
+                Ok(ids)
+            }
+        }
+    }
+
+    fn matching_rows(
+        &self,
+        filter: Filter,
+        search: &DeviceSearch,
+        id: &str,
+        by_fleet: &BTreeMap<String, Contact>,
+    ) -> Vec<DeviceRow> {
+        if filter == Filter::Alarm && by_fleet.is_empty() && search.fleet.is_none() {
+            return vec![self.row(id, None, None)];
+        }
+
+        let now_s = self.last_seen.now_s();
+        let mut rows = Vec::new();
+        for (name, fleet) in self.control.state().sections.fleets.iter() {
+            let contact = by_fleet.get(name).copied();
+            let matches = if filter == Filter::Blocked {
+                fleet.blocked.contains(id)
+            } else {
+                contact.is_some_and(|it| last_seen::contact_matches(search, it, now_s))
+            };
+            if matches && search.fleet.as_ref().is_none_or(|only| only == name) {
+                rows.push(self.row(id, Some(name), contact));
+            }
+        }
+        rows
+    }
+
+    fn row(&self, id: &str, fleet: Option<&str>, contact: Option<Contact>) -> DeviceRow {
+        let is_blocked =
+            fleet.is_some_and(|name| self.control.state().fleet(name).is_ok_and(|it| it.blocked.contains(id)));
+        let state = match contact {
+            _ if is_blocked => "blocked",
+            None => "not_seen",
+            Some(Contact { refusal: Some(Refusal::Token), .. }) => "token_refused",
+            Some(Contact { at_s, .. }) if !table::is_active(at_s, self.last_seen.now_s()) => "quiet",
+            Some(Contact { refusal: Some(Refusal::RateLimit), .. }) => "rate_limited",
+            Some(_) => "active",
+        };
+
+        DeviceRow {
+            id: id.to_owned(),
+            fleet: fleet.map(str::to_owned),
+            state: state.to_owned(),
+            last_contact: contact.map(|it| time::rfc3339(u64::from(it.at_s) * 1000)),
+            alarms: Vec::new(),
+            error: None,
+        }
+    }
+
+    async fn add_details(&self, row: &mut DeviceRow) -> Result<(), NodeError> {
+        // Nothing ties a class to a fleet, so look for the id in each.
+        for class in self.objects.classes() {
+            row.alarms.extend(self.objects.stored_row(&class, &row.id).await?.alarms);
+        }
+
+        let Some(fleet) = row.fleet.as_ref().filter(|_| matches!(row.state.as_str(), "active" | "quiet")) else {
+            return Ok(());
+        };
+        let definition = self.control.state().fleet(fleet)?.definition.clone();
+        let buckets = self.presence.bucket_names();
+        for pattern in &definition.write {
+            let area = pattern.area(&row.id);
+            if pattern.has_id()
+                && pattern.is_one_key()
+                && buckets.contains(&area.bucket)
+                && self.presence.get(&area.bucket, &area.prefix).await?.is_some_and(|it| it.state == "present")
+            {
+                "online".clone_into(&mut row.state);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl DeviceList {
+    fn add_unanswered(&mut self, mut machines: Vec<Unanswered>) {
+        machines.retain(|it| self.unanswered.iter().all(|known| known.machine != it.machine));
+        self.unanswered.extend(machines);
+    }
+}

@@ -1,0 +1,69 @@
+//! Lists objects with their alarms and state, for the lists of objects and of devices.
+
+use std::collections::BTreeSet;
+
+use super::Objects;
+use ringfort_kv::list::Range;
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::row::{Row, STUCK_ALARM};
+use ringfort_proto::app::turn::Refusal;
+use ringfort_proto::kv::rows::Way;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
+
+/// The most objects with one alarm that a list of devices finds.
+pub const ALARMED_MAX: usize = 1000;
+
+pub struct ListedObject {
+    pub id: String,
+    pub written_ms: u64,
+    pub row: Result<Row, NodeError>,
+}
+
+impl Objects {
+    /// The stored row. That of an absent object has no state.
+    pub(crate) async fn stored_row(&self, class: &str, id: &str) -> Result<Row, NodeError> {
+        let value = self.keys.strong().read(&self.resolve(class, id)?.key).await?;
+        let Some((_, body)) = value.as_ref().and_then(|value| value.live(0)) else { return Ok(Row::default()) };
+        Ok(Row::decode(&body.0).ok_or(ObjectError::Refused(Refusal::Unreadable))?)
+    }
+
+    /// A page of a class's objects, and the id after which the next page begins.
+    pub async fn list_class(
+        &self,
+        class: &str,
+        (prefix, after): (&str, &str),
+        limit: usize,
+    ) -> Result<(Vec<ListedObject>, Option<String>), NodeError> {
+        // Any id resolves to the bucket of its class.
+        let bucket = self.resolve(class, "-")?.bucket;
+        let range = Range { prefix: prefix.into(), after: after.into(), way: Way::Forward };
+        let page = self.keys.list(&bucket, range, limit).await?;
+
+        let mut objects = join_all(page.keys.iter().map(|listed| async move {
+            let id = String::from_utf8_lossy(&listed.key).into_owned();
+            ListedObject { row: self.stored_row(class, &id).await, id, written_ms: listed.at_ms }
+        }))
+        .await;
+
+        // A removed object keeps its row for a day.
+        objects.retain(|it| !it.row.as_ref().is_ok_and(|row| row.state.is_none()));
+        Ok((objects, page.next.map(|key| String::from_utf8_lossy(&key).into_owned())))
+    }
+
+    /// The ids of objects that have an alarm, and whether there are more than those.
+    pub(crate) async fn alarmed_ids(&self) -> Result<(BTreeSet<String>, bool), NodeError> {
+        let mut ids = BTreeSet::new();
+        let mut has_more = false;
+        let Some(package) = self.host.package() else { return Ok((ids, has_more)) };
+
+        for class in package.manifest.objects.values() {
+            for alarm in package.manifest.alarms.keys().cloned().chain([STUCK_ALARM.to_owned()]) {
+                let page = self.query_alarm_index(&class.bucket, Some(alarm), None, ALARMED_MAX).await?;
+                has_more |= page.next.is_some();
+                ids.extend(page.ids);
+            }
+        }
+        Ok((ids, has_more))
+    }
+}

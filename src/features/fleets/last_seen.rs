@@ -1,0 +1,299 @@
+//! Remembers the last request of each device (ADR 50). A request only updates this node's memory; a query merges the
+//! tables of all nodes. Each node saves its table in the background, at a bounded rate.
+
+mod file;
+pub mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, BufReader};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use ringfort_base::time;
+use ringfort_proto::access::fleet::Device;
+use ringfort_proto::diagnostics::diagnosis::{DeviceSearch, DevicesRequest, DiagnosisResponse, Question};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
+use ringfort_runtime::control::Control;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::stopping::Stopping;
+use ringfort_runtime::{Runtime, worker};
+use table::{Contact, DEVICES_MAX, Refusal, Sample, Table};
+
+/// The most ids that one search returns.
+pub const FOUND_MAX: usize = 500;
+/// The rows that a scan reads before it lets requests take the lock.
+const ROWS_PER_LOCK: usize = 1024;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(4);
+const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(5 * 60);
+/// A large table is saved less often, so that the cost does not grow with it: a million devices about once an hour.
+const SAVED_ROWS_PER_S: u64 = 300;
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+pub struct LastSeen {
+    cluster: Arc<Cluster>,
+    control: Arc<Control>,
+    stopping: Stopping,
+    path: PathBuf,
+    table: Mutex<Table>,
+    has_changed: AtomicBool,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct DeviceCounts {
+    /// Devices that have made a request with their own token.
+    pub known: u64,
+    /// Those that have done so in the last 15 minutes.
+    pub active: u64,
+    /// False beyond 1,024 devices, whose counts are estimated from a sample.
+    pub is_exact: bool,
+    /// Whether a machine has reached its limit of two million devices, and lists no new ones.
+    pub is_full: bool,
+    pub unanswered: Vec<Unanswered>,
+}
+
+/// The last contacts, by id and then by fleet.
+pub type Contacts = BTreeMap<String, BTreeMap<String, Contact>>;
+
+impl LastSeen {
+    pub fn new(runtime: &Runtime, path: PathBuf) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            path,
+            table: Mutex::default(),
+            has_changed: false.into(),
+        }
+    }
+
+    pub fn now_s(&self) -> u32 {
+        u32::try_from(self.cluster.time_ms() / 1000).unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn record(&self, device: &Device, refusal: Option<Refusal>) {
+        let contact = Contact { at_s: self.now_s(), refusal, idle_days: 0 };
+        self.table.lock().insert(&device.fleet, &device.id, contact);
+        self.has_changed.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn local_count(&self) -> u64 {
+        self.table.lock().len() as u64
+    }
+
+    /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact that does not match.
+    pub async fn find(self: &Arc<Self>, search: &DeviceSearch) -> Result<(Vec<String>, Vec<Unanswered>), NodeError> {
+        let own = self.find_locally(search.clone()).await?;
+        let request = Question::Devices(DevicesRequest::Find(search.clone()));
+        let (found, unanswered) = self.cluster.ask_all(request, SEARCH_TIMEOUT, async { own }).await;
+        Ok((BTreeSet::from_iter(found.concat()).into_iter().take(FOUND_MAX).collect(), unanswered))
+    }
+
+    pub async fn lookup(&self, ids: &[String]) -> (Contacts, Vec<Unanswered>) {
+        let request = Question::Devices(DevicesRequest::Lookup(ids.to_vec()));
+        let (found, unanswered) = self.cluster.ask_all(request, ASK_WITHIN, async { self.lookup_locally(ids) }).await;
+
+        let now_s = self.now_s();
+        let mut merged = Contacts::new();
+        for (id, fleet, contact) in found.into_iter().flatten() {
+            let known = merged.entry(id).or_default().entry(fleet).or_insert(contact);
+            if table::recency(contact.at_s, now_s) > table::recency(known.at_s, now_s) {
+                *known = contact;
+            }
+        }
+        (merged, unanswered)
+    }
+
+    pub async fn count(&self, fleet: Option<&str>, timeout: Duration) -> DeviceCounts {
+        if self.fleets(fleet).is_empty() {
+            return DeviceCounts { is_exact: true, ..DeviceCounts::default() };
+        }
+
+        let request = Question::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
+        let (found, unanswered) = self.cluster.ask_all(request, timeout, async { self.sample_locally(fleet) }).await;
+        let (samples, are_full): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+
+        let now_s = self.now_s();
+        let sample = Sample::union(samples, now_s);
+        DeviceCounts {
+            known: sample.count(|_| true),
+            active: sample.count(|at_s| table::is_active(at_s, now_s)),
+            is_exact: sample.is_exact(),
+            is_full: are_full.contains(&true),
+            unanswered,
+        }
+    }
+
+    pub async fn handle_peer_request(self: &Arc<Self>, request: DevicesRequest) -> DiagnosisResponse {
+        match request {
+            DevicesRequest::Find(search) => match self.find_locally(search).await {
+                Ok(ids) => answer(&ids),
+                Err(error) => DiagnosisResponse::Refused(error.to_string()),
+            },
+            DevicesRequest::Lookup(ids) => answer(&self.lookup_locally(&ids)),
+            DevicesRequest::Sample(fleet) => answer(&self.sample_locally(fleet.as_deref())),
+        }
+    }
+
+    /// The existing fleets, or only the named one.
+    fn fleets(&self, only: Option<&str>) -> Vec<String> {
+        let state = self.control.state();
+        state.sections.fleets.keys().filter(|name| only.is_none_or(|only| only == *name)).cloned().collect()
+    }
+
+    async fn find_locally(self: &Arc<Self>, search: DeviceSearch) -> Result<Vec<String>, NodeError> {
+        let this = Arc::clone(self);
+        worker::block("searching devices", move || {
+            let fleets = this.fleets(search.fleet.as_deref());
+            let ids = BTreeSet::from_iter(fleets.iter().flat_map(|fleet| this.scan(fleet, &search)));
+            Ok(ids.into_iter().take(FOUND_MAX).collect())
+        })
+        .await
+    }
+
+    fn scan(&self, fleet: &str, search: &DeviceSearch) -> Vec<String> {
+        let now_s = self.now_s();
+        let mut found = Vec::new();
+        let mut after = search.after.clone();
+        while found.len() < FOUND_MAX {
+            let table = self.table.lock();
+            let mut last = None;
+            for (id, contact) in table.after(fleet, &after).take(ROWS_PER_LOCK) {
+                if contact_matches(search, contact, now_s) && id_matches(search, id) {
+                    found.push(id.to_owned());
+                }
+                last = Some(id);
+            }
+
+            let Some(last) = last else { break };
+            last.clone_into(&mut after);
+            MutexGuard::unlock_fair(table);
+        }
+        found
+    }
+
+    fn lookup_locally(&self, ids: &[String]) -> Vec<(String, String, Contact)> {
+        let mut found = Vec::new();
+        for fleet in self.fleets(None) {
+            let table = self.table.lock();
+            found.extend(ids.iter().filter_map(|id| table.get(&fleet, id).map(|it| (id.clone(), fleet.clone(), it))));
+        }
+        found
+    }
+
+    /// The sample, and whether the table is full.
+    fn sample_locally(&self, fleet: Option<&str>) -> (Sample, bool) {
+        let samples = self.fleets(fleet).iter().map(|fleet| self.table.lock().sample(fleet)).collect();
+        (Sample::union(samples, self.now_s()), self.table.lock().len() >= DEVICES_MAX)
+    }
+
+    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so errors are only logged.
+    pub async fn run(self: Arc<Self>) {
+        self.run_blocking("loading the device contacts", Self::load).await;
+
+        let mut aged = time::mono();
+        while !self.stopping.has_begun() {
+            let interval = SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
+            let _due_or_stopping = tokio::time::timeout(interval, self.stopping.begun()).await;
+
+            if aged.elapsed() >= DAY {
+                aged += DAY;
+                self.run_blocking("ageing the device contacts", Self::age).await;
+            }
+            if self.has_changed.swap(false, Ordering::Relaxed) {
+                self.run_blocking("saving the device contacts", Self::save).await;
+            }
+        }
+    }
+
+    async fn run_blocking(self: &Arc<Self>, doing: &'static str, work: fn(&Self) -> io::Result<()>) {
+        let this = Arc::clone(self);
+        if let Err(error) =
+            worker::block(doing, move || work(&this).map_err(|source| NodeError::Io { doing, source })).await
+        {
+            tracing::warn!(%error, "the list of devices may be incomplete after a restart");
+        }
+    }
+
+    fn load(&self) -> io::Result<()> {
+        let mut reader = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            opened => BufReader::new(opened?),
+        };
+
+        while let Some((fleet, rows)) = file::read_page(&mut reader)? {
+            let mut table = self.table.lock();
+            for (id, contact) in rows {
+                // The node already serves, so the device may have made a newer request.
+                if table.get(&fleet, &id).is_none() {
+                    table.insert(&fleet, &id, contact);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn save(&self) -> io::Result<()> {
+        let next = self.path.with_extension("next");
+        let write = || {
+            let mut output = File::create(&next)?;
+            self.visit_pages(&mut |page| file::write_page(&mut output, page))?;
+            output.sync_data()?;
+            fs::rename(&next, &self.path)
+        };
+
+        write().inspect_err(|_| {
+            self.has_changed.store(true, Ordering::Relaxed);
+            let _may_not_exist = fs::remove_file(&next);
+        })
+    }
+
+    fn age(&self) -> io::Result<()> {
+        self.visit_pages(&mut |(fleet, rows)| {
+            let mut table = self.table.lock();
+            rows.iter().for_each(|(id, _)| table.age(fleet, id));
+            self.has_changed.store(true, Ordering::Relaxed);
+            Ok(())
+        })
+    }
+
+    /// Visits copies of all rows without holding the lock, and drops those of removed fleets.
+    fn visit_pages(&self, visit: &mut dyn FnMut(&file::Page) -> io::Result<()>) -> io::Result<()> {
+        let fleets = self.table.lock().fleets();
+        for fleet in fleets {
+            if self.fleets(Some(&fleet)).is_empty() {
+                let _freed_after_unlock = self.table.lock().remove_fleet(&fleet);
+                continue;
+            }
+
+            let mut after = String::new();
+            loop {
+                let copy = |(id, contact): (&str, Contact)| (id.to_owned(), contact);
+                let rows = Vec::from_iter(self.table.lock().after(&fleet, &after).take(ROWS_PER_LOCK).map(copy));
+                let Some((last, _)) = rows.last() else { break };
+                after.clone_from(last);
+                visit(&(fleet.clone(), rows))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+#[must_use]
+pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
+    let text = search.text.as_bytes();
+    text.is_empty() || id.as_bytes().windows(text.len()).any(|part| part.eq_ignore_ascii_case(text))
+}
+
+#[must_use]
+pub fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
+    search.is_active.is_none_or(|wanted| wanted == table::is_active(contact.at_s, now_s))
+        && (!search.only_refused || contact.refusal.is_some())
+}

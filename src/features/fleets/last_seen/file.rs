@@ -1,0 +1,54 @@
+//! The file in which a node keeps its device contacts across a restart: a sequence of pages.
+//!
+//! ```text
+//! length: u32 LE │ sealed (fleet, [(id, contact)]) │ length │ …
+//! ```
+
+use std::io::{self, BufRead, Write};
+
+use super::table::Contact;
+use ringfort_base::codec;
+
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"devices";
+/// Far above a page of the longest ids. It keeps a damaged length from exhausting the memory.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) type Page = (String, Vec<(String, Contact)>);
+
+pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
+    let sealed = codec::seal(VERSION, CONTEXT, page);
+    file.write_all(&u32::try_from(sealed.len()).map_err(io::Error::other)?.to_le_bytes())?;
+    file.write_all(&sealed)
+}
+
+/// Returns `None` at the end of the file.
+pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<Page>> {
+    if file.fill_buf()?.is_empty() {
+        return Ok(None);
+    }
+
+    let mut length = [0; 4];
+    file.read_exact(&mut length)?;
+    let mut sealed = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
+    file.read_exact(&mut sealed)?;
+    codec::unseal(VERSION, CONTEXT, &sealed).map(Some).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Contact, codec, read_page, write_page};
+    use crate::fleets::last_seen::table::Refusal;
+
+    #[test]
+    fn a_page_has_its_golden_bytes_and_a_truncated_one_is_an_error() {
+        let contact = Contact { at_s: 1_800_000_000, refusal: Some(Refusal::RateLimit), idle_days: 3 };
+        let page = ("meters".to_owned(), vec![("m-1".to_owned(), contact)]);
+        let mut bytes = Vec::new();
+        write_page(&mut bytes, &page).unwrap();
+
+        assert_eq!(codec::hex(&bytes), "GOLDEN");
+        assert_eq!(read_page(&mut bytes.as_slice()).unwrap(), Some(page));
+        assert!(read_page(&mut &bytes[..bytes.len() - 1]).is_err());
+    }
+}

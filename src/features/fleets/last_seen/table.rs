@@ -1,0 +1,200 @@
+//! One node's table of the last request of each device, and the sample from which the cluster's devices are counted.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+/// Bounds the table's memory. A further device is served as usual, but not listed.
+pub const DEVICES_MAX: usize = 2_000_000;
+/// A device counts as active for this long after a request.
+pub const ACTIVE_S: u32 = 15 * 60;
+/// A device is forgotten after this many days on which the node ran without hearing from it. Counting days of uptime
+/// keeps a wrong clock from emptying the table.
+const IDLE_DAYS_MAX: u8 = 180;
+/// Counts are exact up to this many devices. Beyond that their standard error is 3 %.
+const SAMPLE_SIZE: usize = 1024;
+
+/// Why a device's request was refused. Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    Blocked,
+    Token,
+    RateLimit,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contact {
+    /// Seconds since 1970.
+    pub at_s: u32,
+    pub refusal: Option<Refusal>,
+    pub(super) idle_days: u8,
+}
+
+#[derive(Default)]
+pub(super) struct Table {
+    fleets: BTreeMap<String, FleetTable>,
+}
+
+#[derive(Default)]
+struct FleetTable {
+    contacts: BTreeMap<Box<str>, Contact>,
+    sample: Sample,
+}
+
+/// All devices whose hash is at most `limit` (a theta sketch). Every node samples the same devices, so one that uses
+/// several nodes counts once.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Sample {
+    limit: u64,
+    at_s_by_hash: BTreeMap<u64, u32>,
+}
+
+/// Whether a request at `at_s` is recent. One far in the future was stamped by a wrong clock.
+#[must_use]
+pub fn is_active(at_s: u32, now_s: u32) -> bool {
+    at_s.abs_diff(now_s) <= ACTIVE_S
+}
+
+/// Orders the contacts that several nodes have of one device. The greatest is the last.
+#[must_use]
+pub fn recency(at_s: u32, now_s: u32) -> u32 {
+    if at_s > now_s.saturating_add(ACTIVE_S) { 0 } else { at_s }
+}
+
+fn hash(fleet: &str, id: &str) -> u64 {
+    xxh3_64_with_seed(id.as_bytes(), xxh3_64(fleet.as_bytes()))
+}
+
+impl Table {
+    pub(super) fn len(&self) -> usize {
+        self.fleets.values().map(|fleet| fleet.contacts.len()).sum()
+    }
+
+    pub(super) fn fleets(&self) -> Vec<String> {
+        self.fleets.keys().cloned().collect()
+    }
+
+    pub(super) fn get(&self, fleet: &str, id: &str) -> Option<Contact> {
+        self.fleets.get(fleet)?.contacts.get(id).copied()
+    }
+
+    pub(super) fn insert(&mut self, fleet: &str, id: &str, contact: Contact) {
+        if let Some(table) = self.fleets.get_mut(fleet)
+            && let Some(known) = table.contacts.get_mut(id)
+        {
+            *known = contact;
+            table.sample.insert(hash(fleet, id), contact.at_s);
+        } else if self.len() < DEVICES_MAX {
+            let table = self.fleets.entry(fleet.to_owned()).or_default();
+            table.contacts.insert(id.into(), contact);
+            table.sample.insert(hash(fleet, id), contact.at_s);
+        }
+    }
+
+    /// A fleet's devices with an id greater than `after`, in order.
+    pub(super) fn after(&self, fleet: &str, after: &str) -> impl Iterator<Item = (&str, Contact)> + use<'_> {
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let contacts = self.fleets.get(fleet).map(|table| table.contacts.range::<str, _>(range));
+        contacts.into_iter().flatten().map(|(id, contact)| (&**id, *contact))
+    }
+
+    /// Adds a day to a device's idle time, and forgets the device at the limit.
+    pub(super) fn age(&mut self, fleet: &str, id: &str) {
+        let Some(table) = self.fleets.get_mut(fleet) else { return };
+        let Some(contact) = table.contacts.get_mut(id) else { return };
+        contact.idle_days = contact.idle_days.saturating_add(1);
+        if contact.idle_days > IDLE_DAYS_MAX {
+            table.contacts.remove(id);
+            table.sample.at_s_by_hash.remove(&hash(fleet, id));
+        }
+    }
+
+    /// Returns the removed rows, so that the caller can free them without holding its lock.
+    pub(super) fn remove_fleet(&mut self, fleet: &str) -> impl Sized + use<> {
+        self.fleets.remove(fleet)
+    }
+
+    pub(super) fn sample(&self, fleet: &str) -> Sample {
+        self.fleets.get(fleet).map(|table| table.sample.clone()).unwrap_or_default()
+    }
+}
+
+impl Default for Sample {
+    fn default() -> Self {
+        Self { limit: u64::MAX, at_s_by_hash: BTreeMap::new() }
+    }
+}
+
+impl Sample {
+    fn insert(&mut self, hash: u64, at_s: u32) {
+        if hash > self.limit {
+            return;
+        }
+        self.at_s_by_hash.insert(hash, at_s);
+        if self.at_s_by_hash.len() > SAMPLE_SIZE
+            && let Some((greatest, _)) = self.at_s_by_hash.pop_last()
+        {
+            self.limit = greatest - 1;
+        }
+    }
+
+    pub(super) fn union(samples: Vec<Self>, now_s: u32) -> Self {
+        let limit = samples.iter().map(|sample| sample.limit).min().unwrap_or(u64::MAX);
+        let mut union = Self { limit, ..Self::default() };
+        for (hash, at_s) in samples.into_iter().flat_map(|sample| sample.at_s_by_hash) {
+            let known = union.at_s_by_hash.get(&hash).copied().unwrap_or(0);
+            union.insert(hash, known.max(recency(at_s, now_s)));
+        }
+        union
+    }
+
+    pub(super) fn is_exact(&self) -> bool {
+        self.limit == u64::MAX
+    }
+
+    /// The number of devices whose last contact matches.
+    pub(super) fn count(&self, matches: impl Fn(u32) -> bool) -> u64 {
+        let sampled = self.at_s_by_hash.values().filter(|at_s| matches(**at_s)).count() as u128;
+        u64::try_from((sampled << 64) / (u128::from(self.limit) + 1)).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Contact, IDLE_DAYS_MAX, Sample, Table, is_active};
+
+    fn table(ids: std::ops::Range<u32>, at_s: u32) -> Table {
+        let mut table = Table::default();
+        ids.for_each(|id| table.insert("f", &id.to_string(), Contact { at_s, refusal: None, idle_days: 0 }));
+        table
+    }
+
+    fn counts(tables: &[Table]) -> (u64, u64) {
+        let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
+        (union.count(|_| true), union.count(|at_s| is_active(at_s, 5000)))
+    }
+
+    #[test]
+    fn a_device_that_uses_two_nodes_counts_once() {
+        assert_eq!(counts(&[table(0..600, 1), table(400..1000, 5000)]), (1000, 600));
+
+        let (known, active) = counts(&[table(0..30_000, 1), table(20_000..50_000, 5000)]);
+        assert!(known.abs_diff(50_000) < 5000 && active.abs_diff(30_000) < 3000, "{known} {active}");
+    }
+
+    #[test]
+    fn a_contact_from_a_clock_that_was_ahead_hides_no_later_one() {
+        assert_eq!(counts(&[table(0..2, 40_000_000), table(0..1, 5000)]), (2, 1));
+    }
+
+    #[test]
+    fn an_idle_device_is_forgotten() {
+        let mut table = table(0..2, 1);
+        (0..IDLE_DAYS_MAX).for_each(|_| table.age("f", "0"));
+        assert_eq!(table.len(), 2);
+        table.age("f", "0");
+        assert_eq!((table.len(), counts(&[table])), (1, (1, 0)));
+    }
+}

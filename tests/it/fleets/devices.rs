@@ -1,0 +1,166 @@
+//! The list of devices: last contacts from all machines, filters, pages, and what a restart keeps.
+
+use std::ops::Range;
+use std::path::Path;
+
+use ringfort::base::codec;
+use ringfort::cli::client::Client;
+use serde_json::{Value, json};
+
+use crate::support::api::{ask, get};
+use crate::support::apps::{SETUP, start_app};
+use crate::support::fleets::{definition, device, factory, set_up, write};
+use crate::support::manual::run_manual;
+use crate::support::members::cluster;
+use crate::support::{Node, call, client, eventually};
+
+/// Each listed device as `id state`.
+async fn listed(client: &Client, query: &str) -> Vec<String> {
+    let row = |it: &Value| format!("{} {}", it["id"].as_str().unwrap(), it["state"].as_str().unwrap());
+    get(client, &format!("devices?{query}")).await["devices"].as_array().unwrap().iter().map(row).collect()
+}
+
+/// Restarts a node with contacts from long ago.
+async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
+    node.stop();
+    write_contacts(&node.data, numbers.clone());
+    *node = Node::start(&node.data.clone()).await;
+
+    let loaded = format!("ringfort_fleet_devices {}\n", numbers.len());
+    let has_loaded = async || call(&node.owner(), "GET", "/metrics", &[], "").await.text().contains(&loaded);
+    eventually("the contacts", async || has_loaded().await.then_some(())).await;
+}
+
+fn write_contacts(data: &Path, numbers: Range<u32>) {
+    let rows =
+        Vec::from_iter(numbers.map(|number| (format!("meter-{number:07}"), (1_700_000_000_u32, None::<u8>, 0_u8))));
+    let mut bytes = Vec::new();
+    for page in rows.chunks(1000) {
+        let sealed = codec::seal(1, b"devices", &("meters", page));
+        bytes.extend(u32::try_from(sealed.len()).unwrap().to_le_bytes());
+        bytes.extend(sealed);
+    }
+    std::fs::write(data.join("blackbox/devices"), bytes).unwrap();
+}
+
+#[tokio::test]
+async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::start(dir.path()).await;
+    let factory = factory();
+    set_up(&node, definition(&factory)).await;
+    let owner = node.owner();
+
+    let records = node.status().await["journal"]["records"].clone();
+    assert_eq!(
+        call(&device(&node, &factory, "Reader").await, "GET", "/v1/kv/config/Reader/k", &[], "").await.status,
+        404
+    );
+    assert_eq!(node.status().await["journal"]["records"], records);
+
+    let expired = client(&node.url().await, Some(&factory.token("meters", "old", Some(1000)).unwrap()));
+    assert_eq!(write(&expired, "old").await.status, 401);
+    call(&device(&node, &factory, "here").await, "PUT", "/v1/presence/online/here?ttl=5m", &[], "").await;
+    ask(&owner, "POST", "fleets/meters/block", json!({ "ids": ["stolen"] })).await;
+
+    assert_eq!(listed(&owner, "").await, ["Reader active", "here online", "old token_refused"]);
+    assert_eq!(listed(&owner, "search=rEAD").await, ["Reader active"]);
+    assert_eq!(listed(&owner, "only=refused").await, ["old token_refused"]);
+    assert_eq!(listed(&owner, "only=blocked").await, ["stolen blocked"]);
+    for (query, status) in [("only=gone", 400), ("limit=0", 400), ("fleet=other", 404)] {
+        assert_eq!(ask(&owner, "GET", &format!("devices?{query}"), Value::Null).await.status, status, "{query}");
+    }
+    assert_eq!(ask(&node.client("vendor", &["support"]).await, "GET", "devices", Value::Null).await.status, 403);
+
+    node.stop();
+    let node = Node::start(dir.path()).await;
+    eventually("the saved contacts", async || (listed(&node.owner(), "").await.len() == 3).then_some(())).await;
+    let out = run_manual(include_str!("../../../docs/operation/devices.md"), &node).await;
+    assert!(out.contains("Reader"), "{out}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_latest_contact_on_any_machine_counts_and_pages_miss_no_device() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), 3).await;
+    let factory = factory();
+    set_up(&nodes[0], definition(&factory)).await;
+    restart_with_old_contacts(&mut nodes[1], 0..700).await;
+    restart_with_old_contacts(&mut nodes[2], 400..1000).await;
+    write(&device(&nodes[0], &factory, "meter-0000500").await, "meter-0000500").await;
+
+    let owner = nodes[1].owner();
+    let counts = async || Some(get(&owner, "devices").await["counts"].clone());
+    let counts = eventually("all machines", async || counts().await.filter(|it| it["unanswered"] == json!([]))).await;
+    assert_eq!([&counts["known"], &counts["active"]], [1000, 1]);
+    assert_eq!(listed(&owner, "only=active").await, ["meter-0000500 active"]);
+
+    let mut quiet = Vec::new();
+    let mut after = Some("a".to_owned());
+    while let Some(id) = after {
+        let page = get(&owner, &format!("devices?only=quiet&limit=333&after={id}")).await;
+        quiet.extend(page["devices"].as_array().unwrap().iter().map(|it| it["id"].as_str().unwrap().to_owned()));
+        after = page["next"].as_str().map(str::to_owned);
+    }
+    assert_eq!(quiet, Vec::from_iter((0..1000).filter(|it| *it != 500).map(|it| format!("meter-{it:07}"))));
+
+    nodes[2].kill();
+    assert_eq!(get(&owner, "devices").await["unanswered"].as_array().unwrap().len(), 1);
+}
+
+#[tokio::test]
+async fn a_device_of_the_app_is_listed_with_the_alarm_of_its_object() {
+    let code = r#"export const Meter = { initial: {}, report(me, leaks) { me.state.seen = 1; me.alarm("leak", leaks); } };
+        export default { async fetch(request, ctx) {
+          await ctx.call("Meter", ctx.device.id, "report", await request.json());
+          return new Response("");
+        } };"#;
+    let (vendor, node, owner) = start_app(&format!("{SETUP}objects.Meter = {{ bucket = \"meters\" }}"), code).await;
+    for (id, leaks) in [("m-dry", "false"), ("m-wet", "true")] {
+        assert_eq!(call(&vendor.device(&node.url().await, id), "POST", "/app/", &[], leaks).await.status, 200);
+    }
+
+    assert_eq!(listed(&owner, "only=alarm").await, ["m-wet active"]);
+    assert_eq!(get(&owner, "devices").await["devices"][1]["alarms"], json!(["leak"]));
+    for path in ["/devices", "/fleets/meters", "/application/objects"] {
+        let page = call(&owner, "GET", path, &[], "").await;
+        assert!(page.text().contains("m-dry") && page.text().contains("leak"), "{path}: {}", page.text());
+    }
+}
+
+mod long {
+    use std::time::Instant;
+
+    use super::{call, cluster, definition, factory, get, restart_with_old_contacts, set_up};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_pages_work_with_a_million_devices() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut nodes = cluster(dir.path(), 3).await;
+        set_up(&nodes[0], definition(&factory())).await;
+        for node in &mut nodes {
+            restart_with_old_contacts(node, 0..1_000_000).await;
+        }
+
+        let owner = nodes[0].owner();
+        for (path, expected) in [
+            ("/devices", "meter-0000049"),
+            ("/devices?after=meter-0999990", "meter-0999999"),
+            ("/devices?search=999999", "meter-0999999"),
+            ("/devices?only=active", "No device matches"),
+            ("/fleets/meters", "meter-0000000"),
+            ("/fleets/meters/device?id=meter-0999999", "Quiet"),
+            ("/", "≈"),
+        ] {
+            let began = Instant::now();
+            let page = call(&owner, "GET", path, &[], "").await;
+            eprintln!("{path}: {:?}", began.elapsed());
+            assert!(page.text().contains(expected) && !page.text().contains("is left out"), "{path}");
+        }
+
+        let known = get(&owner, "devices").await["counts"]["known"].as_u64().unwrap();
+        assert!(known.abs_diff(1_000_000) < 100_000, "{known}");
+        let metrics = call(&owner, "GET", "/metrics", &[], "").await;
+        eprintln!("{known} counted; {:?}", metrics.text().lines().find(|it| it.starts_with("process_resident")));
+    }
+}
