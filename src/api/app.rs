@@ -11,7 +11,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{self, LogView};
-use ringfort_apps::servers::Address;
+use ringfort_apps::servers::{Address, TestResult};
 use ringfort_apps::view::AppStatus;
 use ringfort_http::body;
 use ringfort_http::path::Param;
@@ -65,6 +65,15 @@ pub(crate) fn routes() -> Routes {
                     .with_responses(&[(204, "Set", Content::Nothing), (404, "There is no app", Content::Problem)])
                     .json_body::<Address>(json!({ "url": "http://127.0.0.1:8000/api" }))
             }),
+            Route::post("/v1/app/servers/{name}/test", Need::Admin, "Send HEAD to an app server's URL", test_server)
+                .described(|| {
+                    describe::resource_mutation().with_responses(&[
+                        (200, "The server has responded", Content::json::<TestResult>()),
+                        (404, "There is no app", Content::Problem),
+                        (422, "The server is not declared, has no address or cannot be reached", Content::Problem),
+                    ])
+                })
+                .without_body(),
             Route::delete(SERVER_PATH, Need::Admin, "Remove a server's address", remove_server)
                 .described(describe::removal),
         ],
@@ -150,6 +159,14 @@ async fn set_server(
     let address = body::document(&node, &headers, body).await?;
     node.app_servers.set(&caller, &SERVER_PARAM.extract(&uri)?, Some(address)).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+async fn test_server(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<TestResult>, Problem> {
+    Ok(Json(TestResult { status: node.app.test_server(&caller, &SERVER_PARAM.extract(&uri)?).await? }))
 }
 
 async fn remove_server(

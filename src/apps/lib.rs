@@ -6,7 +6,9 @@ use ringfort_runtime::error::NodeError;
 
 mod blame;
 pub mod call;
+mod dependencies;
 pub mod deploy;
+pub mod devices;
 pub mod failure;
 pub mod host;
 mod jobs;

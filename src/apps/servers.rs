@@ -7,21 +7,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{self, BoxFuture};
 use http::{HeaderName, HeaderValue, Method, Response};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::call::Role;
+use crate::dependencies::RecentErrors;
 use crate::manifest::Manifest;
 use crate::messages::{self, FROM_SERVER_HEADER, ServerFailure, problem_response};
 use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
+use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::{OK, SERVER};
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::kv::key::check_bucket_name;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::control::Control;
@@ -50,10 +55,18 @@ pub struct Address {
     pub secret: Option<Secret>,
 }
 
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "AppServerTest")]
+pub struct TestResult {
+    /// The status of the server's response.
+    pub status: u16,
+}
+
 pub struct Servers {
     outcomes: Arc<Outcomes>,
     control: Arc<Control>,
     configuration: Arc<Configuration>,
+    errors: Mutex<RecentErrors>,
 }
 
 struct OutgoingRequest {
@@ -73,6 +86,7 @@ impl Servers {
             outcomes: runtime.outcomes.clone(),
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
+            errors: Mutex::default(),
         }
     }
 
@@ -131,7 +145,15 @@ impl Servers {
                 if let Some((server, _path)) = target.split_once(' ')
                     && manifest.servers.contains_key(server)
                 {
-                    self.record_outcome(server, &Err(refused.clone()), Duration::ZERO);
+                    // The refusal's own text may quote the path, which may come from a device.
+                    let why = match refused.0 {
+                        400 => "the app's request is invalid",
+                        _ if self.control.state().sections.app.servers.contains_key(server) => {
+                            "the setting `may_call` does not allow its address"
+                        }
+                        _ => "it has no address",
+                    };
+                    self.record_outcome(server, &Err((refused.0, refused.1, why.to_owned())), Duration::ZERO);
                 }
                 return Box::pin(future::ready(refuse(refused)));
             }
@@ -139,8 +161,6 @@ impl Servers {
 
         let servers = Arc::clone(self);
         let time_limit = if role.runs_jobs() { JOB_TIMEOUT } else { HANDLER_TIMEOUT };
-        let timed_out =
-            move |_late| Err(incomplete_response(format!("the server did not answer in {} s", time_limit.as_secs())));
         let failed = move |failure| {
             let mut response = refuse(failure);
             response.extensions_mut().insert(ServerFailure);
@@ -150,13 +170,37 @@ impl Servers {
         Box::pin(async move {
             let began = time::mono();
             let server = outgoing.server.clone();
-            let result = timeout(time_limit, servers.exchange(outgoing)).await.unwrap_or_else(timed_out);
+            let result = timeout(time_limit, servers.exchange(outgoing))
+                .await
+                .unwrap_or_else(|_late| Err(timed_out(time_limit)));
             servers.record_outcome(&server, &result, began.elapsed());
             result.unwrap_or_else(failed)
         })
     }
 
+    /// Sends `HEAD` to a server's base URL, with its secret, and returns the status.
+    pub(crate) async fn test(&self, caller: &Caller, manifest: &Manifest, name: &str) -> Result<u16, NodeError> {
+        let failed = |(.., why): FetchError| NodeError::Unsuitable(why);
+        let content = Content { headers: "", body: &[] };
+        let request = self.prepare(manifest, "HEAD", &format!("{name} "), content).map_err(failed)?;
+
+        let record = AuditAction::Inspect.on(ResourceKind::Server, &request.server);
+        self.control.record_audit(caller, record, format!("tests the app's server `{}`", request.server)).await?;
+
+        let response = timeout(HANDLER_TIMEOUT, self.exchange(request)).await;
+        let response = response.unwrap_or_else(|_late| Err(timed_out(HANDLER_TIMEOUT))).map_err(failed)?;
+        Ok(response.status().as_u16())
+    }
+
+    pub(crate) fn recent_errors(&self) -> Vec<RecentError> {
+        self.errors.lock().list().collect()
+    }
+
     fn record_outcome(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Duration) {
+        if let Err((.., why)) = result {
+            self.errors.lock().record(ResourceKind::Server.named(server), format!("server `{server}`: {why}"));
+        }
+
         let status = result.as_ref().map(Response::status);
         let (result, detail) = match &status {
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
@@ -243,6 +287,10 @@ impl Servers {
 
 fn unavailable(why: String) -> FetchError {
     (503, "server_unavailable", why)
+}
+
+fn timed_out(limit: Duration) -> FetchError {
+    incomplete_response(format!("the server did not answer in {} s", limit.as_secs()))
 }
 
 fn incomplete_response(why: String) -> FetchError {

@@ -15,12 +15,17 @@ use crate::view::{AppClass, AppFailure, AppMachineStatus, AppServer, AppStatus, 
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::HANDLER;
+use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::resource::{Resource, ResourceKind};
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
+use ringfort_runtime::error::NodeError;
 use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::worker;
@@ -148,6 +153,15 @@ impl Host {
         self.cluster.ask_all(request, SWITCH_TIMEOUT + ASK_WITHIN, self.local_status_at_revision(revision)).await
     }
 
+    /// Calls one of the app's servers from this node, and returns the status of its response.
+    pub async fn test_server(&self, caller: &Caller, name: &str) -> Result<u16, NodeError> {
+        self.control.state().current_app()?;
+        let running = self.package().zip(self.shared.servers.as_ref());
+        let (package, servers) =
+            running.ok_or_else(|| crate::unsuitable_error("the app does not run on this machine"))?;
+        servers.test(caller, &package.manifest, name).await
+    }
+
     pub fn package(&self) -> Option<Arc<Package>> {
         self.current.borrow().version.as_ref().map(|version| Arc::clone(&version.package))
     }
@@ -227,6 +241,11 @@ impl Subsystem for Host {
         ]
     }
 
+    fn dependencies(&self) -> Dependencies {
+        let version = self.current.borrow().version.clone();
+        version.map(|version| version.dependencies()).unwrap_or_default()
+    }
+
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
         let RunningApp { version, problem, last_period, refusal, .. } = self.current.borrow().clone();
         if let Some((why, _)) = problem {
@@ -249,12 +268,11 @@ impl Subsystem for Host {
         if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.failure_reason(&Tally::default()))
         {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
-            return vec![Finding::new(
-                Code::AppFailing,
-                me,
-                format!("The app fails: in the last minutes {why}."),
-                to_do,
-            )];
+            let finding =
+                Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do);
+            // The tally covers the handler and the methods, and no job.
+            let is_tallied = |export: &Resource| export.name == HANDLER || export.name.contains('.');
+            return vec![finding.about(record.errors.list().flat_map(|error| error.resources).filter(is_tallied))];
         }
 
         let failing = record
@@ -267,6 +285,7 @@ impl Subsystem for Host {
             let to_do = "`ringfort app status` names the causes. If a server fails, check that server. Otherwise send \
                          a bundle to the vendor, or roll the app back.";
             Finding { doubt_ms: ALARM_GRACE_MS, ..Finding::new(Code::AppFailing, me, cause, to_do) }
+                .about([ResourceKind::Export.named(export)])
         }))
     }
 

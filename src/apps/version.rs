@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, DEVICE_BAN_DURATION, Outcome, QUEUE_TIMEOUT, Role, Work};
+use crate::dependencies::{RecentErrors, Uses};
 use crate::failure::Failure;
 use crate::package::Package;
 use crate::version::process::Process;
@@ -29,12 +30,14 @@ use crate::view::HandlerStats;
 use crate::{messages, servers};
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
-use ringfort_observe::outcomes::{EXPORT, OK};
+use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
+use ringfort_observe::outcomes::{EXPORT, HANDLER, OK};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::{outcomes, worker};
@@ -99,6 +102,9 @@ pub(crate) struct VersionStats {
     pub(crate) failures: BTreeMap<String, (u64, String)>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
+    uses: Uses,
+    /// Each text is a key of `failures` or of `unreported`.
+    pub(crate) errors: RecentErrors,
 }
 
 impl VersionStats {
@@ -307,6 +313,8 @@ impl Version {
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid();
         }
+
+        self.record.lock().uses.record(&self.package.manifest, work.export(), path);
         if let Some((target, servers)) = server_target.zip(self.shared.servers.as_ref()) {
             return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
         }
@@ -443,7 +451,11 @@ impl Version {
         };
 
         let identity = failure.grouping_key();
-        let failures = &mut self.record.lock().failures;
+        let mut record = self.record.lock();
+        let export = if let Failure::Call(_, thrown) = &failure { thrown.export.as_deref() } else { None };
+        record.errors.record(ResourceKind::Export.named(export.unwrap_or(HANDLER)), identity.clone());
+
+        let failures = &mut record.failures;
         if let Some((count, _)) = failures.get_mut(&identity) {
             *count += 1;
         } else if failures.len() < CRASH_REPORTS_MAX
@@ -452,6 +464,18 @@ impl Version {
             failures.insert(identity, (1, String::new()));
         }
         self.shared.log.add(&self.package.manifest.version, "error", [text].into_iter());
+    }
+
+    pub(crate) fn dependencies(&self) -> Dependencies {
+        let record = self.record.lock();
+        let redact = |error: RecentError| match record.failures.get(&error.reason) {
+            Some((_, reason)) => (!reason.is_empty()).then(|| RecentError { reason: reason.clone(), ..error }),
+            None => record.unreported.contains_key(&error.reason).then_some(error),
+        };
+
+        let mut errors = Vec::from_iter(record.errors.list().filter_map(redact));
+        errors.extend(self.shared.servers.iter().flat_map(|servers| servers.recent_errors()));
+        Dependencies { uses: record.uses.with_declared(&self.package.manifest, record.exports.keys()), errors }
     }
 
     pub(crate) fn log(&self, level: &str, parts: &[&str]) {

@@ -15,6 +15,7 @@ use ringfort_features::app_jobs::JobError;
 use ringfort_features::queues::nested::JobRun;
 use ringfort_features::queues::view::JobView;
 use ringfort_proto::queue::id::{JobId, RunningJob};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::error::NodeError;
 
 const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could not start in time");
@@ -115,7 +116,9 @@ impl Workers {
             (Err(_late), None) => {
                 let why = format!("the try took longer than {}", units::short_duration(timeout_ms));
                 version.log("error", &[&format!("the app failed: {export}: {why}")]);
-                version.record.lock().count_unreported(format!("{export}: {why}"));
+                let mut record = version.record.lock();
+                record.count_unreported(format!("{export}: {why}"));
+                record.errors.record(ResourceKind::Export.named(&export), format!("{export}: {why}"));
                 Err(AttemptError::Failed(why))
             }
         }

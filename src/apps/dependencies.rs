@@ -1,0 +1,98 @@
+//! Records what each export of the app uses, and its recent errors. The diagnostics trace failures along these.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crate::manifest::Manifest;
+use crate::servers;
+use ringfort_base::time;
+use ringfort_observe::outcomes::HANDLER;
+use ringfort_observe::outcomes::dependencies::RecentError;
+use ringfort_proto::app::export_of;
+use ringfort_proto::resource::Resource;
+use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
+
+/// An error that has not recurred for this long is over. It exceeds the longest back-off of a timer.
+const ERROR_MEMORY: Duration = Duration::from_secs(15 * 60);
+const ERRORS_MAX: usize = 64;
+
+/// What each export has used since its version started. It holds only names from the manifest, which bounds it.
+#[derive(Default)]
+pub(crate) struct Uses(BTreeMap<String, Vec<Resource>>);
+
+/// The count and the last occurrence of each error, by component and text.
+#[derive(Default)]
+pub(crate) struct RecentErrors(BTreeMap<(Resource, String), (u64, Instant)>);
+
+impl Uses {
+    /// Records a nested request. It allocates only for the first use of a resource.
+    pub(crate) fn record(&mut self, manifest: &Manifest, export: &str, path: &str) {
+        let mut segments = path.split(['/', '?']).skip(2);
+        let server = path.strip_prefix(servers::PATH_PREFIX).and_then(|target| target.split(' ').next());
+        let (kind, name) = match (server, segments.next(), segments.next()) {
+            (Some(name), ..) if manifest.servers.contains_key(name) => (Server, name),
+            (None, Some("app"), _) => (Class, ""),
+            (None, Some("documents"), Some(name)) if manifest.documents.contains_key(name) => (Document, name),
+            (None, _, Some(name)) if manifest.buckets.contains_key(name) => (Bucket, name),
+            _ => return,
+        };
+
+        if !self.0.get(export).is_some_and(|used| used.iter().any(|it| it.kind == kind && it.name == name)) {
+            self.0.entry(export.to_owned()).or_default().push(kind.named(name));
+        }
+    }
+
+    /// The recorded uses, and those that follow from the manifest and the app's methods.
+    pub(crate) fn with_declared<'m>(
+        &self,
+        manifest: &Manifest,
+        methods: impl Iterator<Item = &'m String>,
+    ) -> BTreeSet<(Resource, Resource)> {
+        let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
+        for (export, used) in &self.0 {
+            uses.extend(used.iter().map(|it| (Export.named(export), it.clone())));
+        }
+
+        for export in methods {
+            let Some((class, method)) = export.split_once('.') else { continue };
+            let user = if method == "wake" { Class.named(class) } else { Resource::OBJECTS };
+            uses.insert((user, Export.named(export)));
+            uses.extend(manifest.objects.get(class).map(|it| (Export.named(export), Bucket.named(&it.bucket))));
+        }
+
+        for (name, queue) in &manifest.queues {
+            uses.extend(queue.worker_settings().map(|it| (Bucket.named(name), Export.named(&it.export))));
+        }
+        for (name, task) in &manifest.tasks {
+            uses.extend(task.call.as_deref().and_then(export_of).map(|it| (Task.named(name), Export.named(it))));
+        }
+        for (name, sink) in &manifest.sinks {
+            uses.extend(export_of(&sink.to).map(|it| (Sink.named(name), Export.named(it))));
+        }
+        uses
+    }
+}
+
+impl RecentErrors {
+    pub(crate) fn record(&mut self, component: Resource, text: String) {
+        let now = time::mono();
+        self.0.retain(|_, (_, last)| now < *last + ERROR_MEMORY);
+
+        let key = (component, text);
+        if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
+            let (count, last) = self.0.entry(key).or_insert((0, now));
+            *count += 1;
+            *last = now;
+        }
+    }
+
+    pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
+        let recent = self.0.iter().filter(|(_, (_, last))| last.elapsed() < ERROR_MEMORY);
+        recent.map(|((component, text), (count, last))| RecentError {
+            resources: vec![component.clone()],
+            reason: text.clone(),
+            count: *count,
+            age_s: last.elapsed().as_secs(),
+        })
+    }
+}
