@@ -242,13 +242,15 @@ async fn upload(
         }
     };
 
+    let old = node.file_changes.version_before(&caller, &file).await;
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(problem_from_write_error)?;
+    node.file_changes.record(&caller, &file, old, Some(&version));
     record_if_by_operator(&node, &caller, ManualChange::UploadFile, &parts.uri).await;
     Ok(([(header::ETAG, version.etag())], Json(FileView::from_version(&file, version))).into_response())
 }
 
-/// Records an operator's change, such as new firmware, in the timeline. Changes by programs and devices are too
-/// frequent to record.
+/// Records an operator's change, such as new firmware, in the audit. Changes by programs and devices are too
+/// frequent for that.
 async fn record_if_by_operator(node: &Node, caller: &Caller, change: ManualChange, uri: &Uri) {
     if caller.may(Need::Operate)
         && let Ok((bucket, key)) = path::bucket_and_id(uri.path())
@@ -264,10 +266,11 @@ async fn remove(
     headers: HeaderMap,
 ) -> Result<StatusCode, Problem> {
     parameter::parse(&uri, &[])?;
-    node.files
-        .delete(&resolve_file(&node, &uri).await?, precondition(&headers)?)
-        .await
-        .map_err(problem_from_write_error)?;
+    let file = resolve_file(&node, &uri).await?;
+    let old = node.file_changes.version_before(&caller, &file).await;
+    node.files.delete(&file, precondition(&headers)?).await.map_err(problem_from_write_error)?;
+
+    node.file_changes.record(&caller, &file, old, None);
     record_if_by_operator(&node, &caller, ManualChange::DeleteFile, &uri).await;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -1,6 +1,7 @@
 //! Stores this node's events and merges those of all nodes with `observe::timeline`. The latest events stay in memory,
 //! and all but the transient kinds also go to disk. A full or slow disk loses entries and blocks nothing.
 
+pub mod files;
 pub(crate) mod suspects;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,87 @@
+//! Puts the replacement or deletion of a file that a fleet downloads, such as its firmware, into the timeline.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use super::Timeline;
+use ringfort_base::time::WallTime;
+use ringfort_base::{time, units};
+use ringfort_features::files::{FileRef, Files};
+use ringfort_observe::event::{Event, Kind};
+use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::files::Version;
+use ringfort_proto::resource::ResourceKind;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::control::Control;
+
+/// A node records at most this many changes of one bucket in a [`WINDOW`], so that a bulk upload cannot fill the
+/// timeline.
+const ENTRIES_MAX: u32 = 5;
+const WINDOW: Duration = Duration::from_secs(10 * 60);
+
+pub struct FileChanges {
+    control: Arc<Control>,
+    files: Arc<Files>,
+    timeline: Arc<Timeline>,
+    /// For each bucket, the start of its window and the entries in it.
+    windows: Mutex<BTreeMap<String, (Instant, u32)>>,
+}
+
+impl FileChanges {
+    pub fn new(runtime: &Runtime, files: Arc<Files>, timeline: Arc<Timeline>) -> Self {
+        Self { control: runtime.control.clone(), files, timeline, windows: Mutex::default() }
+    }
+
+    /// The version that is about to be replaced, if that belongs in the timeline.
+    pub async fn version_before(&self, caller: &Caller, file: &FileRef) -> Option<Version> {
+        let state = self.control.state();
+        let is_read_by_fleet = state
+            .sections
+            .fleets
+            .values()
+            .any(|fleet| fleet.definition.read.iter().any(|pattern| pattern.area("").bucket == file.bucket_name()));
+        if caller.device.is_some() || !is_read_by_fleet {
+            return None;
+        }
+
+        // A failed read costs only the entry, and must not fail the upload.
+        self.files.current_version(file).await.unwrap_or_else(|error| {
+            tracing::info!(%error, "the timeline may lack the change of a file");
+            None
+        })
+    }
+
+    /// Records a change. The file's key is left out, because it may hold a device's id.
+    pub fn record(&self, caller: &Caller, file: &FileRef, old: Option<Version>, new: Option<&Version>) {
+        let Some(old) = old.filter(|old| new.is_none_or(|new| new.sha256 != old.sha256)) else { return };
+        let bucket = file.bucket_name();
+        if !self.has_room(bucket) {
+            return;
+        }
+
+        let what = format!("a file of {} in bucket `{bucket}`", units::size(old.size));
+        let (action, text) = match new {
+            Some(new) => (AuditAction::WriteData, format!("replaces {what} with one of {}", units::size(new.size))),
+            None => (AuditAction::DeleteData, format!("deletes {what}")),
+        };
+        self.timeline.record_events(vec![Event {
+            facts: action.on(ResourceKind::Bucket, bucket).into(),
+            by: Some(caller.name.to_string()),
+            // The timeline merges entries of one epoch.
+            epoch: WallTime::now().as_millis(),
+            ..Event::of_cluster(Kind::DataChanged, format!("{}: {text}", caller.name))
+        }]);
+    }
+
+    fn has_room(&self, bucket: &str) -> bool {
+        let mut windows = self.windows.lock();
+        windows.retain(|_, (began, _)| began.elapsed() < WINDOW);
+        let (_, entries) = windows.entry(bucket.to_owned()).or_insert((time::mono(), 0));
+        *entries = entries.saturating_add(1);
+        *entries <= ENTRIES_MAX
+    }
+}
