@@ -11,6 +11,7 @@ use ringfort_diagnostics::availability::AvailabilityView;
 use ringfort_diagnostics::snmp;
 use ringfort_diagnostics::trends::load::LoadView;
 use ringfort_diagnostics::trends::view::OutcomesView;
+use ringfort_diagnostics::verdict::Verdict;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
@@ -20,6 +21,8 @@ use ringfort_runtime::caller::Caller;
 pub(crate) fn routes() -> Routes {
     Routes {
         endpoints: vec![
+            Route::get("/v1/verdict", Need::Observe, "Get whether the site works for its callers", verdict)
+                .described(|| describe::ok::<Verdict>("The verdict of the overview and of `ringfort status`")),
             Route::get("/v1/outcomes", Need::Observe, "Get request outcomes and their lasting changes", outcomes)
                 .described(|| describe::ok::<OutcomesView>("Outcomes on all machines over 15 days")),
             Route::get("/v1/requests", Need::Observe, "Get slow requests, busy keys and pool usage", request_load)
@@ -46,6 +49,11 @@ async fn list_refusals(State(node): State<Node>) -> Json<RefusalsView> {
 
 async fn availability(State(node): State<Node>) -> Json<AvailabilityView> {
     Json(node.availability.view().await)
+}
+
+async fn verdict(State(node): State<Node>) -> Json<Verdict> {
+    let snapshot = node.trends.snapshot().await;
+    Json(Verdict::of(snapshot.as_deref(), &node.alarms.list_for_verdict().await, &node.control.node_names()))
 }
 
 async fn outcomes(State(node): State<Node>) -> Result<Json<OutcomesView>, Problem> {

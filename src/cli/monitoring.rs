@@ -39,9 +39,11 @@ pub async fn run(client: &Client, command: &MonitoringCommand, as_json: bool) ->
 async fn outcomes(client: &Client, as_json: bool) -> Done {
     output::answer(&client.ask(Method::GET, "/v1/outcomes").await?, as_json, |view: OutcomesView| {
         for it in &view.changes {
-            output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.text)));
-            it.beside
+            output::line(format_args!("Since about {}: {}", cell(&it.since), cell(&it.headline())));
+            it.errors
                 .iter()
+                .chain(&it.effects)
+                .chain(&it.beside)
                 .chain(&it.linked)
                 .chain([&it.to_do])
                 .filter(|text| !text.is_empty())

@@ -9,7 +9,7 @@ use crate::client::{Client, Target};
 use crate::output;
 use crate::output::{Done, read};
 use crate::place::RunArguments;
-use crate::table::shown;
+use crate::table::{cell, shown};
 use ringfort_api::cluster::Members;
 use ringfort_api::rescue::RescueView;
 use ringfort_base::id::NodeId;
@@ -20,6 +20,7 @@ use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, state_for_people};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
+use ringfort_diagnostics::verdict::Verdict;
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -27,6 +28,7 @@ use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
 /// `version` must answer also when the service hangs.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+const CAUSES_SHOWN: usize = 3;
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
@@ -44,8 +46,13 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         alarms.extend(&status.alarms);
     }
     let name = |node| members.iter().find(|it| it.id == node).map_or(format!("machine {node}"), |it| it.name.clone());
-    if alarms.is_empty() {
-        output::line("All is well.");
+
+    match client.get::<Verdict>("/v1/verdict").await {
+        Ok(verdict) => show_verdict(&verdict),
+        // Releases before 0.5.0 have no verdict.
+        Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => output::line("No alarm is raised."),
+        Err(failure) if failure.has_code("no_such_path") => {}
+        Err(failure) => return Err(failure),
     }
     for alarm in alarms.iter().filter(|alarm| verbose || alarm.follows_from.is_none()) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
@@ -60,6 +67,16 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     output::line("");
     show_rest(&status);
     Ok(())
+}
+
+fn show_verdict(verdict: &Verdict) {
+    output::line(cell(&verdict.text));
+    for cause in verdict.causes.iter().take(CAUSES_SHOWN) {
+        output::line(format_args!("  {}", cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())));
+    }
+    if !verdict.causes.is_empty() {
+        output::line("  `ringfort outcomes` has the details.");
+    }
 }
 
 /// What follows from another one is in its sentence.

@@ -182,6 +182,15 @@ impl Alarms {
         self.merged(self.with_causes(self.unmerged_alarms()).await)
     }
 
+    /// Like [`Self::list`]. It asks the other machines only for alarms whose code does not say what they are about.
+    pub async fn list_for_verdict(&self) -> Vec<Alarm> {
+        let alarms = self.list();
+        if alarms.iter().any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared()) {
+            return self.list_with_causes().await;
+        }
+        alarms
+    }
+
     /// The local and the gossiped alarms, before alarms with a shared cause are merged.
     pub(crate) fn unmerged_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.local_alarms();

@@ -30,3 +30,4 @@ pub mod timeline;
 pub mod top_clients;
 pub mod trends;
 pub mod trial;
+pub mod verdict;

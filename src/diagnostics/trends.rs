@@ -2,12 +2,14 @@
 //! lasting changes.
 
 mod advice;
+mod evidence;
 pub mod load;
+pub mod snapshot;
 pub mod view;
 
 use std::fmt::Write;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -51,8 +53,7 @@ pub struct Trends {
     times: Arc<HistoryFile<History>>,
     /// Allows one comparison at a time, because each holds the histories of all machines in memory.
     comparing: tokio::sync::Mutex<()>,
-    /// When the last comparison began, and one sentence for each lasting change that it found.
-    headlines: Mutex<(Option<Instant>, Vec<String>)>,
+    cache: Mutex<snapshot::Cache>,
 }
 
 impl Stored for History {
@@ -78,7 +79,7 @@ impl Trends {
             history: HistoryFile::open(runtime.disk.dir(), "outcomes"),
             times: HistoryFile::open(runtime.disk.dir(), "outcome-times"),
             comparing: tokio::sync::Mutex::default(),
-            headlines: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 
@@ -108,6 +109,7 @@ impl Trends {
                 self.permits.connections_now() as u64,
             ));
             self.history.lock().add(step, samples);
+            self.cache.lock().handle_step();
             if is_last {
                 break;
             }

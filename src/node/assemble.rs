@@ -11,6 +11,7 @@ use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::access::{Access, departure};
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
+use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
@@ -33,8 +34,8 @@ use ringfort_control::group::Group;
 use ringfort_diagnostics::activity::Activities;
 use ringfort_diagnostics::alarms::Alarms;
 use ringfort_diagnostics::availability::Availability;
-use ringfort_diagnostics::blackbox::BlackBox;
 use ringfort_diagnostics::blackbox::last_minutes::LastMinutes;
+use ringfort_diagnostics::blackbox::{self, BlackBox};
 use ringfort_diagnostics::bundle::Bundles;
 use ringfort_diagnostics::contacts::Contacts;
 use ringfort_diagnostics::crashes::CrashReports;
@@ -53,6 +54,7 @@ use ringfort_diagnostics::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
+use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
@@ -60,6 +62,7 @@ use ringfort_features::cache::Cache;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
 use ringfort_features::fleets::Fleets;
+use ringfort_features::fleets::last_seen::LastSeen;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
 use ringfort_features::queues::Queues;
@@ -167,7 +170,8 @@ pub(crate) fn assemble(
     ));
     let s3_backups = Arc::new(S3Backups::new(backups.clone()));
     let presence = Arc::new(Presence::new(runtime, keys.clone(), watches.clone()));
-    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone()));
+    let last_seen = Arc::new(LastSeen::new(runtime, options.data.join(blackbox::DIR).join("devices")));
+    let fleets = Arc::new(Fleets::new(runtime, keys.clone(), presence.clone(), files.clone(), last_seen.clone()));
     let site = Arc::new(SiteService::new(runtime, keys.clone(), sinks.clone()));
     let indexes = Arc::new(Indexes::new(runtime, keys.clone()));
     let queues = Arc::new(Queues::new(runtime, keys.clone(), watches.clone(), indexes.clone()));
@@ -346,6 +350,8 @@ pub(crate) fn assemble(
         )),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
         deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
+        devices: Devices::new(runtime, last_seen, presence.clone(), objects.clone()),
+        file_changes: FileChanges::new(runtime, files.clone(), timeline.clone()),
         app,
         app_servers,
         objects,

@@ -26,6 +26,7 @@ use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_features::documents::DocumentService;
 use ringfort_features::files::Files;
+use ringfort_features::fleets::last_seen::LastSeen;
 use ringfort_features::indexes::Indexes;
 use ringfort_features::presence::Presence;
 use ringfort_features::queues::Queues;
@@ -39,6 +40,7 @@ use ringfort_runtime::worker;
 pub fn keep_all(node: &Node) {
     kept("history", &node.sampler, Sampler::run);
     kept("outcomes", &node.trends, Trends::run);
+    kept("device contacts", &node.fleets.last_seen, LastSeen::run);
     kept("figures", &node.black_box, BlackBox::run_figures);
     kept("health", &node.disk_monitor, DiskMonitor::run);
     kept("sign-ins", &node.access, Access::run);

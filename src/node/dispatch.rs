@@ -238,6 +238,8 @@ impl Node {
             Question::Outcomes(part) => answer(&self.trends.part(part)),
             Question::TrustedTime => answer(&self.clock.trusted_ms()),
             Question::TablesIntact { max_age_ms } => answer(&self.repair.scrubber.are_tables_intact(max_age_ms)),
+            Question::Dependencies => answer(&self.trends.local_dependencies()),
+            Question::Devices(request) => self.fleets.last_seen.handle_peer_request(request).await,
             Question::Load => answer(&self.trends.own_load()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,

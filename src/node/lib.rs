@@ -14,6 +14,7 @@ use ringfort_admin::access::session::sign_on::SignOn;
 use ringfort_admin::access::trust::TrustService;
 use ringfort_admin::update::Updates;
 use ringfort_apps::deploy::Deployments;
+use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
@@ -53,6 +54,7 @@ use ringfort_diagnostics::snmp::SnmpAgent;
 use ringfort_diagnostics::status::StatusReporter;
 use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
+use ringfort_diagnostics::timeline::files::FileChanges;
 use ringfort_diagnostics::top_clients::ClientCounter;
 use ringfort_diagnostics::trends::Trends;
 use ringfort_diagnostics::trial::Trials;
@@ -137,6 +139,8 @@ pub struct Parts {
     pub s3_backups: Arc<S3Backups>,
     pub presence: Arc<Presence>,
     pub fleets: Arc<Fleets>,
+    pub devices: Devices,
+    pub file_changes: FileChanges,
     pub site: Arc<SiteService>,
     pub indexes: Arc<Indexes>,
     pub registers: Arc<Registers>,

@@ -140,6 +140,7 @@ mod diagnostics {
     mod black_box_cost;
     mod bundle;
     mod bundle_summary;
+    mod causes;
     mod crash_reports;
     mod device_text;
     mod events;
@@ -176,6 +177,7 @@ mod files {
 
 /// Devices with their own tokens.
 mod fleets {
+    mod devices;
     mod greedy;
     mod rights;
     mod shares;

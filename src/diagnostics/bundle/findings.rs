@@ -17,6 +17,7 @@ use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::legacy;
 use ringfort_proto::resource::Resource;
 
+mod causes;
 mod changes;
 mod network;
 #[cfg(test)]
@@ -39,8 +40,14 @@ const CPU_LIMIT_LOW_PERCENT: u64 = 50;
 #[derive(Debug, Default)]
 pub struct Finding {
     pub cause: String,
+    /// The alarm from which it comes.
+    pub code: Option<Code>,
     pub resources: Vec<Resource>,
     pub since: String,
+    /// Changes that may have caused it.
+    pub linked: Vec<String>,
+    /// Errors of the app and its servers.
+    pub errors: Vec<String>,
     pub evidence: Vec<String>,
     /// What the evidence leaves open.
     pub unknown: String,
@@ -71,17 +78,31 @@ pub struct Findings {
     pub over: Vec<String>,
 }
 
+impl Finding {
+    pub fn all_evidence(&self) -> Vec<String> {
+        let errors = self.errors.iter().map(|error| format!("Error: {error}"));
+        self.linked.iter().cloned().chain(errors).chain(self.evidence.iter().cloned()).collect()
+    }
+}
+
 impl Findings {
     pub fn of(documents: &Documents) -> Self {
         let mut now = alarm_findings(documents);
         now.extend(cpu_limit_findings(documents));
         now.extend(full_pool_findings(documents));
         now.extend(operator_findings(documents));
-        let mut earlier = crash_findings(documents);
+
+        let mut trends = causes::join(documents, &mut now);
+        let mut columns = changes::column_changes(documents);
+        columns.retain(|it| {
+            !now.iter().chain(&trends).flat_map(|known| &known.linked).any(|line| line.contains(&it.since))
+        });
+        trends.extend(columns);
+
+        let mut earlier = crash_findings(documents, &now);
         earlier.extend(loss_findings(documents));
         sort::by(&mut earlier, |one, other| other.since.cmp(&one.since));
 
-        let trends = changes::trends(documents, &mut now);
         Self {
             now,
             trends,
@@ -156,6 +177,7 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
 
         let mut finding = network::explain_silence(documents, root).unwrap_or_else(|| merge_same_alarms(root, &roots));
         finding.follow.extend(follow);
+        finding.code = Code::named(&text(root, "/code"));
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flooding_log_line(documents, root));
@@ -308,12 +330,13 @@ fn operator_findings(documents: &Documents) -> Vec<Finding> {
     found
 }
 
-/// One finding for each combination of machine and crash fingerprint.
-fn crash_findings(documents: &Documents) -> Vec<Finding> {
+/// One finding for each combination of machine and crash fingerprint, except for errors that a current finding has.
+fn crash_findings(documents: &Documents, now: &[Finding]) -> Vec<Finding> {
     let crashes = list(documents, "crashes", "/crashes");
     let key = |crash: &Value| (text(crash, "/name"), text(crash, "/fingerprint"));
     let mut seen = BTreeSet::new();
-    let newest = crashes.iter().filter(|crash| seen.insert(key(crash))).take(PAST_EVENTS_MAX);
+    let is_current = |crash: &Value| now.iter().any(|finding| finding.errors.contains(&text(crash, "/reason")));
+    let newest = crashes.iter().filter(|crash| !is_current(crash) && seen.insert(key(crash))).take(PAST_EVENTS_MAX);
     let times = |crash: &Value| {
         let alike = crashes.iter().filter(|other| key(other) == key(crash));
         alike.map(|other| number(other, "/repeats").unwrap_or(0).saturating_add(1)).fold(0, u64::saturating_add)

@@ -131,6 +131,8 @@ impl Names {
 fn collect_names(value: &Value, names: &mut Vec<String>) {
     if let Some(fields) = value.as_object() {
         let resources = fields.get("resources").and_then(Value::as_array).into_iter().flatten();
+        // An export's name is the vendor's, and is often an ordinary word.
+        let resources = resources.filter(|resource| resource.get("kind").is_none_or(|kind| kind != "export"));
         let found = resources.filter_map(|resource| resource.get("object")).chain(fields.get("bucket"));
         names.extend(found.filter_map(Value::as_str).map(str::to_owned));
         fields.values().for_each(|field| collect_names(field, names));

@@ -13,6 +13,7 @@ use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use crate::bundle::findings::Findings;
 use ringfort_base::time;
 use ringfort_cluster::members::state_for_people;
+use ringfort_observe::outcomes::traffic::duration_text;
 
 /// The size of a chart, in SVG units.
 const WIDTH: f64 = 600.0;
@@ -195,6 +196,10 @@ fn table(
 ) -> Table {
     let cell = |item: &Value, at: &str| match (document, at) {
         ("members", "/state") => state_for_people(&text(item, at)).to_owned(),
+        ("outcomes", "/mean_ms") => item.pointer(at).and_then(Value::as_f64).map(duration_text).unwrap_or_default(),
+        ("requests", _) if at.ends_with("_us") => {
+            item.pointer(at).and_then(Value::as_u64).map(ringfort_base::units::latency).unwrap_or_default()
+        }
         _ => text(item, at),
     };
     let row = |item: &Value| columns.iter().map(|(_, at)| cell(item, at)).collect();

@@ -1,8 +1,9 @@
 //! The usual causes of each kind of lasting change, as things to check.
 
 use super::view::SeriesView;
+use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, NOTHING_NEW, WAITING};
+use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, EXPORT, NOTHING_NEW, OK, SERVER, WAITING};
 
 pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
     let series = &trend.series;
@@ -10,6 +11,14 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         |it: &SeriesView| it.series.object == series.object && it.series.result == NOTHING_NEW && it.last_minute > 0.0;
 
     match series.result.as_str() {
+        _ if series.kind == SERVER => for_server(trend),
+        _ if trend.change == SLOWED => "Check the load of the machines, and whether each call now handles more data.",
+        "failed" if series.kind == EXPORT => {
+            "Read the app's log at the site: it has the full errors. The data that the app gets may have changed."
+        }
+        _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
+        "status" => "The app sends this status itself. Check what those clients send, and the app's log.",
+        "device_blocked" => "Check whether those devices are meant to be blocked.",
         "condition_failed" => "Check whether several clients compete for one key, or one keeps an old ETag.",
         BROKE_OFF | "unfinished" => {
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
@@ -39,5 +48,18 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         }
         _ if matches!(trend.change, "fell" | "stopped") => "Check whether those clients run, and reach the cluster.",
         _ => "",
+    }
+}
+
+fn for_server(trend: &Trend) -> &'static str {
+    match (trend.series.result.as_str(), trend.series.detail.as_str()) {
+        _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
+        (OK, _) => "",
+        ("status", "401" | "403") => "The server refuses the app's secret. Check it on the console's page App.",
+        ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",
+        ("status", "404" | "405" | "410") => "Check the path of the server's URL, and whether its API has changed.",
+        ("status", "429") => "The server limits the app's calls. Ask its operator for a higher limit.",
+        ("status", _) => "Ask that server's operator what its log says about these calls.",
+        _ => "Check whether that server runs, and test its address on the console's page App.",
     }
 }

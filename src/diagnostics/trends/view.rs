@@ -1,37 +1,19 @@
 //! The outcomes of the whole cluster and their lasting changes, as the API, the console and bundles show them.
 
 use std::borrow::Borrow;
-use std::sync::Arc;
-use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Trends, advice};
-use crate::timeline::suspects::{Change, Suspects};
-use crate::timeline::{EntryView, Filter};
+use super::Trends;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
-use ringfort_observe::outcomes::history::{History, Merged, PARTS, Point, STEP_S, mean};
-use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{DELETES, EXPORT, Measure, OK, SERVER, Series, WAITING, trends};
-use ringfort_proto::control::format::Level;
-use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
+use ringfort_observe::outcomes::history::{Merged, Point, mean};
+use ringfort_observe::outcomes::traffic::Traffic;
+use ringfort_observe::outcomes::{APP_CALLS, EXPORT, Measure, SERVER, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::questions::Unanswered;
-use ringfort_runtime::error::NodeError;
-use ringfort_runtime::worker;
-
-/// The most lasting changes that are reported. [`OutcomesView::series`] still lists every series.
-const FINDINGS_MAX: usize = 20;
-/// The most related trends in [`LastingChange::beside`].
-const BESIDE_MAX: usize = 8;
-/// The most sentences in [`LastingChange::meanwhile`].
-const MEANWHILE_MAX: usize = 3;
-
-const HEADLINES_TTL: Duration = Duration::from_secs(30);
-/// How long a page waits for fresh headlines before it shows the cached ones.
-const HEADLINES_WAIT: Duration = Duration::from_millis(200);
 
 /// The period of [`SeriesView::mean_ms`].
 const MEAN_TIME_S: u64 = 300;
@@ -45,6 +27,9 @@ pub struct OutcomesView {
     /// What limits the comparison, such as a short history. Empty if nothing does.
     pub caveat: String,
     pub series: Vec<SeriesView>,
+    /// The errors of the app and its servers in the last 15 minutes, the most frequent first.
+    #[serde(default)]
+    pub errors: Vec<RecentError>,
     pub unanswered: Vec<Unanswered>,
 }
 
@@ -53,7 +38,7 @@ pub struct LastingChange {
     #[serde(flatten)]
     pub series: Series,
     /// How the series changed. `floods` means that most requests get this result, whatever they got before.
-    #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods"]))]
+    #[schemars(transform = schema::one_of(&["rose", "began", "fell", "stopped", "floods", "fails", "slowed"]))]
     pub change: String,
     pub text: String,
     /// The resources that the change is about. The caller comes last.
@@ -71,6 +56,32 @@ pub struct LastingChange {
     pub linked: Vec<String>,
     /// Timeline entries from shortly before the change, with no known link to it.
     pub shortly_before: Vec<String>,
+    #[serde(default)]
+    pub impact: Impact,
+    /// A sentence that names what `linked` has changed. May be empty.
+    #[serde(default)]
+    pub trigger: String,
+    /// What follows from it in the components that depend on this one.
+    #[serde(default)]
+    pub effects: Vec<String>,
+    /// The components in which it shows, and the queues, tasks and sinks of a failing export.
+    #[serde(default)]
+    pub affected: Vec<Resource>,
+    /// The recent errors of those components.
+    #[serde(default)]
+    pub errors: Vec<String>,
+}
+
+/// The worst effect of a lasting change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Impact {
+    #[default]
+    Changed,
+    WorkSlow,
+    WorkFails,
+    RequestsSlow,
+    RequestsFail,
 }
 
 /// The recent means of one series, excluding time in which the cluster did not run. Counts are per minute.
@@ -92,91 +103,35 @@ pub struct SeriesView {
     pub last: String,
 }
 
-impl Trends {
-    pub async fn view(&self) -> Result<OutcomesView, NodeError> {
-        let _guard = self.comparing.lock().await;
-        let ((histories, unanswered), times) = tokio::join!(self.gather(0..PARTS), self.gather_times());
-        let now_ms = WallTime::now().as_millis();
-        let compare = move || {
-            let merged = Merged::of(&histories);
-            // A machine that was just updated has counts from before it recorded durations.
-            let timed_s =
-                times.iter().map(|part| Merged::of(std::slice::from_ref(part)).known_s()).fold(MEAN_TIME_S, u64::min);
-            let times = Merged::of(&times);
-            let series: Vec<_> = merged
-                .curves()
-                .map(|(series, curve)| SeriesView::of(series, &curve, merged.mean_ms(&times, series, timed_s), now_ms))
-                .collect();
-            Ok((trends::find(&merged), series, merged.known_s()))
-        };
-        let (mut groups, series, known_s) = worker::block("comparing outcomes", compare).await?;
-
-        let oldest_s = groups.iter().flatten().map(|trend| trend.age_s + trend.uncertainty_s).max();
-        let mut changes: Vec<LastingChange> = Vec::new();
-        if let Some(oldest_s) = oldest_s {
-            let filter = Filter { since_ms: now_ms.saturating_sub((oldest_s + DAY_S) * 1000), ..Filter::default() };
-            let entries = self.timeline.view(&filter).await.entries;
-            groups
-                .iter_mut()
-                .for_each(|group| group.retain(|trend| !is_caused_by_lost_machine(trend, &entries, now_ms)));
-            let entries = entries.into_iter().rev();
-            let timeline_changes: Vec<_> = entries.filter_map(|it| Change::new(it.at, it.text, it.facts?)).collect();
-            changes.extend(
-                groups
-                    .iter()
-                    .take(FINDINGS_MAX)
-                    .filter_map(|group| LastingChange::of(group, &series, &timeline_changes, now_ms)),
-            );
-        }
-
-        // A timeline entry that explains one change is not listed again as a coincidence beside the other changes.
-        let linked: Vec<String> = changes.iter().flat_map(|it| it.linked.clone()).collect();
-        changes
-            .iter_mut()
-            .for_each(|it| it.shortly_before.retain(|near| !linked.iter().any(|line| line.ends_with(near))));
-
-        let caveat = match known_s {
+impl OutcomesView {
+    /// A view without its lasting changes.
+    pub(super) fn new(
+        series: Vec<SeriesView>,
+        traffic: &Traffic,
+        dependencies: &Dependencies,
+        unanswered: Vec<Unanswered>,
+    ) -> Self {
+        let caveat = match traffic.counts.known_s() {
             _ if !unanswered.is_empty() => "What the machines that do not answer have counted.",
             _ if series.iter().any(|it| it.series == Series::overflow() && it.last_hour > 0.0) => {
                 "What happens in the series that find no room in the table."
             }
             ..DAY_S => "Whether it is so every day at this time. The counts cover less than a day.",
-            _ if known_s < 7 * DAY_S => "Whether it is so every week. The counts cover less than a week.",
+            known_s if known_s < 7 * DAY_S => "Whether it is so every week. The counts cover less than a week.",
             _ => "",
         };
-        *self.headlines.lock() = (Some(time::mono()), changes.iter().map(|it| it.text.clone()).collect());
-        Ok(OutcomesView { changes, caveat: caveat.to_owned(), series, unanswered })
-    }
 
-    /// Fetches the durations from all machines. Returns nothing while a machine runs an older release: it reports
-    /// counts without durations, which would make every mean too low.
-    async fn gather_times(&self) -> Vec<History> {
-        let state = self.control.state();
-        if self.cluster.serving().into_iter().all(|node| state.understands(node, Level::THREE)) {
-            self.gather(PARTS..2 * PARTS).await.0
-        } else {
-            Vec::new()
+        let mut errors = dependencies.errors.clone();
+        for error in &mut errors {
+            let users = Vec::from_iter(error.resources.iter().flat_map(|it| dependencies.users_of(it)).cloned());
+            error.resources.extend(users);
         }
+        sort::by_key(&mut errors, |error| std::cmp::Reverse(error.count));
+        Self { changes: Vec::new(), caveat: caveat.to_owned(), series, errors, unanswered }
     }
+}
 
-    /// One sentence for each lasting change. The result is cached, because a live page must not wait for an
-    /// unresponsive machine.
-    pub async fn headlines(self: &Arc<Self>) -> Vec<String> {
-        let is_due = {
-            let (began, _) = &mut *self.headlines.lock();
-            let is_due = began.is_none_or(|began| began.elapsed() > HEADLINES_TTL);
-            *began = if is_due { Some(time::mono()) } else { *began };
-            is_due
-        };
-
-        if is_due {
-            let this = self.clone();
-            let comparing = worker::spawn("comparing outcomes", async move { drop(this.view().await) });
-            let _may_finish_later = tokio::time::timeout(HEADLINES_WAIT, comparing).await;
-        }
-        self.headlines.lock().1.clone()
-    }
-
+impl Trends {
     /// The last `span_s` of a series for a chart, oldest first, with wall times. Machines that do not respond are left
     /// out, so the page with the chart must name them.
     pub async fn curve(&self, wanted: &Series, span_s: u64) -> Vec<(u64, f64)> {
@@ -188,24 +143,12 @@ impl Trends {
     }
 }
 
-/// Whether a rise coincides with the loss of a machine. That machine's clients move to the others while its history is
-/// missing, which only looks like a rise.
-fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
-    let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
-    let losses = entries
-        .iter()
-        .filter(|it| matches!(it.kind.as_str(), "member_down" | "member_gone" | "member_leaving" | "member_drained"));
-    let mut times = losses.filter_map(|it| time::parse_rfc3339(&it.at));
-    trend.change == "rose"
-        && trend.series.result != WAITING
-        && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.uncertainty_s + 60) * 1000)
-}
-
 impl LastingChange {
     /// The path of the console page for the object that this change is about.
     #[must_use]
     pub fn path(&self) -> Option<String> {
         match (self.series.kind.as_str(), self.series.object.as_str()) {
+            _ if self.series.activity == APP_CALLS => Some("/application".to_owned()),
             (_, "") => None,
             (EXPORT | SERVER, _) => Some("/application".to_owned()),
             ("document", "routes") => Some("/routes".to_owned()),
@@ -215,55 +158,10 @@ impl LastingChange {
         }
     }
 
-    fn of(group: &[Trend], all: &[SeriesView], timeline_changes: &[Change], now_ms: u64) -> Option<Self> {
-        let (first, others) = group.split_first()?;
-        let since_ms = now_ms.saturating_sub(first.age_s * 1000);
-        let began_ms = since_ms.saturating_sub(first.uncertainty_s * 1000)..=since_ms + first.uncertainty_s * 1000;
-        let resources: Vec<_> = group.iter().flat_map(|trend| trend.resources.clone()).collect();
-        let code = ["unauthorized", "forbidden"].contains(&first.series.result.as_str()).then_some(Code::AccessRefused);
-        let Suspects { linked, shortly_before } = Suspects::of(timeline_changes, &resources, code, &began_ms);
-
-        // The timeline does not record clients' writes, so search the series for deletes that ended when the change
-        // began.
-        let is_last_delete = |it: &&SeriesView| {
-            let at_start = time::parse_rfc3339(&it.last)
-                .is_some_and(|ms| ms.abs_diff(since_ms) <= (first.uncertainty_s + STEP_S) * 1000);
-            at_start
-                && (it.series.activity.as_str(), it.series.result.as_str(), &it.series.object)
-                    == (DELETES, OK, &first.series.object)
-        };
-        let deletes =
-            all.iter().filter(is_last_delete).filter(|it| group.iter().all(|trend| trend.series != it.series));
-        let deletes = deletes.map(|it| format!("{} came just then, and none since.", it.text));
-
-        let mut meanwhile: Vec<_> =
-            all.iter().filter(|it| it.last_minute > 0.0 && !it.series.object.is_empty()).collect();
-        meanwhile.retain(|it| {
-            it.series.object == first.series.object && group.iter().all(|trend| trend.series != it.series)
-        });
-        sort::by(&mut meanwhile, |one, other| other.last_minute.total_cmp(&one.last_minute));
-
-        Some(Self {
-            meanwhile: meanwhile
-                .iter()
-                .take(MEANWHILE_MAX)
-                .map(|it| format!("{}: {}", it.text, it.in_words(it.last_minute)))
-                .collect(),
-            to_do: if linked.is_empty() {
-                advice::for_trend(first, all)
-            } else {
-                "Check whether that change was meant to have this effect."
-            }
-            .to_owned(),
-            series: first.series.clone(),
-            change: first.change.to_owned(),
-            text: first.text.clone(),
-            resources: first.resources.clone(),
-            since: time::rfc3339(since_ms / 1000 * 1000),
-            beside: others.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).chain(deletes).collect(),
-            linked,
-            shortly_before,
-        })
+    /// The text, and what was changed when it began.
+    #[must_use]
+    pub fn headline(&self) -> String {
+        format!("{} {}", self.text, self.trigger).trim_end().to_owned()
     }
 }
 
@@ -279,6 +177,11 @@ impl SeriesView {
         let mean: f64 = *mean.borrow();
         let unit = if self.series.measure == Measure::Count { "/min" } else { "" };
         format!("{}{unit}", if mean < 10.0 { mean } else { mean.round() })
+    }
+
+    pub(super) fn all(Traffic { counts, times, timed_s }: &Traffic, now_ms: u64) -> Vec<Self> {
+        let mean_ms = |series| counts.mean_ms(times, series, MEAN_TIME_S.min(*timed_s));
+        counts.curves().map(|(series, curve)| Self::of(series, &curve, mean_ms(series), now_ms)).collect()
     }
 
     fn of(series: &Series, curve: &[Point], mean_ms: Option<f64>, now_ms: u64) -> Self {

@@ -82,7 +82,7 @@ impl Receiver {
 async fn answer(state: Arc<Mutex<State>>, request: Request<Incoming>) -> hyper::Result<Response<Full<Bytes>>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
-    let document: Value = serde_json::from_slice(&body).unwrap();
+    let document: Value = serde_json::from_slice(if head.method == "HEAD" { b"[]" } else { &body }).unwrap();
     let events = document.as_array().cloned().unwrap_or_else(|| vec![document]);
     let mut state = state.lock();
     let (status, answer) = state.rule.as_ref().map_or((200, Value::Null), |rule| rule(&events));

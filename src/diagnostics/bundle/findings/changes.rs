@@ -1,18 +1,16 @@
-//! The findings of a bundle's report that do not come from alarms: lasting changes of outcomes, what is staged or
-//! paused, and the latest changes to data and settings.
+//! The findings of a bundle's report that do not come from alarms: changed columns, what is staged or paused,
+//! and the latest changes to data and settings.
 
 use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
-use crate::bundle::documents::{Documents, items, list, text};
-use crate::timeline::suspects::{Change, Suspects};
+use crate::bundle::documents::{Documents, list, text};
+use crate::timeline::suspects::{Change, Onset, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
-use ringfort_observe::outcomes::Series;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::legacy;
-use ringfort_proto::resource::Resource;
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
@@ -40,81 +38,14 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let starts = facts.onsets_ms.iter().copied();
     let began_ms =
         starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
-    let Suspects { linked, shortly_before } =
-        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), &began_ms);
-    finding.evidence.extend(linked);
+    let Suspects { linked, shortly_before, .. } =
+        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, Onset::Noticed));
+    finding.linked = linked;
     finding.shortly_before = shortly_before;
 }
 
-/// Makes findings of the lasting changes. A change in refusals or in a sink is attached to an alarm instead, if that
-/// alarm names the same caller or object.
-pub(super) fn trends(documents: &Documents, alarms: &mut [Finding]) -> Vec<Finding> {
-    let caveat = documents.get("outcomes").map(|it| text(it, "/caveat")).unwrap_or_default();
-    let mut found = Vec::new();
-    for change in list(documents, "outcomes", "/changes") {
-        let texts = |at| items(change, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
-        let cause = text(change, "/text");
-        let resources: Vec<Resource> = parse_at(change, "/resources").unwrap_or_default();
-
-        // The last resource is the caller, if there is one.
-        if parse_at::<Series>(change, "").is_some_and(|series| series.is_refusal() || series.kind == "sink")
-            && let Some(last) = resources.last()
-            && let Some(alarm) = alarms.iter_mut().find(|alarm| alarm.resources.contains(last))
-        {
-            alarm.beside.extend([cause].into_iter().chain(texts("/beside")));
-            continue;
-        }
-
-        let mut evidence = texts("/linked");
-        evidence.extend(hot_key(documents, change));
-        evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
-        found.push(Finding {
-            cause,
-            since: text(change, "/since"),
-            evidence,
-            unknown: if text(change, "/change") == "floods" { String::new() } else { caveat.clone() },
-            to_do: text(change, "/to_do"),
-            beside: texts("/beside"),
-            shortly_before: texts("/shortly_before"),
-            follow: Vec::new(),
-            resources,
-        });
-    }
-
-    let is_already_shown =
-        |it: &Finding| found.iter().flat_map(|known| &known.evidence).any(|line| line.contains(&it.since));
-    let column_changes: Vec<_> = column_changes(documents).into_iter().filter(|it| !is_already_shown(it)).collect();
-    found.extend(column_changes);
-    found
-}
-
-/// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.
-fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
-    let keys = list(documents, "requests", "/busiest").iter().filter(|it| it.get("bucket") == change.get("object"));
-    let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
-
-    // Requests are counted per key regardless of their result. The busiest key therefore explains conflicts or a rise
-    // in load, but not misses.
-    let result = text(change, "/result");
-    let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
-        || (result == "ok" && text(change, "/change") == "rose");
-    if !is_load_related {
-        return None;
-    }
-
-    let first = keys.clone().next()?;
-    let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
-    is_hot.then(|| {
-        format!(
-            "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
-            requests(first),
-            text(first, "/hash")
-        )
-    })
-}
-
 /// Reports the latest import of each bucket that changed its columns. Such an import breaks readers without any error.
-fn column_changes(documents: &Documents) -> Vec<Finding> {
+pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
     let mut seen = std::collections::BTreeSet::new();
     let mut changes = timeline_changes(documents);
     changes.retain(|change| {

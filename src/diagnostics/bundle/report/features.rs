@@ -12,14 +12,14 @@ const SECTIONS: &[(&str, &str, &str, &str, &str)] = &[
         "What clients get (counts per minute)",
         "outcomes",
         "/series",
-        "Last seen=/last|What=/text|Last minute=/last_minute|Last hour=/last_hour|Last day=/last_day",
+        "Last seen=/last|What=/text|Last minute=/last_minute|Last hour=/last_hour|Last day=/last_day|Mean time=/mean_ms",
     ),
     (
         "slowest",
         "Slowest requests",
         "requests",
         "/slowest",
-        "When=/at|Machine=/machine|Kind=/activity|In=/object|Token=/token|Result=/result|Took, µs=/time_us|\
+        "When=/at|Machine=/machine|Kind=/activity|In=/object|Token=/token|Result=/result|Took=/time_us|\
          Waited for a slot=/admission_us|For its body=/body_us|Work=/work_us",
     ),
     (

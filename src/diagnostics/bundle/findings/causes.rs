@@ -1,0 +1,225 @@
+//! Joins the lasting changes, the alarms and the app's errors, so that the report states each cause once.
+
+use serde_json::Value;
+
+use super::{Finding, parse_at};
+use crate::bundle::documents::{Documents, items, list, number, text};
+use crate::trends::view::Impact;
+use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
+use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
+use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::resource::{Resource, ResourceKind};
+
+/// An error without an alarm is a current problem if it has occurred this often, and this recently.
+const ERROR_COUNT_MIN: u64 = 3;
+const ERROR_AGE_S_MAX: u64 = 120;
+
+/// A lasting change, as the bundle has it.
+struct Cause {
+    finding: Finding,
+    series: Series,
+    change: String,
+    is_fault: bool,
+    affected: Vec<Resource>,
+}
+
+/// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that may be intended.
+pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
+    let mut leading: Vec<Finding> = Vec::new();
+    let mut trends = Vec::new();
+    for change in list(documents, "outcomes", "/changes") {
+        let mut cause = Cause::read(documents, change);
+        if let Some(at) = now.iter().position(|alarm| cause.is_explained_by(alarm)) {
+            leading.push(now.remove(at));
+        }
+
+        for alarm in Vec::from_iter(now.extract_if(.., |alarm| cause.explains(alarm))) {
+            // Only the vendor knows what an alarm of the app depends on.
+            let is_certain = alarm.code != Some(Code::AppAlarm);
+            let lines = if is_certain { &mut cause.finding.follow } else { &mut cause.finding.beside };
+            lines.extend([alarm.cause].into_iter().chain(alarm.follow));
+            cause.is_fault = true;
+        }
+
+        match leading.iter_mut().find(|alarm| cause.is_explained_by(alarm)) {
+            Some(alarm) => cause.attach_to(alarm),
+            None if cause.is_fault => leading.push(cause.finding),
+            None => trends.push(cause.finding),
+        }
+    }
+
+    let is_critical = |it: &mut Finding| it.code.is_some_and(|code| code.severity() == Severity::Critical);
+    now.splice(..0, leading);
+    let critical = Vec::from_iter(now.extract_if(.., is_critical));
+    now.splice(..0, critical);
+
+    add_errors(documents, now);
+    trends
+}
+
+/// Adds each recent error of the app to the alarm about its export, queue, task or sink.
+fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
+    for error in list(documents, "outcomes", "/errors") {
+        let reason = text(error, "/reason");
+        if now.iter().any(|finding| finding.errors.contains(&reason)) {
+            continue;
+        }
+
+        let resources: Vec<Resource> = parse_at(error, "/resources").unwrap_or_default();
+        let is_about_it = |finding: &&mut Finding| {
+            finding.code != Some(Code::AppAlarm)
+                && finding.resources.iter().any(|it| *it != Resource::APP && resources.contains(it))
+        };
+        let count = number(error, "/count").unwrap_or(0);
+        if let Some(finding) = now.iter_mut().find(is_about_it) {
+            finding.errors.push(reason);
+        } else if count >= ERROR_COUNT_MIN && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX) {
+            let component = resources.first().cloned().unwrap_or(Resource::APP);
+            now.push(Finding {
+                cause: format!(
+                    "Some calls of {component} have failed with one error: {count} times, the last within two minutes."
+                ),
+                to_do: "The app's log at the site has the full errors.".to_owned(),
+                errors: vec![reason],
+                resources,
+                ..Finding::default()
+            });
+        }
+    }
+}
+
+impl Cause {
+    fn read(documents: &Documents, value: &Value) -> Self {
+        let texts = |at| items(value, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
+        let change = text(value, "/change");
+        let is_fault = parse_at::<Impact>(value, "/impact").is_some_and(|impact| impact != Impact::Changed);
+        let needs_caveat = !is_fault && change != "floods";
+
+        let mut evidence = Vec::from_iter(hot_key(documents, value));
+        evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
+        let finding = Finding {
+            cause: format!("{} {}", text(value, "/text"), text(value, "/trigger")).trim_end().to_owned(),
+            code: None,
+            resources: parse_at(value, "/resources").unwrap_or_default(),
+            since: text(value, "/since"),
+            linked: texts("/linked"),
+            errors: texts("/errors"),
+            evidence,
+            unknown: documents
+                .get("outcomes")
+                .filter(|_| needs_caveat)
+                .map(|it| text(it, "/caveat"))
+                .unwrap_or_default(),
+            to_do: text(value, "/to_do"),
+            follow: texts("/effects"),
+            beside: texts("/beside"),
+            shortly_before: texts("/shortly_before"),
+        };
+        let affected = parse_at(value, "/affected").unwrap_or_default();
+        Self { finding, series: parse_at(value, "").unwrap_or_default(), change, is_fault, affected }
+    }
+
+    /// Whether the alarm lies deeper than this cause's lead, or says the same more exactly.
+    fn is_explained_by(&self, alarm: &Finding) -> bool {
+        let Some(code) = alarm.code.filter(|_| self.series.kind != SERVER) else { return false };
+        let result = self.series.result.as_str();
+        let names_component = self.series.component().is_some_and(|it| alarm.resources.contains(&it));
+
+        if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
+            // The last resource is the caller.
+            let names_caller = self.finding.resources.last().is_some_and(|it| alarm.resources.contains(it));
+            return self.series.is_refusal() && self.series.is_request() && names_caller;
+        }
+        if matches!(code, Code::AppFailing | Code::AppBehind) {
+            return result == "app_unavailable" && alarm.resources == [Resource::APP];
+        }
+        if matches!(code, Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed) {
+            return names_component && matches!(self.series.kind.as_str(), "sink" | "source");
+        }
+        if code == Code::QueueUnattended {
+            return names_component && (result == WAITING || result == "group_full");
+        }
+
+        let slows =
+            matches!(code, Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow);
+        let is_down = matches!(code, Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken);
+        match result {
+            _ if self.change == SLOWED => slows && self.finding.linked.is_empty(),
+            "busy" | "too_slow" => slows || code == Code::IndexBehind,
+            "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable" | "object_unavailable" => {
+                is_down || code == Code::NoQuorum
+            }
+            "disk_full" => matches!(code, Code::DiskFull | Code::DiskForecast),
+            _ => result == code.name(),
+        }
+    }
+
+    fn explains(&self, alarm: &Finding) -> bool {
+        let Some(code) = alarm.code else { return false };
+        let of_kind = |kind| alarm.resources.iter().filter(move |it| it.kind == kind);
+        let covers = |kind| of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it));
+
+        if code == Code::AppAlarm {
+            let devices_are_cut_off = self.is_fault && self.affected.contains(&Resource::APP);
+            return devices_are_cut_off && alarm.since >= self.finding.since;
+        }
+        if code == Code::RequestsRefused {
+            let is_of_app = alarm.resources.iter().all(|it| it.kind != ResourceKind::Bucket);
+            let is_deeper = [EXPORT, SERVER].contains(&self.series.kind.as_str()) || !self.finding.follow.is_empty();
+            return is_deeper
+                && (covers(ResourceKind::Bucket) || (is_of_app && self.affected.contains(&Resource::APP)));
+        }
+
+        let kinds = [
+            (Code::AppFailing, ResourceKind::Export),
+            (Code::AppBehind, ResourceKind::Class),
+            (Code::JobsDead, ResourceKind::Bucket),
+            (Code::QueueUnattended, ResourceKind::Bucket),
+            (Code::TaskFailing, ResourceKind::Task),
+            (Code::SinkBehind, ResourceKind::Sink),
+            (Code::SinkParked, ResourceKind::Sink),
+        ];
+        (self.is_fault || !self.finding.follow.is_empty())
+            && kinds.into_iter().any(|(it, kind)| it == code && covers(kind))
+    }
+
+    fn attach_to(self, alarm: &mut Finding) {
+        // A failure knows when calls last succeeded, which an alarm does not.
+        if self.change == FAILS && alarm.code.is_some_and(Code::is_of_use) {
+            if alarm.beside.is_empty() {
+                alarm.linked.clear();
+            }
+            let new = Vec::from_iter(self.finding.linked.into_iter().filter(|line| !alarm.linked.contains(line)));
+            alarm.linked.extend(new);
+        }
+
+        alarm.beside.extend([self.finding.cause].into_iter().chain(self.finding.beside));
+        alarm.follow.extend(self.finding.follow);
+        alarm.errors.extend(self.finding.errors);
+    }
+}
+
+/// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.
+fn hot_key(documents: &Documents, change: &Value) -> Option<String> {
+    let keys = list(documents, "requests", "/busiest").iter().filter(|it| it.get("bucket") == change.get("object"));
+    let requests = |key: &Value| key.get("requests").and_then(Value::as_u64).unwrap_or(0);
+
+    // Requests are counted per key regardless of their result. The busiest key therefore explains conflicts or a rise
+    // in load, but not misses.
+    let result = text(change, "/result");
+    let is_load_related = ["condition_failed", "siblings"].contains(&result.as_str())
+        || (result == "ok" && text(change, "/change") == "rose");
+    if !is_load_related {
+        return None;
+    }
+
+    let first = keys.clone().next()?;
+    let is_hot = requests(first) >= 500 && requests(first) * 2 > keys.map(requests).sum::<u64>();
+    is_hot.then(|| {
+        format!(
+            "One key of that bucket stands out, with about {} recent requests. Its hash is {}.",
+            requests(first),
+            text(first, "/hash")
+        )
+    })
+}

@@ -1,0 +1,201 @@
+//! Adds the evidence to each cause: the errors of its components, and the changes that were made when it began.
+
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+
+use super::advice;
+use super::view::{Impact, LastingChange, OutcomesView};
+use crate::timeline::EntryView;
+use crate::timeline::suspects::{Change, Onset, Suspects};
+use ringfort_base::{sort, time};
+use ringfort_observe::outcomes::causes::Cause;
+use ringfort_observe::outcomes::dependencies::Dependencies;
+use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
+use ringfort_observe::outcomes::history::STEP_S;
+use ringfort_observe::outcomes::traffic::Traffic;
+use ringfort_observe::outcomes::trends::Trend;
+use ringfort_observe::outcomes::{DELETES, EXPORT, OK, Series, WAITING, WRITES};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+
+/// The most lasting changes that are reported. [`OutcomesView::series`] still lists every series.
+const FINDINGS_MAX: usize = 20;
+/// The most effects of one change, and the most trends beside it.
+const BESIDE_MAX: usize = 8;
+const MEANWHILE_MAX: usize = 3;
+const ERRORS_MAX: usize = 3;
+/// Writes stand out only if their caller made none for this long before them.
+const QUIET_S: u64 = 60;
+
+pub(super) struct Site<'s> {
+    pub(super) view: &'s OutcomesView,
+    pub(super) traffic: &'s Traffic,
+    pub(super) dependencies: &'s Dependencies,
+    pub(super) now_ms: u64,
+}
+
+impl Site<'_> {
+    pub(super) fn explain(&self, mut causes: Vec<Cause>, entries: Vec<EntryView>) -> Vec<LastingChange> {
+        causes.retain_mut(|cause| {
+            let is_real = |trend: &Trend| !is_caused_by_lost_machine(trend, &entries, self.now_ms);
+            cause.beside.retain(is_real);
+            if !is_real(&cause.lead) && cause.effects.is_empty() && !cause.beside.is_empty() {
+                cause.lead = cause.beside.remove(0);
+            }
+            is_real(&cause.lead) || !cause.effects.is_empty()
+        });
+        let changes = Vec::from_iter(entries.into_iter().rev().filter_map(|it| Change::new(it.at, it.text, it.facts?)));
+
+        // One change that breaks several components is one finding.
+        let mut merged: Vec<(Cause, Suspects)> = Vec::new();
+        for cause in causes.into_iter().take(FINDINGS_MAX) {
+            let suspects = self.suspects(&cause, &changes);
+            match merged.iter_mut().find(|(_, known)| !known.changed.is_empty() && known.changed == suspects.changed) {
+                Some((known, _)) => known.absorb(cause),
+                None => merged.push((cause, suspects)),
+            }
+        }
+        let mut found = Vec::from_iter(merged.into_iter().map(|(cause, suspects)| self.describe(&cause, suspects)));
+        sort::by_key(&mut found, |it| std::cmp::Reverse(it.impact));
+
+        // A timeline entry that explains one change is not listed again as a coincidence beside the other changes.
+        let linked = Vec::from_iter(found.iter().flat_map(|it| it.linked.clone()));
+        for change in &mut found {
+            change.shortly_before.retain(|near| !linked.iter().any(|line| line.ends_with(near)));
+        }
+        found
+    }
+
+    fn time_ms(&self, age_s: u64) -> u64 {
+        self.now_ms.saturating_sub(age_s * 1000)
+    }
+
+    fn suspects(&self, cause: &Cause, changes: &[Change]) -> Suspects {
+        let lead = &cause.lead;
+        let ages_s = onset_ages_s(lead);
+        let began_ms = self.time_ms(*ages_s.end())..=self.time_ms(*ages_s.start());
+        let onset = if lead.is_fault() { Onset::Exact } else { Onset::Approximate };
+        let code = ["unauthorized", "forbidden"].contains(&lead.series.result.as_str()).then_some(Code::AccessRefused);
+
+        let resources = cause.suspects(self.dependencies);
+        let mut suspects = Suspects::of(changes, &resources, code, (&began_ms, onset));
+        if suspects.linked.is_empty() && code.is_none() {
+            self.add_isolated_writes(cause, &resources, &mut suspects);
+        }
+        suspects
+    }
+
+    /// The timeline does not record the writes of programs, so search their series for some that came only at the onset.
+    fn add_isolated_writes(&self, cause: &Cause, resources: &[Resource], suspects: &mut Suspects) {
+        let ages_s = onset_ages_s(&cause.lead);
+        let is_candidate = |it: &&Series| {
+            [WRITES, DELETES, "uploads"].contains(&it.activity.as_str())
+                && it.result == OK
+                && CallerName(&it.token).resource().kind == ResourceKind::Token
+                && cause.symptoms().all(|trend| trend.series != **it)
+        };
+
+        for series in self.traffic.series().filter(is_candidate) {
+            let Some(bucket) = series.component().filter(|it| resources.contains(it)) else { continue };
+            let mut periods = self.traffic.periods(&|it| it == series);
+            periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + QUIET_S);
+
+            if let Some(first) = periods.last().filter(|_| periods.iter().all(|it| ages_s.contains(&it.age_s))) {
+                suspects.linked.push(format!(
+                    "It began with {}: {:.0} at about {}, and none since.",
+                    series.lowercase_subject(),
+                    periods.iter().map(|it| it.calls).sum::<f64>(),
+                    time::rfc3339(self.time_ms(first.began_s()) / 1000 * 1000)
+                ));
+                suspects.changed.insert(bucket);
+            }
+        }
+    }
+
+    fn describe(&self, cause: &Cause, Suspects { linked, changed, shortly_before }: Suspects) -> LastingChange {
+        let lead = &cause.lead;
+        let texts = |trends: &[Trend]| trends.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).collect();
+        let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
+
+        // A task or a timer has no series of its own, so add the users of each export that fails or is slow.
+        let faults = Vec::from_iter(cause.symptoms().filter(|it| it.is_fault()));
+        let chain = [lead].into_iter().chain(&cause.effects).chain(faults.iter().copied());
+        let mut affected = BTreeSet::from_iter(chain.filter_map(|it| it.series.component()));
+        for export in faults.iter().filter(|it| it.series.kind == EXPORT).filter_map(|it| it.series.component()) {
+            affected.extend(self.dependencies.users_of(&export).cloned());
+        }
+
+        let errors = self.view.errors.iter().filter(|error| {
+            cause.is_fault()
+                && error.age_s <= lead.age_s
+                && error.resources.first().is_some_and(|it| affected.contains(it))
+        });
+        let errors = errors.take(ERRORS_MAX).map(|error| error.reason.clone()).collect();
+
+        let to_do = match linked.is_empty() {
+            true => advice::for_trend(lead, &self.view.series),
+            false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
+            false => "Check whether that change was meant to have this effect.",
+        };
+        LastingChange {
+            series: lead.series.clone(),
+            change: lead.change.to_owned(),
+            text: lead.text.clone(),
+            resources: lead.resources.clone(),
+            since: time::rfc3339(self.time_ms(lead.age_s) / 1000 * 1000),
+            beside: texts(&cause.beside),
+            meanwhile: self.meanwhile(cause),
+            to_do: to_do.to_owned(),
+            linked,
+            shortly_before,
+            impact: cause.symptoms().map(impact).max().unwrap_or_default(),
+            trigger: if changed.is_empty() { changed } else { format!("This follows a change of {changed}.") },
+            effects: texts(&cause.effects),
+            affected: affected.into_iter().collect(),
+            errors,
+        }
+    }
+
+    /// The busiest other series of the lead's object. A fault states its own share, so it needs none.
+    fn meanwhile(&self, cause: &Cause) -> Vec<String> {
+        let object = &cause.lead.series.object;
+        if cause.lead.is_fault() || object.is_empty() {
+            return Vec::new();
+        }
+
+        let mut others = Vec::from_iter(self.view.series.iter().filter(|it| it.last_minute > 0.0));
+        others.retain(|it| it.series.object == *object && cause.symptoms().all(|trend| trend.series != it.series));
+        sort::by(&mut others, |one, other| other.last_minute.total_cmp(&one.last_minute));
+        others.iter().take(MEANWHILE_MAX).map(|it| format!("{}: {}", it.text, it.in_words(it.last_minute))).collect()
+    }
+}
+
+/// How long ago a trend may have begun.
+fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
+    // A fault began within its first slot. Slots are longer than a step only after about half an hour.
+    let slot_s = if trend.is_fault() && trend.age_s <= 25 * 60 { STEP_S } else { trend.uncertainty_s.min(3600) };
+    trend.age_s.saturating_sub(slot_s)..=trend.age_s + trend.uncertainty_s
+}
+
+fn impact(trend: &Trend) -> Impact {
+    match (trend.change, trend.series.is_request()) {
+        (FAILS, true) => Impact::RequestsFail,
+        (SLOWED, true) => Impact::RequestsSlow,
+        (FAILS, false) => Impact::WorkFails,
+        (SLOWED, false) => Impact::WorkSlow,
+        _ => Impact::Changed,
+    }
+}
+
+/// Whether a rise coincides with the loss of a machine. That machine's clients move to the others while its history is
+/// missing, which only looks like a rise.
+fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) -> bool {
+    let since_ms = now_ms.saturating_sub(trend.age_s * 1000);
+    let losses = entries
+        .iter()
+        .filter(|it| matches!(it.kind.as_str(), "member_down" | "member_gone" | "member_leaving" | "member_drained"));
+    let mut times = losses.filter_map(|it| time::parse_rfc3339(&it.at));
+    trend.change == "rose"
+        && trend.series.result != WAITING
+        && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.uncertainty_s + 60) * 1000)
+}

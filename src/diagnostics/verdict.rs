@@ -1,0 +1,94 @@
+//! Decides whether the site works. What callers get comes first, and alarms second. The overview and `ringfort status`
+//! both show this verdict.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::trends::snapshot::Snapshot;
+use crate::trends::view::{Impact, LastingChange};
+use ringfort_base::id::NodeId;
+use ringfort_observe::alarm::Alarm;
+use ringfort_observe::outcomes::Series;
+use ringfort_observe::outcomes::history::STEP_S;
+use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+
+const MINUTE_S: u64 = 60;
+/// This many failures in the latest step decide the verdict before their cause is known, if they are a tenth of all
+/// requests.
+const SUDDEN_FAILURES_MIN: f64 = 10.0;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "VerdictState")]
+pub enum State {
+    Ok,
+    Notice,
+    Degraded,
+    Failing,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Verdict {
+    /// `failing`: requests fail, or an alarm is critical. `degraded`: requests are slow, background work fails, or
+    /// there is another alarm. `notice`: traffic has changed, or is unknown.
+    pub state: State,
+    pub text: String,
+    /// What fails, is slow or has changed, with failures first.
+    pub causes: Vec<LastingChange>,
+}
+
+impl Verdict {
+    /// `snapshot` is `None` if the outcomes could not be collected in time.
+    #[must_use]
+    pub fn of(snapshot: Option<&Snapshot>, alarms: &[Alarm], names: &BTreeMap<NodeId, String>) -> Self {
+        let unknown = || (State::Notice, "The results of requests are not known yet.".to_owned());
+        let (state, requests) = snapshot.map_or_else(unknown, judge_requests);
+        let causes = snapshot.map(|it| it.view.changes.clone()).unwrap_or_default();
+
+        let roots = Vec::from_iter(alarms.iter().filter(|alarm| alarm.follows_from.is_none()));
+        let summary = match roots.as_slice() {
+            [] if state == State::Ok => return Self { state, text: "All is well.".to_owned(), causes },
+            [] => return Self { state, text: requests, causes },
+            [one] => {
+                let name = |node| names.get(&node).cloned().unwrap_or_else(|| format!("machine {node}"));
+                one.code.summary(one.node.filter(|_| one.also_on.is_empty()).map(name).as_deref())
+            }
+            several => format!("{} things need attention", several.len()),
+        };
+
+        // Counts lag behind alarms, and lack the requests that had no valid token or no connection.
+        let is_critical = alarms.iter().any(|alarm| alarm.severity == Severity::Critical);
+        let may_harm = |it: &Alarm| matches!(it.code, Code::AccessRefused | Code::RequestsRefused | Code::AppFailing);
+        let text = match state {
+            State::Failing | State::Degraded => format!("{requests} {summary}."),
+            State::Ok | State::Notice if is_critical => format!("{summary}. Act now."),
+            State::Ok | State::Notice if alarms.iter().any(may_harm) => format!("{summary}."),
+            State::Ok | State::Notice => format!("{summary}. {requests}"),
+        };
+        Self { state: state.max(if is_critical { State::Failing } else { State::Degraded }), text, causes }
+    }
+}
+
+fn judge_requests(Snapshot { view, traffic, .. }: &Snapshot) -> (State, String) {
+    let minute = traffic.total(&Series::is_request, MINUTE_S);
+    let step = traffic.total(&Series::is_request, STEP_S);
+    let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
+    let share =
+        format!("{:.0} of {:.0} in the last minute ({})", minute.failures, minute.calls, minute.failed_percent());
+
+    let impact = view.changes.iter().map(|change| change.impact).max();
+    let (state, text) = match if is_sudden { Some(Impact::RequestsFail) } else { impact } {
+        Some(Impact::RequestsFail) if minute.failures > 0.0 => (State::Failing, &*format!("Requests fail: {share}.")),
+        Some(Impact::RequestsFail) => (State::Failing, "Requests fail."),
+        Some(Impact::RequestsSlow) => (State::Degraded, "Requests are slow."),
+        Some(Impact::WorkFails) => (State::Degraded, "Background work fails."),
+        Some(Impact::WorkSlow) => (State::Degraded, "Background work is slow."),
+        Some(Impact::Changed) => (State::Notice, "Traffic has changed."),
+        None if minute.failures > 0.0 => (State::Ok, &*format!("Some requests failed: {share}.")),
+        None if minute.calls > 0.0 => (State::Ok, "Requests succeed."),
+        None => (State::Ok, "No request was counted in the last minute."),
+    };
+    (state, text.to_owned())
+}
