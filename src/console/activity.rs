@@ -99,7 +99,7 @@ struct View {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let search = Search::of(&Query::parse(&uri, &["text", "since", "node"])?)?;
     let live = format!("/live?view=activity&{}", search.query());
-    let page = Page { live, ..Page::new(&node, &visit, Section::Activity, "Activity") };
+    let page = Page { live, ..Page::new(&node, &visit, Section::Diagnostics, "Activity") };
     page::render(&Activity { page, view: view(&node, search).await })
 }
 

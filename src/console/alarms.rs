@@ -30,40 +30,9 @@ pub struct AlarmView {
     pub to_do: Prose,
     /// Why, what else can be done, and what follows from it.
     pub details: Vec<Prose>,
-    /// What it does to those who use the cluster.
-    pub harm: Harm,
     /// Its section of the manual; none for a code that only a newer release knows.
     pub help: Option<&'static str>,
     pub remedy: Option<Remedy>,
-}
-
-/// What an alarm does to devices, the worst first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Harm {
-    /// Somebody is refused, or data is in danger.
-    Now,
-    /// Requests may be slow or refused.
-    Some,
-    None,
-}
-
-impl Harm {
-    fn of(alarm: &AlarmDocument) -> Self {
-        match Code::named(&alarm.code) {
-            _ if alarm.severity == Severity::Critical => Harm::Now,
-            Some(
-                Code::AccessRefused
-                | Code::RequestsRefused
-                | Code::Starved
-                | Code::MemoryShort
-                | Code::SlowDisk
-                | Code::IndexSlow
-                | Code::IndexBehind
-                | Code::LinkSlow,
-            ) => Harm::Some,
-            Some(_) | None => Harm::None,
-        }
-    }
 }
 
 /// The alarms that one machine sees.
@@ -112,11 +81,11 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
         .chain([more.to_owned()])
         .chain(follows)
         .filter(|text| !text.is_empty());
-    let harm = group.iter().map(Harm::of).min()?;
+    let is_critical = group.iter().any(|alarm| alarm.severity == Severity::Critical);
     let node = root.node.map(|node| format!("-{node}")).unwrap_or_default();
     Some(AlarmView {
         id: format!("alarm-{}{node}", code.map_or("other", Code::name)),
-        kind: if harm == Harm::Now { "bad" } else { "warn" },
+        kind: if is_critical { "bad" } else { "warn" },
         summary: code.map_or_else(
             || first_sentence(&root.cause).0.trim_end_matches('.').to_owned(),
             |code| code.summary(name.as_deref()),
@@ -125,7 +94,6 @@ fn view(group: &[AlarmDocument], names: &Names) -> Option<AlarmView> {
         cause: is_of_use.then(|| Prose::of(&cause)),
         to_do: Prose::of(to_do),
         details: details.map(|text| Prose::of(&text)).collect(),
-        harm,
         help: code.map(help::link),
         remedy,
     })
@@ -142,7 +110,7 @@ fn first_sentence(text: &str) -> (&str, &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Harm, first_sentence, of};
+    use super::{first_sentence, of};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::{Alarm, Finding, Subject, fold};
     use ringfort_proto::diagnostics::alarm_code::Code;
@@ -160,7 +128,7 @@ mod tests {
         ]);
         let names = [(NodeId(2), "n2".to_owned())].into();
         let views = of(&alarms, &names);
-        assert_eq!((views.len(), &*views[0].summary, views[0].harm), (1, "n2 is down", Harm::None));
+        assert_eq!((views.len(), &*views[0].summary, views[0].kind), (1, "n2 is down", "warn"));
         assert_eq!(views[0].to_do.to_string(), "Start or restart Ringfort on that machine.");
         assert_eq!(views[0].remedy.as_ref().unwrap().path, "/members/2");
         assert_eq!(

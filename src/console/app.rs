@@ -1,30 +1,39 @@
 //! `/application`: the app's versions and health, deployments, and its log. `/app/` belongs to the app itself.
 
+use std::collections::BTreeMap;
+
 use askama::Template;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 
+use crate::app::servers::ServerForm;
+use crate::curves::{self, Charts, Curves, Select, TrafficTable};
 use crate::form::Form;
+use crate::overview;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use crate::upload::Upload;
 use ringfort_apps::deploy::{ApplyOptions, Plan};
 use ringfort_apps::log::{Cursor, LogView};
 use ringfort_apps::package;
-use ringfort_apps::servers::Address;
 use ringfort_apps::view::AppStatus;
-use ringfort_base::units;
+use ringfort_base::{sort, units};
+use ringfort_diagnostics::series::Range;
+use ringfort_diagnostics::trends::view::LastingChange;
 use ringfort_features::files::UPLOAD_STALL_TIMEOUT;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
+use ringfort_http::query::Query;
 use ringfort_node::Node;
+use ringfort_observe::outcomes::{APP_CALLS, EXPORT, HANDLER, SERVER as SERVER_KIND};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
-use ringfort_proto::control::secret::Secret;
+use ringfort_proto::resource::Resource;
 use ringfort_runtime::error::NodeError;
 
 pub mod objects;
+mod servers;
 
 pub const SERVER: &str = "/application/server";
 pub const PAGE: &str = "/application";
@@ -35,6 +44,8 @@ const LINES_SHOWN: usize = 300;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
+    ("server-removed", "The server's address and secret are removed."),
+    ("unchanged", "Nothing was changed."),
     ("start", "The app is started."),
     ("rollback", "The app is rolled back."),
     ("remove", "The app is removed. Its data and set-up stay."),
@@ -45,8 +56,15 @@ const SUCCESS_MESSAGES: &[(&str, &str)] = &[
 struct AppPage {
     page: Page,
     status: AppStatus,
-    done: &'static str,
-    wrong: String,
+    range: Range,
+    /// The style and the text of an action's result.
+    notice: Option<(&'static str, String)>,
+    causes: Vec<LastingChange>,
+    charts: Charts,
+    exports: TrafficTable,
+    servers: TrafficTable,
+    /// One for each server of `status`.
+    forms: Vec<ServerForm>,
 }
 
 #[derive(Template)]
@@ -68,24 +86,68 @@ fn prose(text: &str) -> Prose {
     Prose::of(&show::sentence(text))
 }
 
-async fn render(node: &Node, visit: &Visit, done: &'static str, problem: Option<Problem>) -> Answer {
-    let status = node.app.status().await;
-    let wrong = problem.as_ref().map(|problem| format!("Refused: {}.", problem.detail)).unwrap_or_default();
-    page::render_or_refuse(
-        problem.as_ref(),
-        &AppPage { page: Page::new(node, visit, Section::Jobs, "App"), status, done, wrong },
-    )
+impl AppPage {
+    async fn new(node: &Node, visit: &Visit, range: Range, refused: Option<&Form>) -> Self {
+        let (status, snapshot) = tokio::join!(node.app.status(), node.trends.snapshot());
+        let mut causes = snapshot.as_ref().map(|it| it.view.changes.clone()).unwrap_or_default();
+        causes.retain(|cause| cause.resources.contains(&Resource::APP));
+
+        let curves = Curves::new(snapshot, range);
+        let row = |kind: &str, name: &str| {
+            curves.row(name, Some(curves::url(kind, name)), &|it| it.kind == kind && it.object == name)
+        };
+        let exports = status.exports().iter().map(|it| row(EXPORT, &it.name)).collect();
+        let servers = status.servers.iter().map(|it| row(SERVER_KIND, &it.name)).collect();
+        let lines: [(_, Select<'_>); 3] = [
+            ("Requests", &|it| it.activity == APP_CALLS),
+            ("Methods", &|it| it.kind == EXPORT && it.object.contains('.')),
+            ("Jobs", &|it| it.kind == EXPORT && it.object != HANDLER && !it.object.contains('.')),
+        ];
+
+        Self {
+            page: Page::new(node, visit, Section::App, "App"),
+            range,
+            notice: None,
+            causes,
+            charts: curves.charts("Calls", &lines),
+            exports: TrafficTable { id: "exports", title: "Exports", rows: exports },
+            servers: TrafficTable { id: "server-calls", title: "Calls to servers", rows: servers },
+            forms: status.servers.iter().map(|it| ServerForm::of(node, &it.name, refused)).collect(),
+            status,
+        }
+    }
+
+    /// Each error once, with its count on all machines, the most frequent first.
+    fn errors(&self) -> Vec<(&str, u64)> {
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for cause in self.status.machines.iter().flat_map(|machine| &machine.causes) {
+            *counts.entry(&cause.reason).or_default() += cause.count;
+        }
+
+        let mut errors = Vec::from_iter(counts);
+        sort::by_key(&mut errors, |(_, count)| std::cmp::Reverse(*count));
+        errors
+    }
+}
+
+async fn refuse(node: &Node, visit: &Visit, error: NodeError, form: Option<&Form>) -> Answer {
+    let problem = Problem::from(error);
+    let notice = Some(("bad", format!("Refused: {}.", problem.detail)));
+    page::render_refused(&problem, &AppPage { notice, ..AppPage::new(node, visit, Range::Fine, form).await })
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    render(&node, &visit, page::done(&uri, SUCCESS_MESSAGES)?, None).await
+    let query = Query::parse(&uri, &["done", "range"])?;
+    let done = page::done_of(&query, SUCCESS_MESSAGES)?;
+    let notice = (!done.is_empty()).then(|| ("ok", done.to_owned()));
+    page::render(&AppPage { notice, ..AppPage::new(&node, &visit, overview::range(&query)?, None).await })
 }
 
 pub async fn log(State(node): State<Node>, visit: Visit) -> Answer {
     let mut log = node.app.log(Cursor::new()).await;
     log.lines.reverse();
     log.lines.truncate(LINES_SHOWN);
-    page::render(&LogPage { page: Page::new(&node, &visit, Section::Jobs, "Log of the app"), log })
+    page::render(&LogPage { page: Page::new(&node, &visit, Section::App, "Log of the app"), log })
 }
 
 pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
@@ -93,9 +155,9 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     form.fields().await?;
     match async { node.deployments.plan(receive_package(form).await?.into()).await }.await {
         Ok(plan) => {
-            page::render(&PlanPage { page: Page::new(&node, &visit, Section::Jobs, "Plan"), plan, is_applied: false })
+            page::render(&PlanPage { page: Page::new(&node, &visit, Section::App, "Plan"), plan, is_applied: false })
         }
-        Err(error) => render(&node, &visit, "", Some(error.into())).await,
+        Err(error) => refuse(&node, &visit, error, None).await,
     }
 }
 
@@ -116,12 +178,12 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, headers: Head
     match execute_action(&node, &visit, &form).await {
         // No redirect, because the result may show a sink's secret once.
         Ok(Some(plan)) => page::render(&PlanPage {
-            page: Page::new(&node, &visit, Section::Jobs, "Deployment"),
+            page: Page::new(&node, &visit, Section::App, "Deployment"),
             plan,
             is_applied: true,
         }),
         Ok(None) => Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do")))),
-        Err(error) => render(&node, &visit, "", Some(error.into())).await,
+        Err(error) => refuse(&node, &visit, error, None).await,
     }
 }
 
@@ -143,14 +205,23 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
     }
 }
 
-pub async fn set_server(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+pub async fn submit_server(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
-    let given = |name| Some(form.text(name).to_owned()).filter(|text| !text.is_empty());
-    let address =
-        Address { url: form.text("url").to_owned(), header: given("header"), secret: given("secret").map(Secret::new) };
-    match node.app_servers.set(&visit.caller, form.text("name"), (form.text("do") != "remove").then_some(address)).await
-    {
-        Ok(()) => Ok(page::see_other(&format!("{PAGE}?done=server"))),
-        Err(error) => render(&node, &visit, "", Some(error.into())).await,
+    let name = form.text("name");
+    let done = match form.text("do") {
+        "test" => {
+            let tested = servers::test(&node, &visit.caller, name).await;
+            let notice = Some(tested.unwrap_or_else(|error| ("bad", format!("The test failed: {error}."))));
+            return page::render(&AppPage { notice, ..AppPage::new(&node, &visit, Range::Fine, None).await });
+        }
+        "remove" => node.app_servers.set(&visit.caller, name, None).await.map(|()| "server-removed"),
+        _ => {
+            servers::save(&node, &visit.caller, &form).await.map(|changed| if changed { "server" } else { "unchanged" })
+        }
+    };
+
+    match done {
+        Ok(done) => Ok(page::see_other(&format!("{PAGE}?done={done}"))),
+        Err(error) => refuse(&node, &visit, error, Some(&form)).await,
     }
 }

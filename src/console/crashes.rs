@@ -78,7 +78,7 @@ pub(super) struct Group {
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &crashes::PARAMETERS)?;
     let view = view(&node, &query).await?;
-    let mut page = Page::new(&node, &visit, Section::Activity, "Crashes");
+    let mut page = Page::new(&node, &visit, Section::Diagnostics, "Crashes");
     if view.refused.is_empty() {
         page.live = format!("/live?view=crashes&{}", view.asked.query()).trim_end_matches('&').to_owned();
     }
@@ -123,7 +123,7 @@ impl View {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let report = node.crash_reports.report(&REPORT_PARAM.extract(&uri)?).await.map_err(Problem::from)?;
     let parts = parts(&report);
-    page::render(&One { page: Page::new(&node, &visit, Section::Activity, "Crash report"), report, parts })
+    page::render(&One { page: Page::new(&node, &visit, Section::Diagnostics, "Crash report"), report, parts })
 }
 
 /// Lines of a report, in the order in which they are read.

@@ -62,7 +62,7 @@ impl Fleets {
         let page = Page::new(
             node,
             visit,
-            Section::Access,
+            Section::Devices,
             name.map_or_else(|| "Fleets".to_owned(), |name| format!("Fleet {name}")),
         );
         let (fleet, blocked) = match name {

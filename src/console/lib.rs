@@ -22,8 +22,10 @@ mod app;
 pub mod asset;
 pub mod chart;
 pub mod crashes;
+mod curves;
 pub mod data;
 mod definition;
+mod devices;
 pub mod documents;
 mod fleets;
 pub mod form;
@@ -34,6 +36,8 @@ pub mod logs;
 pub mod manual;
 pub mod members;
 mod monitoring;
+mod navigation;
+mod outcomes;
 pub mod overview;
 pub mod page;
 mod parts;
@@ -151,7 +155,7 @@ fn routes() -> Vec<Route> {
         Route::get(timeline::TIMELINE, Need::Observe, "Cluster changes with their causes", timeline::show),
         Route::get(convergence::CONVERGENCE, Need::Observe, "Differences between replicas", convergence::show),
         Route::get("/refused", Need::Observe, "Refused requests", monitoring::refused),
-        Route::get("/outcomes", Need::Observe, "Request outcomes", monitoring::outcomes),
+        Route::get("/outcomes", Need::Observe, "Request outcomes", outcomes::show),
         Route::get("/requests", Need::Observe, "Slow requests and busy keys", monitoring::requests),
         Route::get("/availability", Need::Observe, "Availability and outages", monitoring::availability),
         Route::get(crashes::LIST, Need::Observe, "Crash reports, grouped by cause", crashes::list),
@@ -176,6 +180,7 @@ fn routes() -> Vec<Route> {
         Route::post("/settings/tokens", Need::Admin, "Create a token; its secret is shown once", tokens::add),
         Route::get(tokens::ONE, Need::Admin, "One token", tokens::show),
         Route::post(tokens::REMOVE, Need::Admin, "Remove a token", tokens::remove),
+        Route::get(devices::PATH, Need::ReadData, "Search the devices of all fleets", devices::list),
         Route::get(fleets::LIST, Need::Admin, "All fleets", fleets::list),
         Route::post(fleets::LIST, Need::Admin, "Create a fleet", fleets::create),
         Route::get(fleets::ONE, Need::Admin, "One fleet and its blocked devices", fleets::show),
@@ -187,7 +192,7 @@ fn routes() -> Vec<Route> {
         Route::get(app::LOG, Need::Data, "The app's log", app::log),
         Route::get(app::objects::PAGE, Need::Data, "An object of the app", app::objects::show),
         Route::post(app::objects::PAGE, Need::Data, "Call or wake an object", app::objects::call),
-        Route::post(app::SERVER, Need::Admin, "Set or remove the address of a server", app::set_server),
+        Route::post(app::SERVER, Need::Admin, "Set, test or remove the address of a server", app::submit_server),
         Route::post(app::PLAN, Need::Admin, "Upload a package and see its plan", app::plan),
         Route::post(app::PAGE, Need::Admin, "Apply the package, roll the app back, or remove it", app::submit_action),
         Route::get("/settings/invites", Need::Admin, "Open invites", invites::list),

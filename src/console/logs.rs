@@ -215,7 +215,7 @@ pub fn parameter_names() -> Vec<&'static str> {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &parameter_names())?;
     let view = load_view(&node, &query).await?;
-    let mut page = Page::new(&node, &visit, Section::Activity, "Logs");
+    let mut page = Page::new(&node, &visit, Section::Diagnostics, "Logs");
     if view.is_newest && view.refused.is_empty() {
         page.live = format!("/live?view=logs&{}", view.given.query()).trim_end_matches('&').to_owned();
     }

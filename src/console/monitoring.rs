@@ -1,4 +1,4 @@
-//! `/outcomes`, `/requests`, `/refused` and `/availability`: how the cluster serves its users.
+//! `/requests`, `/refused` and `/availability`: how the cluster serves its users.
 
 use askama::Template;
 use axum::extract::State;
@@ -10,7 +10,6 @@ use ringfort_admin::access::refusals::table::RefusalsView;
 use ringfort_base::units;
 use ringfort_diagnostics::availability::AvailabilityView;
 use ringfort_diagnostics::trends::load::LoadView;
-use ringfort_diagnostics::trends::view::OutcomesView;
 use ringfort_node::Node;
 
 #[derive(Template)]
@@ -28,39 +27,27 @@ struct Availability {
 }
 
 #[derive(Template)]
-#[template(path = "monitoring/outcomes.html")]
-struct Outcomes {
-    page: Page,
-    view: OutcomesView,
-}
-
-#[derive(Template)]
 #[template(path = "monitoring/requests.html")]
 struct Requests {
     page: Page,
     view: LoadView,
 }
 
-pub async fn outcomes(State(node): State<Node>, visit: Visit) -> Answer {
-    let view = node.trends.view().await?;
-    page::render(&Outcomes { page: Page::new(&node, &visit, Section::Activity, "Outcomes"), view })
-}
-
 pub async fn requests(State(node): State<Node>, visit: Visit) -> Answer {
     let view = node.trends.load(&visit.caller).await;
-    page::render(&Requests { page: Page::new(&node, &visit, Section::Activity, "Slow and busy"), view })
+    page::render(&Requests { page: Page::new(&node, &visit, Section::Diagnostics, "Slow and busy"), view })
 }
 
 pub async fn refused(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Refusals {
-        page: Page::new(&node, &visit, Section::Activity, "Refused requests"),
+        page: Page::new(&node, &visit, Section::Diagnostics, "Refused requests"),
         view: node.refusals.view().await,
     })
 }
 
 pub async fn availability(State(node): State<Node>, visit: Visit) -> Answer {
     page::render(&Availability {
-        page: Page::new(&node, &visit, Section::Activity, "Availability"),
+        page: Page::new(&node, &visit, Section::Diagnostics, "Availability"),
         view: node.availability.view().await,
     })
 }

@@ -1,5 +1,6 @@
-//! `/`: whether all is well with the cluster, in one view; live where script runs. No page looks at data: machines tell what
-//! they do and hold.
+//! `/`: whether the site works, with its traffic, app, devices and machines. It reads only counters, and no stored data.
+
+use std::time::Duration;
 
 use askama::Template;
 use axum::extract::State;
@@ -7,10 +8,11 @@ use axum::http::Uri;
 use ringfort_admin::update::view::RolloutView;
 use ringfort_diagnostics::availability::AvailabilityView;
 
-use crate::alarms::{AlarmView, Harm};
-use crate::chart::{Chart, Unit};
+use crate::alarms::AlarmView;
+use crate::curves::{Charts, Curves};
 use crate::members::Light;
 use crate::overview::charts::Slots;
+use crate::overview::workload::Workload;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
 use ringfort_base::id::NodeId;
@@ -19,7 +21,9 @@ use ringfort_base::{sort, units};
 use ringfort_cluster::members::{FiguresView, MemberView};
 use ringfort_cluster::ring::Copies;
 use ringfort_diagnostics::activity::Activity;
-use ringfort_diagnostics::series::{Forecast, OperationSample, Range};
+use ringfort_diagnostics::series::{Forecast, Range};
+use ringfort_diagnostics::verdict::{self, Verdict};
+use ringfort_features::fleets::last_seen::DeviceCounts;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
@@ -27,14 +31,19 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::telemetry::OPERATIONS;
 
-mod charts;
+pub mod charts;
+mod workload;
 
 /// Names and colours of the operations, in the order of [`OPERATIONS`].
 const NAMES: [(&str, &str); OPERATIONS.len()] =
-    [("Reads", "c1"), ("Writes", "c2"), ("Deletes", "c3"), ("Lists", "c4"), ("Batches", "c5"), ("Other", "c6")];
+    [("Reads", "c1"), ("Writes", "c2"), ("Deletes", "c3"), ("Lists", "c4"), ("Batches", "c5"), ("App and other", "c6")];
 
 /// Machines with a tile; those that need a look come first.
 const TILES_MAX: usize = 12;
+/// The causes below the verdict. A link leads to all.
+const CAUSES_SHOWN: usize = 2;
+/// Short, so that a frozen machine does not hold up the page that reports it.
+const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Template)]
 #[template(path = "overview.html")]
@@ -57,8 +66,8 @@ struct View {
     at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
-    /// Lasting changes of what clients get.
-    changes: Vec<String>,
+    workload: Workload,
+    devices: DeviceCounts,
     availability: AvailabilityView,
     /// An update that has begun and is not finished.
     update: Option<RolloutView>,
@@ -71,14 +80,25 @@ struct View {
     tiles: Vec<Tile>,
     more_machines: usize,
     totals: Totals,
-    rows: Vec<Row>,
-    charts: Vec<Chart>,
+    charts: Charts,
 }
 
-/// How the cluster is, in one or two sentences.
-struct Verdict {
-    kind: &'static str,
-    sentence: String,
+impl Overview {
+    /// The first steps come before the figures only while the cluster has neither users of its data nor an alarm.
+    fn steps_lead(&self) -> bool {
+        self.view.alarms.is_empty() && self.steps.as_ref().is_some_and(|steps| !steps.is_in_use())
+    }
+}
+
+impl View {
+    fn kind(&self) -> &'static str {
+        match self.verdict.state {
+            verdict::State::Ok => "ok",
+            verdict::State::Notice => "info",
+            verdict::State::Degraded => "warn",
+            verdict::State::Failing => "bad",
+        }
+    }
 }
 
 /// One machine.
@@ -94,14 +114,8 @@ struct Tile {
     figures: Option<FiguresView>,
 }
 
-/// Stands where nothing was measured.
-const NONE: &str = "–";
-
 /// All machines together.
 struct Totals {
-    requests: String,
-    /// How fast reads and writes were; empty where there were none.
-    latency: String,
     keys: String,
     stored: String,
     /// Parts of 100 of all copies that are there and complete, and why not all are.
@@ -109,16 +123,6 @@ struct Totals {
     copies: String,
     /// When the disk of this machine is full, where that can be said.
     forecast: String,
-}
-
-/// One operation over the last minute.
-struct Row {
-    name: &'static str,
-    class: &'static str,
-    rate: String,
-    p50: String,
-    p99: String,
-    failed: u32,
 }
 
 /// What a new cluster needs; gone when it has it.
@@ -165,19 +169,27 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
 }
 
 async fn view(node: &Node, range: Range) -> View {
-    let activity = node.activities.recent(range).await;
+    let (activity, availability, alarms, snapshot, devices) = tokio::join!(
+        node.activities.recent(range),
+        node.availability.recent_view(),
+        node.alarms.list_for_verdict(),
+        node.trends.snapshot(),
+        node.fleets.last_seen.count(None, DEVICE_COUNT_TIMEOUT),
+    );
     let names = node.control.node_names();
-    let mut alarms = node.alarms.list();
-    let availability = node.availability.recent_view().await;
-    if alarms.iter().any(|alarm| alarm.code.is_of_use() || alarm.code.is_shared()) {
-        alarms = node.alarms.list_with_causes().await;
+    let mut verdict = Verdict::of(snapshot.as_deref(), &alarms, &names);
+    if node.stopping.has_begun() {
+        verdict.state = verdict::State::Degraded;
+        "This machine is stopping: it finishes what it has begun.".clone_into(&mut verdict.text);
     }
-    let alarms = alarms::of(&alarms, &names);
-    let changes = node.trends.headlines().await;
-    let verdict = verdict(node, &alarms, &changes);
-    let slots = Slots::of(&activity, range, WallTime::now().as_millis());
+
+    let mut curves = Curves::new(snapshot, range);
+    curves.marks = charts::marks(&activity);
+    let mut machine_charts = Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
+    // The curves of outcomes show the same rate, and tell the app's calls apart.
+    machine_charts.retain(|chart| chart.id != "chart-rate");
+
     let survives = node.ring.survives();
-    let rows: Vec<Row> = NAMES.iter().enumerate().map(|(index, name)| row(*name, &activity, index)).collect();
     let mut tiles: Vec<Tile> =
         node.membership.list().into_iter().map(|member| tile(node.cluster.who.node, member)).collect();
     let machines = tiles.len();
@@ -186,8 +198,9 @@ async fn view(node: &Node, range: Range) -> View {
     View {
         at: WallTime::now().rfc3339(),
         verdict,
-        changes,
-        alarms,
+        workload: Workload::of(node, &curves),
+        devices,
+        alarms: alarms::of(&alarms, &names),
         availability,
         update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),
         loopback_only: node.addresses.is_loopback_only(),
@@ -195,27 +208,9 @@ async fn view(node: &Node, range: Range) -> View {
         is_one: machines == 1,
         more_machines: machines - tiles.len(),
         tiles,
-        totals: totals(node, &activity, &rows),
-        rows,
-        charts: slots.charts(&activity, &names),
+        totals: totals(node, &activity),
+        charts: Charts { charts: machine_charts, is_missing: false },
     }
-}
-
-fn verdict(node: &Node, alarms: &[AlarmView], changes: &[String]) -> Verdict {
-    let harm = match alarms.iter().map(|alarm| alarm.harm).min() {
-        Some(Harm::Now) => "Act now.",
-        Some(Harm::Some) => "Some requests may be slow or refused.",
-        Some(Harm::None) | None => "Everything still works.",
-    };
-    let kind = alarms.iter().map(|alarm| alarm.kind).min().unwrap_or("ok");
-    let sentence = match alarms {
-        _ if node.stopping.has_begun() => "This machine is stopping: it finishes what it has begun.".to_owned(),
-        [] if changes.is_empty() => "All is well.".to_owned(),
-        [] => "No alarm is raised.".to_owned(),
-        [one] => format!("{}. {harm}", one.summary),
-        several => format!("{} things need attention. {harm}", several.len()),
-    };
-    Verdict { kind: if node.stopping.has_begun() { "warn" } else { kind }, sentence }
 }
 
 fn tile(me: NodeId, member: MemberView) -> Tile {
@@ -235,7 +230,7 @@ fn tile(me: NodeId, member: MemberView) -> Tile {
     }
 }
 
-fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
+fn totals(node: &Node, activity: &Activity) -> Totals {
     let mut keys = 0;
     let mut bytes = 0;
     let buckets = node.control.buckets();
@@ -251,17 +246,7 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
         (false, Some(seconds)) => format!("Being copied, about {} to go", units::duration(seconds)),
         (false, None) => "The rest are on machines that are down or still comparing".to_owned(),
     };
-    let all: f64 = activity
-        .machines
-        .values()
-        .filter_map(|machine| machine.minute)
-        .map(|minute| minute.per_second(minute.operations.iter().map(|operation| u64::from(operation.count)).sum()))
-        .sum();
-    let named = rows.iter().zip(["reads", "writes"]).filter(|(row, _)| row.p99 != NONE);
-    let latency: Vec<String> = named.map(|(row, name)| format!("{name} within {}", row.p99)).collect();
     Totals {
-        requests: Unit::PerSecond.words(all),
-        latency: if latency.is_empty() { String::new() } else { format!("99 % of {}", latency.join(", ")) },
         keys: format!("{about}{}", units::count(keys)),
         stored: units::size(bytes),
         copies_percent: (there as u64 * 100).checked_div(wanted as u64).unwrap_or(100),
@@ -270,17 +255,14 @@ fn totals(node: &Node, activity: &Activity, rows: &[Row]) -> Totals {
     }
 }
 
-fn row((name, class): (&'static str, &'static str), activity: &Activity, index: usize) -> Row {
-    let mut all = OperationSample::default();
-    let mut rate = 0.0;
-    for minute in activity.machines.values().filter_map(|machine| machine.minute) {
-        let operation = minute.operations.get(index).copied().unwrap_or_default();
-        rate += minute.per_second(operation.count.into());
-        all = all.and(&operation);
-    }
-    let latency = |us: Option<u32>| us.map_or_else(|| NONE.to_owned(), |us| units::latency(u64::from(us)));
-    let rate = Unit::PerSecond.words(rate);
-    Row { name, class, rate, p50: latency(all.p50_us), p99: latency(all.p99_us), failed: all.failed }
+fn describe_update(update: &RolloutView) -> String {
+    let state = match update.state.as_str() {
+        "going" => "is running",
+        "waiting" => "is paused",
+        "stopped" => "has stopped",
+        _ => "waits for you to finish it",
+    };
+    format!("The {} to {} {state}.", if update.is_rollback { "rollback" } else { "update" }, update.release)
 }
 
 fn forecast(forecast: &Forecast) -> String {
@@ -313,7 +295,7 @@ pub fn command(node: &Node, what: &str, place: &str) -> String {
 
 async fn first_steps(node: &Node) -> Option<FirstSteps> {
     let bucket = node.control.buckets().first().map(|(name, _)| name.to_string());
-    let has_token = !node.access.tokens().is_empty();
+    let has_token = !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
     let has_data = node.activities.recent(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
     let settings = node.configuration.now();
     let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());

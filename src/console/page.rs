@@ -21,6 +21,8 @@ use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode, Uri
 use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
+pub use crate::navigation::Section;
+use crate::navigation::{self, Entry, Tabs};
 use crate::show;
 use ringfort_cluster::survival::Survives;
 use ringfort_diagnostics::rescue::Rescue;
@@ -107,91 +109,6 @@ impl Theme {
     }
 }
 
-/// Where in the navigation a page belongs: each section answers a question.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Section {
-    /// Is all well?
-    Overview,
-    Machines,
-    Data,
-    /// What runs unattended?
-    Jobs,
-    /// What happened?
-    Activity,
-    /// Who may do what, and who did?
-    Access,
-    Settings,
-    Outside,
-}
-
-/// An entry of the menu, or a tab of a section. A page that is one has its name as the title.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Entry {
-    pub name: &'static str,
-    pub path: &'static str,
-    /// What it takes to see it: nobody is shown what is closed to them.
-    pub need: Need,
-    pub section: Section,
-}
-
-const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> Entry {
-    Entry { name, path, need, section }
-}
-
-/// The menu.
-const MENU: [Entry; 7] = [
-    entry(Section::Overview, "Overview", "/", Need::Observe),
-    entry(Section::Machines, "Machines", "/members", Need::Observe),
-    entry(Section::Data, "Data", "/data", Need::ReadData),
-    entry(Section::Jobs, "Jobs", "/tasks", Need::Observe),
-    entry(Section::Activity, "Activity", "/activity", Need::Observe),
-    entry(Section::Access, "Access", "/settings/users", Need::Admin),
-    entry(Section::Settings, "Settings", "/settings", Need::Observe),
-];
-
-/// Tabs of the sections that have more than one page.
-const TABS: [Entry; 39] = [
-    entry(Section::Machines, "Machines", "/members", Need::Observe),
-    entry(Section::Machines, "Ring", "/ring", Need::Observe),
-    entry(Section::Machines, "Copies", "/convergence", Need::Observe),
-    entry(Section::Data, "Data", "/data", Need::ReadData),
-    entry(Section::Data, "Presence", "/presence", Need::ReadData),
-    entry(Section::Data, "Documents", "/documents", Need::ReadData),
-    entry(Section::Data, "Routes", "/routes", Need::ReadData),
-    entry(Section::Jobs, "Tasks", "/tasks", Need::Observe),
-    entry(Section::Jobs, "Queues", "/queues", Need::Observe),
-    entry(Section::Jobs, "App", "/application", Need::Observe),
-    entry(Section::Jobs, "Sources", "/sources", Need::Observe),
-    entry(Section::Jobs, "Sinks", "/sinks", Need::Observe),
-    entry(Section::Jobs, "Second site", "/site", Need::Observe),
-    entry(Section::Activity, "Activity", "/activity", Need::Observe),
-    entry(Section::Activity, "Timeline", "/timeline", Need::Observe),
-    entry(Section::Activity, "Outcomes", "/outcomes", Need::Observe),
-    entry(Section::Activity, "Refused requests", "/refused", Need::Observe),
-    entry(Section::Activity, "Slow and busy", "/requests", Need::Observe),
-    entry(Section::Activity, "Availability", "/availability", Need::Observe),
-    entry(Section::Activity, "Logs", "/logs", Need::Observe),
-    entry(Section::Activity, "Crashes", "/crashes", Need::Observe),
-    entry(Section::Activity, "Support", "/support", Need::Observe),
-    entry(Section::Access, "Users", "/settings/users", Need::Admin),
-    entry(Section::Access, "Single sign-on", "/settings/sign-on", Need::Admin),
-    entry(Section::Access, "Tokens", "/settings/tokens", Need::Admin),
-    entry(Section::Access, "Fleets", "/fleets", Need::Admin),
-    entry(Section::Access, "Invites", "/settings/invites", Need::Admin),
-    entry(Section::Access, "Audit", "/settings/audit", Need::Admin),
-    entry(Section::Access, "Your password", "/settings/password", Need::Admin),
-    entry(Section::Settings, "Settings", "/settings", Need::Observe),
-    entry(Section::Settings, "Backups", "/settings/backups", Need::Admin),
-    entry(Section::Settings, "Mail", "/settings/mail", Need::Observe),
-    entry(Section::Settings, "Vendor", "/settings/vendor", Need::Observe),
-    entry(Section::Settings, "Connections", "/settings/connections", Need::Observe),
-    entry(Section::Settings, "Outgoing", "/settings/contacts", Need::Observe),
-    entry(Section::Settings, "Certificates", "/settings/certificates", Need::Observe),
-    entry(Section::Settings, "Updates", "/settings/updates", Need::Observe),
-    entry(Section::Settings, "Configuration", "/settings/configuration", Need::Observe),
-    entry(Section::Settings, "About", "/settings/about", Need::Observe),
-];
-
 /// Who visits, and how.
 #[derive(Debug, Clone)]
 pub struct Visit {
@@ -263,6 +180,8 @@ pub struct Page {
     pub survives: Survives,
     /// What is wrong, worst first.
     pub alarms: Vec<Alarm>,
+    /// The paths of the tabs whose feature this cluster does not use.
+    pub unused: Vec<&'static str>,
 }
 
 impl Page {
@@ -284,26 +203,20 @@ impl Page {
             live: LIVE_PATH.to_owned(),
             survives: node.ring.survives(),
             alarms: if observes { node.alarms.list() } else { Vec::new() },
+            unused: navigation::unused(node),
         }
     }
 
-    /// The menu, as far as it is open to the visitor.
+    /// The sections that the visitor may open.
     #[must_use]
     pub fn menu(&self) -> Vec<Entry> {
-        if self.observes { self.open(&MENU) } else { Vec::new() }
+        if self.observes { navigation::menu(&self.caller) } else { Vec::new() }
     }
 
-    /// The tabs of this page's section; none on pages below them.
+    /// The tabs of this page's section. The page of a single item has none.
     #[must_use]
-    pub fn tabs(&self) -> Vec<Entry> {
-        let mut tabs = self.open(&TABS);
-        tabs.retain(|tab| tab.section == self.section);
-        let is_one = self.observes && tabs.iter().any(|tab| tab.name == self.title);
-        if is_one { tabs } else { Vec::new() }
-    }
-
-    fn open(&self, entries: &[Entry]) -> Vec<Entry> {
-        entries.iter().filter(|entry| self.caller.may(entry.need)).copied().collect()
+    pub fn tabs(&self) -> Option<Tabs> {
+        self.observes.then(|| Tabs::of(self.section, &self.title, &self.caller, &self.unused)).flatten()
     }
 
     /// The worst of what is wrong: what follows from a lesser thing may be.

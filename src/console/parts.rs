@@ -7,6 +7,9 @@ use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
 
 use crate::page::Page;
+use crate::show::Prose;
+use ringfort_diagnostics::series::Range;
+use ringfort_diagnostics::trends::view::{Impact, LastingChange};
 
 #[derive(Template)]
 #[template(path = "parts/head.html")]
@@ -42,6 +45,47 @@ impl HtmlSafe for Tabs<'_> {}
 
 pub fn tabs(page: &Page) -> Tabs<'_> {
     Tabs { page }
+}
+
+#[derive(Template)]
+#[template(path = "parts/ranges.html")]
+pub struct Ranges<'a> {
+    /// The page's URL up to its last parameter.
+    prefix: &'a str,
+    range: Range,
+}
+
+impl HtmlSafe for Ranges<'_> {}
+
+pub fn ranges(prefix: &str, range: Range) -> Ranges<'_> {
+    Ranges { prefix, range }
+}
+
+#[derive(Template)]
+#[template(path = "parts/cause.html")]
+pub struct Cause<'a> {
+    change: &'a LastingChange,
+    has_details: bool,
+}
+
+impl HtmlSafe for Cause<'_> {}
+
+impl Cause<'_> {
+    fn kind(&self) -> &'static str {
+        match self.change.impact {
+            Impact::Changed => "info",
+            Impact::WorkSlow | Impact::WorkFails | Impact::RequestsSlow => "warn",
+            Impact::RequestsFail => "bad",
+        }
+    }
+}
+
+pub fn cause(change: &LastingChange) -> Cause<'_> {
+    Cause { change, has_details: false }
+}
+
+pub fn cause_with_details(change: &LastingChange) -> Cause<'_> {
+    Cause { change, has_details: true }
 }
 
 #[derive(Template)]

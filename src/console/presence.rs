@@ -92,7 +92,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         listing.next.as_ref().map(|next| format!("{first}&after={}", show::escaped(next)))
     };
     page::render(&Online {
-        page: Page::new(&node, &visit, Section::Data, "Presence"),
+        page: Page::new(&node, &visit, Section::Devices, "Presence"),
         places: if visit.caller.may(Need::Admin) { places(&node, &bucket) } else { Vec::new() },
         buckets,
         bucket,

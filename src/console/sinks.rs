@@ -192,7 +192,7 @@ impl Detail {
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>, query: &Query) -> Result<Self, Problem> {
         let rights = Rights::of(&visit.caller);
-        let mut page = Page::new(node, visit, Section::Jobs, "Sinks");
+        let mut page = Page::new(node, visit, Section::Data, "Sinks");
         page.live = "/live?view=sinks".to_owned();
         let (detail, fields, live) = if let Some(name) = name {
             let detail = Box::pin(Detail::of(node, &visit.caller, name, query)).await?;

@@ -56,7 +56,7 @@ pub async fn live(node: &Node) -> Option<String> {
 
 impl Frame {
     async fn of(node: &Node, visit: &Visit) -> Self {
-        let mut page = Page::new(node, visit, Section::Jobs, "Second site");
+        let mut page = Page::new(node, visit, Section::Machines, "Second site");
         let site = node.site.view().await;
         page.live = "/live?view=site".to_owned();
         let may = |need| visit.caller.may(need);

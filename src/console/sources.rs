@@ -106,7 +106,7 @@ pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<Str
 impl Frame {
     async fn of(node: &Node, visit: &Visit, name: Option<&str>) -> Result<Self, NodeError> {
         let rights = Rights::of(&visit.caller);
-        let mut page = Page::new(node, visit, Section::Jobs, "Sources");
+        let mut page = Page::new(node, visit, Section::Data, "Sources");
         page.live = "/live?view=sources".to_owned();
         let mut source = None;
         if let Some(name) = name {

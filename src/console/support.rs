@@ -38,7 +38,7 @@ struct Support {
 
 async fn draw(node: &Node, visit: &Visit) -> Support {
     let history = node.bundles.history().await;
-    let page = Page::new(node, visit, Section::Activity, "Support");
+    let page = Page::new(node, visit, Section::Diagnostics, "Support");
     let mail = node.outbox.trouble().unwrap_or_default();
     let may_send = visit.caller.may(Need::Operate);
     let bundles = node.bundles.list().iter().map(|bundle| bundle.view_for(&visit.caller)).collect();

@@ -112,14 +112,14 @@ pub async fn live(node: &Node, name: Option<&str>, rights: Rights) -> Option<Str
 
 impl Frame {
     async fn of_list(node: &Node, visit: &Visit) -> Self {
-        let page = Page { live: "/live?view=tasks".to_owned(), ..Page::new(node, visit, Section::Jobs, "Tasks") };
+        let page = Page { live: "/live?view=tasks".to_owned(), ..Page::new(node, visit, Section::App, "Tasks") };
         let live = live(node, None, Rights::of(&visit.caller)).await.unwrap_or_default();
         Self { page, done: "", live, task: None, is_source: false, fields: Fields::default(), wrong: String::new() }
     }
 
     async fn of_task(node: &Node, visit: &Visit, name: &str, before: Option<&str>) -> Result<Self, NodeError> {
         let one = One::of(node, name, before, Rights::of(&visit.caller)).await?;
-        let mut page = Page::new(node, visit, Section::Jobs, format!("Task {name}"));
+        let mut page = Page::new(node, visit, Section::App, format!("Task {name}"));
         if before.is_none() {
             page.live = format!("/live?view=tasks&id={name}");
         }

@@ -1,5 +1,4 @@
-//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists the objects that have
-//! alarms.
+//! `/application/objects`: shows, calls and wakes a stored object. Without an id, the page lists the objects.
 
 use askama::Template;
 use axum::body::Body;
@@ -7,19 +6,23 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use serde_json::Value;
 
+use crate::data;
 use crate::form::Form;
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use ringfort_apps::objects::CALL_BYTES_MAX;
 use ringfort_apps::objects::alarms::RaisedAlarm;
+use ringfort_apps::objects::list::ListedObject;
 use ringfort_apps::objects::view::ObjectView;
+use ringfort_base::time;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
-use ringfort_proto::app::row::{Json, STUCK_ALARM};
+use ringfort_proto::app::row::Json;
 use ringfort_proto::app::turn::Trigger;
 use ringfort_runtime::error::NodeError;
 
 pub const PAGE: &str = "/application/objects";
+const ROWS_PER_PAGE: usize = 30;
 
 #[derive(Template)]
 #[template(path = "app/objects.html")]
@@ -28,7 +31,12 @@ struct ObjectsPage {
     form: Form,
     classes: Vec<String>,
     object: Option<ObjectView>,
-    raised: Option<Vec<RaisedAlarm>>,
+    raised: Vec<RaisedAlarm>,
+    /// The listed class.
+    class: String,
+    rows: Option<Vec<ListedObject>>,
+    first_url: Option<String>,
+    next_url: Option<String>,
     result: Option<String>,
     wrong: String,
 }
@@ -41,20 +49,41 @@ fn link(class: &str, id: &str) -> String {
     format!("{PAGE}?class={class}&id={}", show::escaped(id))
 }
 
+impl ObjectsPage {
+    async fn add_list(&mut self, node: &Node) -> Result<(), NodeError> {
+        let [class, prefix, after] = ["class", "prefix", "after"].map(|name| self.form.text(name));
+        let Some(first_class) = self.classes.first() else { return Ok(()) };
+        self.class = if class.is_empty() { first_class.clone() } else { class.to_owned() };
+
+        let (rows, next) = node.objects.list_class(&self.class, (prefix, after), ROWS_PER_PAGE).await?;
+        let url = format!("{PAGE}?class={}&prefix={}", self.class, show::escaped(prefix));
+        self.rows = Some(rows);
+        self.next_url = next.map(|after| format!("{url}&after={}", show::escaped(&after)));
+        self.first_url = (!after.is_empty()).then_some(url);
+
+        self.raised = node.objects.raised_alarms().await?;
+        Ok(())
+    }
+}
+
 async fn render(node: &Node, visit: &Visit, form: Form, called: Result<Option<String>, NodeError>) -> Answer {
-    let page = Page::new(node, visit, Section::Jobs, "Objects");
+    let page = Page::new(node, visit, Section::App, "Objects");
     let mut shown = ObjectsPage {
         page,
         form,
         classes: node.objects.classes(),
         object: None,
-        raised: None,
+        raised: Vec::new(),
+        class: String::new(),
+        rows: None,
+        first_url: None,
+        next_url: None,
         result: None,
         wrong: String::new(),
     };
 
     let found = match shown.form.text("id") {
-        "" => node.objects.raised_alarms().await.map(|raised| shown.raised = Some(raised)),
+        "" => shown.add_list(node).await,
         id => node.objects.view(&visit.caller, shown.form.text("class"), id).await.map(|it| shown.object = Some(it)),
     };
 

@@ -13,6 +13,7 @@ use crate::data::survey::{Among, Budget, Survey};
 use crate::data::table::{Entry, Table};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
+use ringfort_apps::devices::DeviceRow;
 use ringfort_apps::objects::view::ObjectView;
 use ringfort_base::sort;
 use ringfort_features::fleets::manage::{DeviceView, PatternView};
@@ -24,6 +25,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::turn::Refusal;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 
@@ -40,6 +42,8 @@ const STATES_BYTES_MAX: usize = 12 * 1024;
 struct DevicePage {
     page: Page,
     device: DeviceView,
+    contact: DeviceRow,
+    unanswered: Vec<Unanswered>,
     /// One for each part of `device`.
     contents: Vec<Content>,
     presence: Vec<Seen>,
@@ -89,8 +93,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         let content = Box::pin(content(&node, &visit, part, device.parts.len())).await;
         contents.push(content.unwrap_or_else(|error| Content::Failed(error.to_string())));
     }
+
+    let (contact, unanswered) = node.devices.get(&name, &device.id).await;
     let mut shown = DevicePage {
-        page: Page::new(&node, &visit, Section::Access, format!("Device {}", device.id)),
+        contact,
+        unanswered,
+        page: Page::new(&node, &visit, Section::Devices, format!("Device {}", device.id)),
         device,
         contents,
         presence: Vec::new(),

@@ -261,7 +261,7 @@ pub fn anchor(id: &str) -> String {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let choice = Choice::of(&Query::parse(&uri, &["since", "until", "node", "kind", "text"])?).map_err(Refused)?;
     let live = format!("/live?view=timeline&{}", choice.query());
-    let page = Page { live, ..Page::new(&node, &visit, Section::Activity, "Timeline") };
+    let page = Page { live, ..Page::new(&node, &visit, Section::Diagnostics, "Timeline") };
     page::render(&Whole { page, view: view(&node, choice).await })
 }
 

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 
 use crate::alarms::Names;
 use crate::chart::{Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
+use crate::curves::Charts;
 use crate::overview::NAMES;
 use crate::{chart, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
 use ringfort_diagnostics::activity::{Activity, MachineActivity};
 use ringfort_diagnostics::series::{OperationSample, Range, Sample};
+use ringfort_node::Node;
 use ringfort_observe::logline::text;
 
 /// Reads and writes: what devices do, and whose latency people watch.
@@ -76,11 +78,7 @@ impl Slots {
     pub fn charts(&self, activity: &Activity, names: &Names) -> Vec<Chart> {
         let filled: BTreeMap<NodeId, Filled> =
             activity.machines.iter().map(|(node, machine)| (*node, self.fill(machine))).collect();
-        let marks: Vec<Mark> = activity
-            .changes
-            .iter()
-            .map(|change| Mark { at_ms: change.at_ms, text: text::with_names(&change.text) })
-            .collect();
+        let marks = marks(activity);
         let plot = |id, title, unit, lines| {
             let instants = (1..=self.count as u64).map(|slot| self.begin_ms + slot * self.width_ms).collect();
             let end_ms = self.end_ms();
@@ -90,7 +88,7 @@ impl Slots {
         };
         let mut charts = vec![
             plot("chart-rate", "Requests per second", Unit::PerSecond, self.rates(&filled)),
-            plot("chart-latency", "Latency", Unit::Microseconds, self.latencies(&filled)),
+            plot("chart-latency", "Latency of reads and writes", Unit::Microseconds, self.latencies(&filled)),
         ];
         if filled.len() > 1 {
             let requests =
@@ -149,6 +147,20 @@ impl Slots {
     }
 }
 
+pub fn marks(activity: &Activity) -> Vec<Mark> {
+    activity.changes.iter().map(|change| Mark { at_ms: change.at_ms, text: text::with_names(&change.text) }).collect()
+}
+
+/// The charts of one machine's last 15 minutes.
+pub async fn of_machine(node: &Node, machine: NodeId) -> Charts {
+    let all = node.activities.recent(Range::Fine).await;
+    let machines = all.machines.get(&machine).map(|own| (machine, own.clone())).into_iter().collect();
+    let activity = Activity { machines, changes: all.changes.clone(), ..Activity::default() };
+
+    let slots = Slots::of(&activity, Range::Fine, time::WallTime::now().as_millis());
+    Charts { charts: slots.charts(&activity, &node.control.node_names()), is_missing: false }
+}
+
 /// A line for each of the first machines.
 fn by_machine(filled: &BTreeMap<NodeId, Filled>, names: &Names, figure: impl Fn(&Sample) -> Option<f64>) -> Vec<Line> {
     let lines = filled.iter().take(MACHINES_MAX).map(|(node, slots)| Line {
@@ -198,7 +210,10 @@ mod tests {
         let slots = Slots::of(&activity, Range::Fine, 1_118_000);
         let charts = slots.charts(&activity, &[(NodeId(1), "n1".to_owned())].into());
         let titles: Vec<_> = charts.iter().map(|chart| chart.title).collect();
-        assert_eq!(titles, ["Requests per second", "Latency", "Requests by machine", "Free disk space"]);
+        assert_eq!(
+            titles,
+            ["Requests per second", "Latency of reads and writes", "Requests by machine", "Free disk space"]
+        );
         // 10 and 30 in five seconds.
         assert!(
             charts[0].rows.iter().skip(1).take(12).all(|row| row.figures[0] == "8.0/s"),

@@ -66,7 +66,7 @@ pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let entries: Vec<AuditEntryView> = found.entries.into_iter().filter(|entry| entry.seq < end).rev().collect();
     let older = entries.last().map(|oldest| oldest.seq).filter(|oldest| *oldest > kept_from);
     let holds = node.access.audit_holds(chain);
-    let page = Page::new(&node, &visit, Section::Access, "Audit");
+    let page = Page::new(&node, &visit, Section::Settings, "Audit");
     let first_page = before.is_none();
     let head_hash = found.head.hash;
     let audit = Audit { page, chain, entries, holds, older, first_page, kept_from, head_hash };

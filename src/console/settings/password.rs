@@ -42,7 +42,7 @@ impl OwnPassword {
             Via::Session => Credential::Links,
             Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
-        let page = Page::new(node, visit, Section::Access, "Your password");
+        let page = Page::new(node, visit, Section::Settings, "Your password");
         Self { page, means, wrong: String::new(), done: "" }
     }
 }

@@ -108,8 +108,7 @@ async fn draw(node: &Node, visit: &Visit, path: &str, outcome: Outcome, problem:
         return page::render_or_refuse(problem, &backups::Backups::of(node, visit, forms).await);
     }
     let title = forms.groups.first().map_or("", |group| group.page);
-    let section = if path == labels::SIGN_ON { Section::Access } else { Section::Settings };
-    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, section, title), forms })
+    page::render_or_refuse(problem, &Whole { page: Page::new(node, visit, Section::Settings, title), forms })
 }
 
 /// `POST /settings/shared/{group}`: saves, and tests if that button was pressed.

@@ -88,6 +88,21 @@ static CARDS: [Card; 9] = [
     },
 ];
 
+/// The pages that have nothing to set up: a title, what it is for, its path, and what it needs.
+static PAGES: [(&str, &str, &str, Need); 6] = [
+    ("Updates", "Installs a new release of Ringfort.", "/settings/updates", Need::Observe),
+    ("Certificates", "What devices and browsers must trust.", "/settings/certificates", Need::Observe),
+    ("Audit", "Who changed what, and when.", "/settings/audit", Need::Admin),
+    ("Outgoing", "Every address that the cluster contacts, for your firewall.", "/settings/contacts", Need::Observe),
+    (
+        "Configuration",
+        "All values in force on this machine, and their origins.",
+        "/settings/configuration",
+        Need::Observe,
+    ),
+    ("About", "The release, its components and their licences.", "/settings/about", Need::Observe),
+];
+
 #[derive(Template)]
 #[template(path = "settings/summary.html")]
 struct Summary {

@@ -63,7 +63,7 @@ struct OneToken {
 
 fn blank(node: &Node, visit: &Visit) -> Tokens {
     Tokens {
-        page: Page::new(node, visit, Section::Access, "Tokens"),
+        page: Page::new(node, visit, Section::Settings, "Tokens"),
         tokens: node.access.tokens(),
         name: String::new(),
         ticked: Vec::new(),
@@ -161,7 +161,7 @@ fn one(node: &Node, uri: &Uri) -> Result<TokenView, Problem> {
 /// `GET /settings/tokens/{id}`: asks before it is removed.
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let token = one(&node, &uri)?;
-    let page = Page::new(&node, &visit, Section::Access, format!("Token {}", token.name));
+    let page = Page::new(&node, &visit, Section::Settings, format!("Token {}", token.name));
     std::future::ready(page::render(&OneToken { page, token })).await
 }
 

@@ -56,7 +56,7 @@ struct OneUser {
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &[("removed", "The user is removed and signed out everywhere.")])?;
-    let page = Page::new(&node, &visit, Section::Access, "Users");
+    let page = Page::new(&node, &visit, Section::Settings, "Users");
     let users =
         Users { page, users: node.access.users(), name: String::new(), ticked: Vec::new(), wrong: String::new(), done };
     std::future::ready(page::render(&users)).await
@@ -68,7 +68,7 @@ pub async fn add(State(node): State<Node>, visit: Visit, request: Request) -> An
     let Err(problem) = try_add(&node, &visit, &form).await else {
         return Ok(page::see_other(&format!("/settings/users/{}?done=added", show::escaped(form.text("name")))));
     };
-    let page = Page::new(&node, &visit, Section::Access, "Users");
+    let page = Page::new(&node, &visit, Section::Settings, "Users");
     let name = form.text("name").to_owned();
     let ticked = form.all("scope").filter_map(Scope::parse).collect();
     let wrong = show::sentence(&problem.detail);
@@ -107,14 +107,14 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         ],
     )?;
     let user = one(&node, &uri)?;
-    let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
+    let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
     let link = String::new();
     let link_until = String::new();
     std::future::ready(page::render(&OneUser { page, user, wrong: String::new(), done, link, link_until })).await
 }
 
 fn again(node: &Node, visit: &Visit, user: UserView, problem: &Problem) -> Answer {
-    let page = Page::new(node, visit, Section::Access, format!("User {}", user.name));
+    let page = Page::new(node, visit, Section::Settings, format!("User {}", user.name));
     let wrong = show::sentence(&problem.detail);
     let link = String::new();
     let link_until = String::new();
@@ -164,7 +164,7 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
     let user = one(&node, &parts.uri)?;
     let made = node.access.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
     let link = format!("{}/sign-in/link/{}", host::origin(&node, &parts), made.code.reveal());
-    let page = Page::new(&node, &visit, Section::Access, format!("User {}", user.name));
+    let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
     let link_until = made.expires.rfc3339();
     page::render(&OneUser { page, user, wrong: String::new(), done: "", link, link_until })
 }

@@ -15,6 +15,7 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     vendor.pack("1.0.0", PROBE);
     house.sign_in().await;
     house.go("/application").await;
+    browser.click("#deploy summary").await;
     browser.upload("#file", &vendor.path("package")).await;
     browser.click("#send").await;
     browser.shows("does not trust").await;
@@ -22,6 +23,7 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
 
     vendor.be_trusted_by(&owner).await;
     browser.size(1440, 900).await;
+    browser.click("#deploy summary").await;
     browser.upload("#file", &vendor.path("package")).await;
     browser.click("#send").await;
     browser.shows("Starts version 1.0.0").await;
@@ -39,6 +41,7 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     browser.shows("it threw Error: [withheld]").await;
     inspector.state(browser, "app-running").await;
     browser.size(1440, 900).await;
+    browser.click("#rolling-back summary").await;
     browser.click("#rollback").await;
     browser.shows("The app is rolled back.").await;
     assert_eq!(call(&owner, "GET", "/app/version", &[], "").await.json(), "1.0.0");
@@ -59,17 +62,20 @@ async fn use_objects_and_servers(house: &House, inspector: &mut Inspector) {
     browser.shows("<a> &b").await;
     browser.click("a.keyname").await;
     browser.shows("\"count\": 0").await;
+    browser.click("#calling summary").await;
     browser.click("#wake").await;
     browser.shows("\"count\": 1").await;
+    browser.click("#calling summary").await;
     browser.fill("#method", "add").await;
     browser.click("#call").await;
     browser.shows("\"count\": 2").await;
     inspector.state(browser, "app-object").await;
     browser.size(1440, 900).await;
     house.go("/application").await;
-    browser.fill("#url", "http://127.0.0.1:9/api").await;
-    browser.fill("#secret", "hush").await;
-    browser.click("#save-server").await;
+    browser.click("#server-erp-edit summary").await;
+    browser.fill("#server-erp-url", "http://127.0.0.1:9/api").await;
+    browser.fill("#server-erp-secret", "hush").await;
+    browser.click("#server-erp-save").await;
     browser.shows("http://127.0.0.1:9, with a secret").await;
     browser.shows("Counter.add").await;
     inspector.state(browser, "app-work").await;

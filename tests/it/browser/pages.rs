@@ -110,6 +110,7 @@ const PAGES: &[(&str, &str)] = &[
     ("configuration", "/settings/configuration"),
     ("backups", "/settings/backups"),
     ("backup-progress", "/settings/backups/progress"),
+    ("devices", "/devices?only=blocked"),
     ("fleets", "/fleets"),
     ("fleet", "/fleets/airports"),
     ("fleet-device", "/fleets/airports/device?id=EDDF"),

@@ -1,0 +1,223 @@
+//! Draws outcomes as charts of rate, failures and latency, and as table rows with a small curve.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+
+use crate::chart::{self, Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
+use crate::show;
+use ringfort_base::time::WallTime;
+use ringfort_diagnostics::series::Range;
+use ringfort_diagnostics::trends::snapshot::Snapshot;
+use ringfort_observe::outcomes::history::STEP_S;
+use ringfort_observe::outcomes::traffic::{Period, duration_text};
+use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, Series, WAITING};
+
+const CHART_POINTS: u64 = 90;
+const SPARK_POINTS: u64 = 30;
+/// The figures of a row cover this time, which is long enough for rare calls to show.
+pub const ROW_SPAN_S: u64 = 300;
+/// Stands where nothing was measured.
+pub const NONE: &str = "–";
+const COLOURS: [&str; 6] = ["c1", "c2", "c3", "c4", "c5", "c6"];
+
+pub type Select<'s> = &'s dyn Fn(&Series) -> bool;
+
+pub struct Curves {
+    snapshot: Option<Arc<Snapshot>>,
+    span_s: u64,
+    pub marks: Vec<Mark>,
+}
+
+/// Charts side by side.
+#[derive(Template, Default)]
+#[template(path = "parts/charts.html")]
+pub struct Charts {
+    pub charts: Vec<Chart>,
+    /// The outcomes could not be collected in time.
+    pub is_missing: bool,
+}
+
+impl HtmlSafe for Charts {}
+
+/// A curve without axes, for a table's cell or a tile. Failures are a second line.
+#[derive(Template)]
+#[template(path = "parts/spark.html")]
+pub struct Spark {
+    values: String,
+    failures: String,
+}
+
+impl HtmlSafe for Spark {}
+
+pub struct Row {
+    pub name: String,
+    pub link: Option<String>,
+    pub total: Period,
+    pub spark: Spark,
+}
+
+/// A panel with a table of [`Row`]s.
+#[derive(Template)]
+#[template(path = "parts/traffic.html")]
+pub struct TrafficTable {
+    pub id: &'static str,
+    pub title: &'static str,
+    pub rows: Vec<Row>,
+}
+
+impl HtmlSafe for TrafficTable {}
+
+/// The page with the charts of one export, server, bucket or other resource.
+pub fn url(kind: &str, object: &str) -> String {
+    format!("/outcomes?kind={}&object={}", show::escaped(kind), show::escaped(object))
+}
+
+impl Curves {
+    pub fn new(snapshot: Option<Arc<Snapshot>>, range: Range) -> Self {
+        Self { snapshot, span_s: range.span().as_secs(), marks: Vec::new() }
+    }
+
+    pub fn total(&self, select: Select<'_>, span_s: u64) -> Period {
+        self.snapshot.as_ref().map(|it| it.traffic.total(select, span_s)).unwrap_or_default()
+    }
+
+    /// The latest sum of the selected gauges.
+    pub fn level(&self, select: Select<'_>) -> Option<f64> {
+        Some(self.snapshot.as_ref()?.traffic.levels(select).first().map_or(0.0, |point| point.value))
+    }
+
+    /// The rate, the failures and the mean time of each line. Lines without calls are left out.
+    pub fn charts(&self, title: &'static str, lines: &[(&str, Select<'_>)]) -> Charts {
+        let mut lines = Vec::from_iter(
+            lines
+                .iter()
+                .zip(COLOURS)
+                .map(|((name, select), class)| (*name, class, self.periods(*select, CHART_POINTS))),
+        );
+        lines.retain(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
+        let ages_s = Vec::from_iter(self.periods(&|_| false, CHART_POINTS).iter().map(|period| period.age_s));
+
+        let draw = |id, title, unit, value: fn(&Period) -> Option<f64>| {
+            let lines = lines.iter().map(|(name, class, periods)| Line {
+                name: (*name).to_owned(),
+                class,
+                values: periods.iter().map(value).collect(),
+            });
+            self.draw((id, title, unit), &ages_s, lines.collect())
+        };
+        let charts = vec![
+            draw("chart-calls", title, Unit::PerSecond, |it| Some(it.calls_per_s())),
+            draw("chart-failures", "Failures", Unit::PerSecond, |it| Some(it.failures_per_s())),
+            draw("chart-mean", "Mean latency", Unit::Microseconds, |it| Some(it.mean_ms()? * 1000.0)),
+        ];
+        Charts { charts, is_missing: self.snapshot.is_none() }
+    }
+
+    pub fn queue_charts(&self, name: &str) -> Charts {
+        let is = |series: &Series, activity| series.object == name && series.activity == activity;
+        let lines: [(_, Select<'_>); 2] = [("New", &|it| is(it, NEW_JOBS)), ("Tries", &|it| is(it, JOB_TRIES))];
+        self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
+    }
+
+    pub fn sink_charts(&self, name: &str) -> Charts {
+        let lines: [(_, Select<'_>); 1] = [("Changes", &|it| it.object == name && it.activity == "deliveries")];
+        self.with_backlog(self.charts("Deliveries", &lines), ("sink", name), "Waiting changes")
+    }
+
+    /// Replaces the latency, which queues and sinks do not record.
+    fn with_backlog(&self, mut charts: Charts, (kind, name): (&str, &str), title: &'static str) -> Charts {
+        let line = |label: &str, class, result: &str| {
+            let (ages_s, values) = self.levels(&|it| it.kind == kind && it.object == name && it.result == result);
+            (ages_s, Line { name: label.to_owned(), class, values: values.into_iter().map(Some).collect() })
+        };
+        let (ages_s, waiting) = line("Ready", "c1", WAITING);
+        let delayed = (kind == "queue").then(|| line("Delayed", "c2", "delayed").1);
+
+        charts.charts.pop();
+        charts.charts.push(self.draw(
+            ("chart-backlog", title, Unit::Count),
+            &ages_s,
+            [waiting].into_iter().chain(delayed).collect(),
+        ));
+        charts
+    }
+
+    pub fn row(&self, name: &str, link: Option<String>, select: Select<'_>) -> Row {
+        Row { name: name.to_owned(), link, total: self.total(select, ROW_SPAN_S), spark: self.spark(select) }
+    }
+
+    pub fn spark(&self, select: Select<'_>) -> Spark {
+        let periods = self.periods(select, SPARK_POINTS);
+        let [calls, failures] =
+            [Period::calls_per_s, Period::failures_per_s].map(|rate| Vec::from_iter(periods.iter().map(rate)));
+        Spark::new(&calls, &failures)
+    }
+
+    pub fn level_spark(&self, select: Select<'_>) -> Spark {
+        let (_, values) = self.levels(select);
+        let peaks = values.rchunks(values.len().div_ceil(30).max(1)).rev().map(highest);
+        Spark::new(&Vec::from_iter(peaks), &[])
+    }
+
+    /// At most about `count` periods within the range, oldest first.
+    fn periods(&self, select: Select<'_>, count: u64) -> Vec<Period> {
+        let mut periods = self.snapshot.as_ref().map(|it| it.traffic.periods(select)).unwrap_or_default();
+        periods.retain(|period| period.age_s < self.span_s);
+
+        let width_s = periods.last().map_or(0, Period::began_s).div_ceil(count).max(STEP_S);
+        let slots = periods.chunk_by(|one, other| one.age_s / width_s == other.age_s / width_s);
+        slots.rev().map(|slot| slot.iter().sum()).collect()
+    }
+
+    /// The ages and values of the selected gauges within the range, oldest first.
+    fn levels(&self, select: Select<'_>) -> (Vec<u64>, Vec<f64>) {
+        let points = self.snapshot.as_ref().map(|it| it.traffic.levels(select)).unwrap_or_default();
+        points.iter().rev().filter(|point| point.age_s < self.span_s).map(|point| (point.age_s, point.value)).unzip()
+    }
+
+    fn draw(&self, (id, title, unit): (&'static str, &'static str, Unit), ages_s: &[u64], lines: Vec<Line>) -> Chart {
+        let end_ms = self.snapshot.as_ref().map_or_else(|| WallTime::now().as_millis(), |it| it.at_ms);
+        let instants = ages_s.iter().map(|age_s| end_ms.saturating_sub(age_s * 1000)).collect();
+        let span_ms = ages_s.first().map_or(0, |oldest| oldest * 1000).max(SPAN_MS_MIN);
+        chart::draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks: self.marks.clone() })
+    }
+}
+
+fn highest(values: &[f64]) -> f64 {
+    values.iter().copied().fold(0.0, f64::max)
+}
+
+impl Spark {
+    fn new(values: &[f64], failures: &[f64]) -> Self {
+        let top = highest(values).max(f64::MIN_POSITIVE);
+        let points = |values: &[f64]| {
+            let mut text = String::new();
+            for (at, value) in values.iter().enumerate() {
+                let x = at * 99 / (values.len() - 1).max(1);
+                let _infallible = write!(text, "{x},{:.0} ", 20.0 - 20.0 * value / top);
+            }
+            text
+        };
+        Self {
+            values: points(values),
+            failures: if highest(failures) > 0.0 { points(failures) } else { String::new() },
+        }
+    }
+}
+
+impl Row {
+    /// Per second, or per minute if that reads better.
+    pub fn rate(&self) -> String {
+        match self.total.calls_per_s() {
+            rate if rate > 0.0 && rate < 0.5 => format!("{:.1}/min", rate * 60.0),
+            rate => Unit::PerSecond.words(rate),
+        }
+    }
+
+    pub fn mean_time(&self) -> String {
+        self.total.mean_ms().map_or_else(|| NONE.to_owned(), duration_text)
+    }
+}

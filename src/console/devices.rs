@@ -1,0 +1,108 @@
+//! `/devices`: one searchable list of the devices of all fleets.
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+use axum::extract::State;
+use axum::http::Uri;
+
+use crate::page::{self, Answer, Page, Section, Visit};
+use crate::{data, show};
+use ringfort_apps::devices::{DeviceList, DeviceQuery, DeviceRow, Filter};
+use ringfort_base::units;
+use ringfort_features::fleets::last_seen::DeviceCounts;
+use ringfort_http::query::Query;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::app::row::STUCK_ALARM;
+
+pub const PATH: &str = "/devices";
+const ROWS_PER_PAGE: usize = 50;
+
+#[derive(Template)]
+#[template(path = "devices/page.html")]
+struct DevicesPage {
+    page: Page,
+    query: DeviceQuery,
+    fleets: Vec<String>,
+    list: DeviceList,
+}
+
+#[derive(Template)]
+#[template(path = "devices/table.html")]
+pub struct DeviceTable<'a> {
+    page: &'a Page,
+    list: &'a DeviceList,
+}
+
+impl HtmlSafe for DeviceTable<'_> {}
+
+pub fn table<'a>(page: &'a Page, list: &'a DeviceList) -> DeviceTable<'a> {
+    DeviceTable { page, list }
+}
+
+pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let query =
+        ringfort_http::devices::parse(&Query::parse(&uri, &["fleet", "search", "only", "after"])?, ROWS_PER_PAGE)?;
+    let list = node.devices.list(&query).await?;
+    let fleets = node.control.state().sections.fleets.keys().cloned().collect();
+    page::render(&DevicesPage { page: Page::new(&node, &visit, Section::Devices, "Devices"), query, fleets, list })
+}
+
+/// One of the counts. An estimate keeps only two digits.
+pub fn count(counts: &DeviceCounts, number: u64) -> String {
+    if counts.is_exact {
+        return units::count(number);
+    }
+    let unit = 10_u64.pow(number.checked_ilog10().unwrap_or(0).saturating_sub(1));
+    format!("≈ {}", units::count((number + unit / 2) / unit * unit))
+}
+
+/// The style and the label of a device's state.
+pub fn state(device: &DeviceRow) -> (&'static str, &'static str) {
+    match device.state.as_str() {
+        "online" => ("ok", "Online"),
+        "active" => ("ok", "Active"),
+        "quiet" => ("info", "Quiet"),
+        "blocked" => ("bad", "Blocked"),
+        "token_refused" => ("bad", "Token refused"),
+        "rate_limited" => ("warn", "Rate limited"),
+        _ => ("info", "Not seen"),
+    }
+}
+
+pub fn alarm_label(alarm: &str) -> &str {
+    if alarm == STUCK_ALARM { "the timer keeps failing" } else { alarm }
+}
+
+impl DevicesPage {
+    fn url(&self, filter: Filter, after: &str) -> String {
+        let [fleet, text, after] =
+            [self.query.fleet.as_deref().unwrap_or_default(), &self.query.text, after].map(show::escaped);
+        format!("{PATH}?fleet={fleet}&search={text}&only={}&after={after}", filter.name())
+    }
+
+    /// The label and URL of each filter, and whether it is the chosen one.
+    fn filters(&self) -> Vec<(&'static str, String, bool)> {
+        let labels = ["All", "Active", "Quiet", "Alarm", "Refused", "Blocked"];
+        labels
+            .into_iter()
+            .zip(Filter::ALL)
+            .map(|(label, it)| (label, self.url(it, ""), it == self.query.filter))
+            .collect()
+    }
+
+    fn first_url(&self) -> Option<String> {
+        (!self.query.after.is_empty()).then(|| self.url(self.query.filter, ""))
+    }
+
+    fn next_url(&self) -> Option<String> {
+        self.list.next.as_ref().map(|after| self.url(self.query.filter, after))
+    }
+}
+
+impl DeviceTable<'_> {
+    fn link(&self, device: &DeviceRow) -> Option<String> {
+        let fleet = device.fleet.as_ref().filter(|_| self.page.caller.may(Need::Admin))?;
+        Some(format!("/fleets/{fleet}/device?id={}", data::escape(device.id.as_bytes())))
+    }
+}

@@ -1,0 +1,132 @@
+//! The console's sections and their tabs. A visitor sees only the pages that they may open.
+
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::documents::routes;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::log::sink::SITE;
+use ringfort_runtime::caller::Caller;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Section {
+    Overview,
+    Machines,
+    Devices,
+    App,
+    Data,
+    Diagnostics,
+    Settings,
+    Outside,
+}
+
+/// A page in the navigation. Its name is its title.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Entry {
+    pub name: &'static str,
+    pub path: &'static str,
+    pub need: Need,
+    pub section: Section,
+}
+
+/// The navigation above one page.
+pub struct Tabs {
+    pub shown: Vec<Entry>,
+    /// The tabs of unused features.
+    pub folded: Vec<Entry>,
+    /// The name of the tab that the page is, or lies below.
+    pub current: &'static str,
+    /// The pages below that tab.
+    pub below: Vec<Entry>,
+}
+
+const fn entry(section: Section, name: &'static str, path: &'static str, need: Need) -> Entry {
+    Entry { name, path, need, section }
+}
+
+const MENU: [Entry; 7] = [
+    entry(Section::Overview, "Overview", "/", Need::Observe),
+    entry(Section::Machines, "Machines", "/members", Need::Observe),
+    entry(Section::Devices, "Devices", "/devices", Need::ReadData),
+    entry(Section::App, "App", "/application", Need::Observe),
+    entry(Section::Data, "Data", "/data", Need::ReadData),
+    entry(Section::Diagnostics, "Diagnostics", "/outcomes", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
+];
+
+const TABS: [Entry; 24] = [
+    entry(Section::Machines, "Machines", "/members", Need::Observe),
+    entry(Section::Machines, "Ring", "/ring", Need::Observe),
+    entry(Section::Machines, "Copies", "/convergence", Need::Observe),
+    entry(Section::Machines, "Second site", "/site", Need::Observe),
+    entry(Section::Devices, "Devices", "/devices", Need::ReadData),
+    entry(Section::Devices, "Fleets", "/fleets", Need::Admin),
+    entry(Section::Devices, "Presence", "/presence", Need::ReadData),
+    entry(Section::App, "App", "/application", Need::Observe),
+    entry(Section::App, "Objects", "/application/objects", Need::Data),
+    entry(Section::App, "Queues", "/queues", Need::Observe),
+    entry(Section::App, "Tasks", "/tasks", Need::Observe),
+    entry(Section::Data, "Data", "/data", Need::ReadData),
+    entry(Section::Data, "Documents", "/documents", Need::ReadData),
+    entry(Section::Data, "Routes", "/routes", Need::ReadData),
+    entry(Section::Data, "Sources", "/sources", Need::Observe),
+    entry(Section::Data, "Sinks", "/sinks", Need::Observe),
+    entry(Section::Diagnostics, "Outcomes", "/outcomes", Need::Observe),
+    entry(Section::Diagnostics, "Timeline", "/timeline", Need::Observe),
+    entry(Section::Diagnostics, "Logs", "/logs", Need::Observe),
+    entry(Section::Diagnostics, "Crashes", "/crashes", Need::Observe),
+    entry(Section::Diagnostics, "Support", "/support", Need::Observe),
+    entry(Section::Settings, "Settings", "/settings", Need::Observe),
+    entry(Section::Settings, "Users", "/settings/users", Need::Admin),
+    entry(Section::Settings, "Tokens", "/settings/tokens", Need::Admin),
+];
+
+/// Pages that are needed less often, each with the tab that links to it. The other pages of the settings have cards.
+const BELOW: [(&str, Entry); 5] = [
+    ("Machines", entry(Section::Machines, "Invites", "/settings/invites", Need::Admin)),
+    ("Outcomes", entry(Section::Diagnostics, "Refused requests", "/refused", Need::Observe)),
+    ("Outcomes", entry(Section::Diagnostics, "Slow and busy", "/requests", Need::Observe)),
+    ("Outcomes", entry(Section::Diagnostics, "Availability", "/availability", Need::Observe)),
+    ("Timeline", entry(Section::Diagnostics, "Activity", "/activity", Need::Observe)),
+];
+
+/// Each section leads to the first of its pages that the visitor may open.
+pub fn menu(caller: &Caller) -> Vec<Entry> {
+    let open = |entry: &Entry| {
+        let first = [entry].into_iter().chain(&TABS).find(|it| it.section == entry.section && caller.may(it.need))?;
+        Some(Entry { name: entry.name, ..*first })
+    };
+    MENU.iter().filter_map(open).collect()
+}
+
+/// The paths of the tabs whose feature the cluster does not use.
+pub fn unused(node: &Node) -> Vec<&'static str> {
+    let state = node.control.state();
+    let documents = &state.sections.documents.all;
+    let sinks = &state.sections.sinks.by_name;
+    let features = [
+        ("/site", state.site_link().is_some()),
+        ("/presence", !node.presence.bucket_names().is_empty()),
+        ("/application/objects", !node.objects.classes().is_empty()),
+        ("/queues", state.buckets.values().any(|bucket| bucket.definition.kind == Kind::Queue)),
+        ("/tasks", state.tasks.all.keys().any(|name| !state.sections.sources.contains_key(name))),
+        ("/documents", documents.keys().any(|name| name != routes::NAME)),
+        ("/routes", documents.contains_key(routes::NAME)),
+        ("/sources", !state.sections.sources.is_empty()),
+        ("/sinks", sinks.keys().any(|name| name != SITE)),
+    ];
+    features.into_iter().filter(|(_, is_used)| !is_used).map(|(path, _)| path).collect()
+}
+
+impl Tabs {
+    pub fn of(section: Section, title: &str, caller: &Caller, unused: &[&str]) -> Option<Self> {
+        let is_open = |entry: &Entry| entry.section == section && caller.may(entry.need);
+        let own = TABS.iter().find(|tab| is_open(tab) && tab.name == title).map(|tab| tab.name);
+        let parent = BELOW.iter().find(|(_, page)| is_open(page) && page.name == title).map(|(tab, _)| *tab);
+        let current = own.or(parent).or((section == Section::Settings).then_some("Settings"))?;
+
+        let (folded, shown) =
+            TABS.into_iter().filter(is_open).partition(|tab| tab.name != current && unused.contains(&tab.path));
+        let below = BELOW.iter().filter(|(tab, page)| *tab == current && is_open(page)).map(|(_, page)| *page);
+        Some(Self { shown, folded, current, below: below.collect() })
+    }
+}

@@ -1,0 +1,66 @@
+//! The overview's figures on requests, the app and the backlog. All come from the outcomes.
+
+use crate::chart::Unit;
+use crate::curves::{Charts, Curves, NONE, Row, Select, Spark, TrafficTable};
+use ringfort_node::Node;
+use ringfort_observe::outcomes::{APP_CALLS, DELETES, EXPORT, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES};
+
+const MINUTE_S: u64 = 60;
+
+pub struct Workload {
+    pub charts: Charts,
+    /// All exports of the app in the last minute, under its name and version.
+    pub app: Option<Row>,
+    pub waiting_jobs: String,
+    pub delayed_jobs: String,
+    pub waiting_changes: String,
+    pub backlog: Spark,
+    pub kinds: TrafficTable,
+}
+
+/// The line on which a request is drawn.
+fn kind_of_request(series: &Series) -> Option<&'static str> {
+    series.is_request().then(|| match series.activity.as_str() {
+        APP_CALLS | OBJECT_CALLS => "App",
+        _ if series.kind == "queue" => "Jobs",
+        READS | "lists" | "queries" | "downloads" | "fetches" => "Reads",
+        WRITES | DELETES | "uploads" => "Writes",
+        _ => "Other",
+    })
+}
+
+impl Workload {
+    pub fn of(node: &Node, curves: &Curves) -> Self {
+        let requests = ["Reads", "Writes", "App", "Jobs", "Other"]
+            .map(|name| (name, move |series: &Series| kind_of_request(series) == Some(name)));
+        let lines = Vec::from_iter(requests.iter().map(|(name, select)| (*name, select as Select<'_>)));
+
+        let mut rows =
+            Vec::from_iter(lines.iter().map(|(name, it)| curves.row(&format!("Requests: {name}"), None, it)));
+        for activity in ["method calls", "timers", "job runs", "task runs", "sink deliveries", "outgoing calls"] {
+            let select = |it: &Series| [EXPORT, SERVER].contains(&it.kind.as_str()) && it.activity == activity;
+            rows.push(curves.row(&format!("The app: {activity}"), None, &select));
+        }
+        rows.retain(|row| row.total.calls > 0.0);
+
+        let is_export = |series: &Series| series.kind == EXPORT;
+        let app = node.control.state().sections.app.current().map(|app| Row {
+            total: curves.total(&is_export, MINUTE_S),
+            ..curves.row(&format!("{} {}", app.name, app.version), None, &is_export)
+        });
+
+        let level = |kind: &str, result: &str| {
+            let count = curves.level(&|it| it.kind == kind && it.result == result);
+            count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.words(count))
+        };
+        Self {
+            charts: curves.charts("Requests", &lines),
+            app,
+            waiting_jobs: level("queue", WAITING),
+            delayed_jobs: level("queue", "delayed"),
+            waiting_changes: level("sink", WAITING),
+            backlog: curves.level_spark(&|it| it.result == WAITING),
+            kinds: TrafficTable { id: "operations", title: "Work by kind", rows },
+        }
+    }
+}
