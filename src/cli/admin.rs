@@ -10,9 +10,10 @@ use crate::client::{Client, choice, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::{cell, print_fields};
 use crate::{output, prompt, secret};
+use ringfort_admin::access::users::UserView;
 use ringfort_api::admin::{
-    ClaimCodeResponse, CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, SignInLinkRequest, Tokens,
-    Users,
+    ClaimCodeResponse, CreateTokenRequest, CreatedSignInLink, CreatedToken, PutUserRequest, PutUserResponse,
+    SignInLinkRequest, Tokens, Users,
 };
 use ringfort_base::exit::Exit;
 
@@ -37,6 +38,11 @@ pub enum TokenCommand {
     /// List all tokens, without their secrets
     #[command(visible_alias = "list")]
     Ls,
+    /// Show one token, without its secret
+    Show {
+        /// Number or name
+        token: String,
+    },
     /// Remove a token by number or name
     #[command(visible_alias = "remove")]
     Rm {
@@ -48,8 +54,9 @@ pub enum TokenCommand {
 /// `ringfort user`.
 #[derive(Subcommand, Debug)]
 pub enum UserCommand {
-    /// Add a user; the password is read from a file, standard input or a prompt
-    Add {
+    /// Create a user; the password is read from a file, standard input or a prompt
+    #[command(visible_alias = "add")]
+    Create {
         /// The name
         name: String,
         /// What the user may do: admin, data, data:read (sees data, changes nothing), operate, support
@@ -65,6 +72,23 @@ pub enum UserCommand {
     /// List all users
     #[command(visible_alias = "list")]
     Ls,
+    /// Show one user
+    Show {
+        /// The name
+        name: String,
+    },
+    /// Change a user's scopes, password or both
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(["scopes", "password_file"]))]
+    Set {
+        /// The name
+        name: String,
+        /// Replace the list of what the user may do: admin, data, data:read, operate, support
+        #[arg(long = "scope", value_delimiter = ',')]
+        scopes: Option<Vec<String>>,
+        /// A file whose first line is the new password; `user passwd` prompts for it
+        #[arg(long, value_name = "FILE")]
+        password_file: Option<PathBuf>,
+    },
     /// Remove a user
     #[command(visible_alias = "remove")]
     Rm {
@@ -101,13 +125,12 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
             })?;
             output::warnings(&read::<CreatedToken>(&made)?.warnings);
         }
-        TokenCommand::Ls => {
-            output::answer(&client.ask(Method::GET, "/v1/tokens").await?, as_json, |Tokens { tokens }| {
-                let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
-                print_fields(tokens, &head, |it| {
-                    (it.id, it.name, it.scopes, cell(&it.only.join(",")), it.made, it.expires)
-                });
-            })?
+        TokenCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/tokens").await?, as_json, print_tokens)?,
+        TokenCommand::Show { token } => {
+            let Tokens { tokens } = client.get("/v1/tokens").await?;
+            let found = tokens.iter().find(|it| it.name == *token || it.id.to_string() == *token);
+            let found = found.ok_or_else(|| Failure::not_found("token", token))?;
+            output::answer(&json!(found), as_json, |token| print_tokens(Tokens { tokens: vec![token] }))?;
         }
         TokenCommand::Rm { token } => {
             client.ask(Method::DELETE, &format!("/v1/tokens/{}", escape(token.as_bytes()))).await?;
@@ -117,10 +140,15 @@ pub async fn token(client: &Client, command: &TokenCommand, as_json: bool) -> Do
     Ok(())
 }
 
+fn print_tokens(Tokens { tokens }: Tokens) {
+    let head = ["ID", "NAME", "SCOPES", "ONLY", "MADE", "EXPIRES"];
+    print_fields(tokens, &head, |it| (it.id, it.name, it.scopes, cell(&it.only.join(",")), it.made, it.expires));
+}
+
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
-        UserCommand::Add { name, scopes, password_file, no_password } => {
-            if client.get::<Users>("/v1/users").await?.users.iter().any(|user| user.name == *name) {
+        UserCommand::Create { name, scopes, password_file, no_password } => {
+            if find_user(client, name).await?.is_some() {
                 let way = "`ringfort user passwd` gives it another password";
                 return Err(Failure::new(
                     Exit::Usage,
@@ -137,18 +165,24 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} has a new password"));
         }
-        UserCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/users").await?, as_json, |Users { users }| {
-            let head = ["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS"];
-            print_fields(users, &head, |it| {
-                (
-                    it.name,
-                    it.scopes,
-                    it.made,
-                    if it.single_sign_on { "single sign-on".to_owned() } else { it.password.to_string() },
-                    it.sessions,
-                )
-            });
-        })?,
+        UserCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/users").await?, as_json, print_users)?,
+        UserCommand::Show { name } => {
+            let user = find_user(client, name).await?.ok_or_else(|| Failure::not_found("user", name))?;
+            output::answer(&json!(user), as_json, |user| print_users(Users { users: vec![user] }))?;
+        }
+        UserCommand::Set { name, scopes, password_file } => {
+            // The request would create a missing user.
+            if find_user(client, name).await?.is_none() {
+                return Err(Failure::not_found("user", name));
+            }
+
+            let password = password_file.as_ref().map(|file| read_password(Some(file))).transpose()?;
+            let document = PutUserRequest { password, scopes: choice("--scope", scopes)? };
+            let response = client.tell(Method::PUT, &path(name), &document).await?;
+            output::answer(&response, as_json, |user: PutUserResponse| {
+                output::note(format_args!("user {} is updated", user.name));
+            })?;
+        }
         UserCommand::Rm { name } => {
             client.ask(Method::DELETE, &path(name)).await?;
             output::note(format_args!("user {name} is removed"));
@@ -156,6 +190,18 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
         UserCommand::Link { name, ttl } => link(client, name, ttl, as_json).await?,
     }
     Ok(())
+}
+
+async fn find_user(client: &Client, name: &str) -> Result<Option<UserView>, Failure> {
+    let Users { users } = client.get("/v1/users").await?;
+    Ok(users.into_iter().find(|user| user.name == name))
+}
+
+fn print_users(Users { users }: Users) {
+    print_fields(users, &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS"], |it| {
+        let password = if it.single_sign_on { "single sign-on".to_owned() } else { it.password.to_string() };
+        (it.name, it.scopes, it.made, password, it.sessions)
+    });
 }
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {

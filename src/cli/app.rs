@@ -99,8 +99,12 @@ pub enum AppCommand {
     Call(objects::CallArguments),
     /// Run an object's `wake` now, as if its timer were due
     Wake(objects::ObjectArguments),
-    /// An object's state, timer and last failure
-    Show(objects::ObjectArguments),
+    /// Show an object's state, timer and last failure; without arguments, the app's status
+    #[command(mut_arg("class", |class| class.required(false).requires("id")), mut_arg("id", |id| id.required(false)))]
+    Show {
+        #[command(flatten)]
+        object: Option<objects::ObjectArguments>,
+    },
     /// Give a server that the app calls its address at this site
     Server {
         /// The server's name in app.toml
@@ -119,7 +123,8 @@ pub enum AppCommand {
         remove: bool,
     },
     /// Stop the app; its data and set-up stay
-    Remove,
+    #[command(visible_alias = "remove")]
+    Rm,
 }
 
 pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
@@ -156,7 +161,9 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
                 output::line(format_args!("{name} {version} is in force"));
             })
         }
-        AppCommand::Status => output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status),
+        AppCommand::Status | AppCommand::Show { object: None } => {
+            output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status)
+        }
         AppCommand::Start => {
             output::answer(&client()?.ask(Method::POST, "/v1/app/start").await?, as_json, print_status)
         }
@@ -166,7 +173,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Logs { follow } => print_logs(&client()?, *follow, as_json).await,
         AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
         AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
-        AppCommand::Show(object) => objects::show(&client()?, object, as_json).await,
+        AppCommand::Show { object: Some(object) } => objects::show(&client()?, object, as_json).await,
         AppCommand::Server { name, address, secret_file, header, .. } => {
             let path = format!("/v1/app/servers/{}", escape(name.as_bytes()));
             let Some(url) = address.clone() else { return client()?.ask(Method::DELETE, &path).await.map(drop) };
@@ -179,7 +186,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
             output::note(format_args!("server `{name}` is set"));
             Ok(())
         }
-        AppCommand::Remove => {
+        AppCommand::Rm => {
             prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
             client()?.ask(Method::DELETE, "/v1/app").await?;
             output::note("the app is removed, and its tasks, sources and consumers are paused; its data stays");

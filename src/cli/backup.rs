@@ -5,7 +5,7 @@ pub(crate) mod progress;
 use std::io;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
@@ -31,6 +31,16 @@ use ringfort_proto::kv::backup;
 pub struct BackupArguments {
     /// The file, or a directory that gets one with the time in its name; `-` writes to standard output
     pub to: PathBuf,
+}
+
+// These verbs belong to `backups`, because `backup` reads its next word as a file name.
+#[derive(Subcommand, Debug)]
+pub enum BackupsCommand {
+    /// List the automatic backups of all machines and in S3 (also without this word)
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Save everything in one file, as `ringfort backup` does
+    Create(BackupArguments),
 }
 
 /// `ringfort restore`.
@@ -61,7 +71,18 @@ pub struct RestoreArguments {
     pub key: Option<PathBuf>,
 }
 
+pub async fn run(client: &Client, command: Option<&BackupsCommand>, as_json: bool) -> Done {
+    match command {
+        None | Some(BackupsCommand::Ls) => list(client, as_json).await,
+        Some(BackupsCommand::Create(arguments)) => make(client, arguments).await,
+    }
+}
+
 pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
+    if let Some(verb @ ("ls" | "list" | "create")) = arguments.to.to_str() {
+        output::warnings(&[format!("writing a backup to the file `{verb}`; did you mean `ringfort backups {verb}`?")]);
+    }
+
     let config = client.get::<Configuration>("/v1/config").await?.config;
     let is_encrypted = config.iter().any(|entry| entry.key == "backup_key" && !entry.value.is_empty());
     if is_encrypted {
@@ -93,7 +114,7 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
     Ok(Source { reader: opened(source)?, len })
 }
 
-pub async fn list(client: &Client, as_json: bool) -> Done {
+async fn list(client: &Client, as_json: bool) -> Done {
     let Backups { machines, unanswered, .. } = client.get("/v1/backups").await?;
     let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
     if let Ok(S3Backups { failure: Some(why), .. }) = &s3 {

@@ -91,17 +91,20 @@ impl DefinitionArguments {
     }
 }
 
-fn path(name: &str) -> String {
+pub(crate) fn path(name: &str) -> String {
     format!("/v1/buckets/{}", escape(name.as_bytes()))
 }
 
 pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> Done {
-    let put = async |it: &DefinitionArguments| client.tell(Method::PUT, &path(&it.name), &it.document()?).await;
     let buckets = match command {
-        BucketCommand::Create(arguments) => vec![put(arguments).await?],
+        BucketCommand::Create(arguments) => {
+            let warning =
+                format!("bucket `{}` already existed; it keeps its data and takes the given options", arguments.name);
+            vec![client.create(&path(&arguments.name), &arguments.document()?, warning).await?]
+        }
         BucketCommand::Set(arguments) => {
             client.ask(Method::GET, &path(&arguments.name)).await?;
-            vec![put(arguments).await?]
+            vec![client.tell(Method::PUT, &path(&arguments.name), &arguments.document()?).await?]
         }
         BucketCommand::Show { name } => vec![client.ask(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::output::{Failure, read};
+use crate::output::{self, Failure, read};
 use crate::trust;
 use crate::trust::Trust;
 use ringfort_base::exit::Exit;
@@ -230,8 +230,27 @@ impl Client {
 
     /// Sends a JSON document and reads a JSON answer.
     pub(crate) async fn tell(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Value, Failure> {
+        self.send_json(method, path, document).await?.json().await
+    }
+
+    /// Sends the `PUT` of a `create` command, and prints `warning` if the resource existed. That is no failure, because
+    /// scripts repeat `create` to change a definition.
+    pub(crate) async fn create(
+        &self,
+        path: &str,
+        document: &impl Serialize,
+        warning: String,
+    ) -> Result<Value, Failure> {
+        let response = self.send_json(Method::PUT, path, document).await?;
+        if response.head.status == StatusCode::OK {
+            output::warnings(&[warning]);
+        }
+        response.json().await
+    }
+
+    async fn send_json(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Answer, Failure> {
         let headers = [("content-type", "application/json")];
-        self.send(method, path, &headers, full_body(json!(document).to_string())).await?.json().await
+        self.send(method, path, &headers, full_body(json!(document).to_string())).await
     }
 }
 

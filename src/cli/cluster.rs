@@ -1,14 +1,11 @@
-//! The cluster at a terminal: `members`, `ring`, `where`, `invite`, `leave`, `remove`,
+//! The cluster at a terminal: `members`, `ring`, `where`, `leave`, `remove`,
 //! `replace`, `drain` and `undrain`.
-
-use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::json;
 
 use crate::client::{Client, escape};
-use crate::invite::InviteCommand;
 use crate::output::{Done, Failure, read};
 use crate::table::{print_fields, print_pairs, text};
 use crate::{output, prompt};
@@ -18,7 +15,7 @@ use ringfort_api::cluster::{
 use ringfort_api::ring::PauseRequest;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::{units, user_file};
+use ringfort_base::units;
 use ringfort_cluster::join::Invitation;
 use ringfort_cluster::locate::KeyLocation;
 use ringfort_cluster::members::{MemberView, state_for_people};
@@ -34,9 +31,20 @@ pub struct MembersArguments {
     order: Option<MembersOrder>,
 }
 
-/// `ringfort members find`.
+/// The subcommands of `ringfort members`.
 #[derive(Subcommand, Debug)]
 pub enum MembersOrder {
+    /// List all machines (also without this word)
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show one machine
+    Show {
+        /// Its number or name
+        node: String,
+    },
+    /// Remove a machine that never comes back; `ringfort leave` takes out a running one
+    #[command(visible_alias = "remove")]
+    Rm(RemoveArguments),
     /// Give the new addresses of machines that the others cannot find any more
     Find {
         /// HOST or HOST:PORT of each
@@ -78,22 +86,6 @@ pub struct WhereArguments {
     bucket: String,
     /// The key
     key: String,
-}
-
-/// `ringfort invite`.
-#[derive(Args, Debug)]
-pub struct InviteArguments {
-    #[command(subcommand)]
-    command: Option<InviteCommand>,
-    /// How long it is good, such as 24h, 7d at most
-    #[arg(long, default_value = "24h")]
-    ttl: String,
-    /// Write the token to this new file, for `--join @FILE`, instead of printing the line
-    #[arg(long, value_name = "FILE")]
-    save: Option<PathBuf>,
-    /// With --save: do nothing if the file has a token already
-    #[arg(long, requires = "save")]
-    if_missing: bool,
 }
 
 /// `ringfort leave`.
@@ -153,10 +145,17 @@ pub struct UndrainArguments {
 }
 
 pub async fn members(client: &Client, arguments: &MembersArguments, as_json: bool) -> Done {
-    if let Some(MembersOrder::Find { addresses }) = &arguments.order {
-        return find(client, addresses, as_json).await;
+    match &arguments.order {
+        None | Some(MembersOrder::Ls) => {
+            output::answer(&client.ask(Method::GET, "/v1/members").await?, as_json, print_members)
+        }
+        Some(MembersOrder::Show { node }) => {
+            let member = find_member(client, node).await?.ok_or_else(|| Failure::not_found("machine", node))?;
+            output::answer(&json!(member), as_json, |member| print_members(Members { members: vec![member] }))
+        }
+        Some(MembersOrder::Rm(arguments)) => remove(client, arguments, as_json).await,
+        Some(MembersOrder::Find { addresses }) => find(client, addresses, as_json).await,
     }
-    output::answer(&client.ask(Method::GET, "/v1/members").await?, as_json, print_members)
 }
 
 fn print_members(Members { members }: Members) {
@@ -278,24 +277,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     })
 }
 
-pub async fn invite(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
-    if let Some(command) = &arguments.command {
-        return command.run(client, as_json).await;
-    }
-    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|about| about.len() > 0);
-    if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
-        return Ok(());
-    }
-    let document = CreateInviteRequest { ttl: arguments.ttl.clone().into(), replaces: None, gone_for_good: false };
-    let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
-    let Some(path) = &arguments.save else {
-        show_invite(made, as_json);
-        return Ok(());
-    };
-    user_file::write_new_secret(path, made.token.as_bytes()).map_err(|error| Failure::io(path.display(), &error))
-}
-
-fn show_invite(mut made: Invitation, as_json: bool) {
+pub(crate) fn show_invite(mut made: Invitation, as_json: bool) {
     // Release 0.1.0 gives only the token.
     if made.command.is_empty() {
         made.command = format!("ringfort run --join {}", made.token);

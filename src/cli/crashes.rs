@@ -17,7 +17,8 @@ use ringfort_observe::crash::Report;
 #[derive(Subcommand, Debug)]
 pub enum CrashesCommand {
     /// Crash reports that the cluster keeps, the newest first
-    List(ListArguments),
+    #[command(visible_alias = "list")]
+    Ls(ListArguments),
     /// One report, to read
     Show {
         /// Of the list
@@ -30,7 +31,7 @@ pub enum CrashesCommand {
     },
 }
 
-/// `ringfort crashes list`.
+/// `ringfort crashes ls`.
 #[derive(Args, Debug, Default)]
 pub struct ListArguments {
     /// Only of this kind: panic, signal, oom, watchdog, exit or power
@@ -56,7 +57,7 @@ pub struct ListArguments {
 pub async fn crashes(client: &Client, command: Option<&CrashesCommand>, as_json: bool) -> Done {
     match command {
         None => list(client, &ListArguments::default(), as_json).await,
-        Some(CrashesCommand::List(arguments)) => list(client, arguments, as_json).await,
+        Some(CrashesCommand::Ls(arguments)) => list(client, arguments, as_json).await,
         Some(CrashesCommand::Show { id }) => output::answer(&one(client, id).await?, as_json, show),
         Some(CrashesCommand::Export { id }) => {
             output::json(&one(client, id).await?);
@@ -90,7 +91,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
 
 async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
     if id.is_empty() || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-') {
-        return Err(Failure::new(Exit::Usage, "an id is as `ringfort crashes list` shows it; nothing was asked"));
+        return Err(Failure::new(Exit::Usage, "an id is as `ringfort crashes ls` shows it; nothing was asked"));
     }
     client.ask(Method::GET, &format!("/v1/crashes/{id}")).await
 }

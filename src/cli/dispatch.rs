@@ -13,8 +13,8 @@ use crate::output::{Done, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
     Arguments, Command, admin, alone, app, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
-    events, install, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks, timeline,
-    transfer, update,
+    events, install, invite, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks,
+    timeline, transfer, update,
 };
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
@@ -50,7 +50,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
         Command::Shared => shared::shared(&client()?, as_json).await,
         Command::Where(options) => cluster::key_location(&client()?, options, as_json).await,
-        Command::Invite(options) => cluster::invite(&client()?, options, as_json).await,
+        Command::Invite(options) => invite::run(&client()?, options, as_json).await,
         Command::Leave(options) => cluster::leave(&client()?, options, as_json).await,
         Command::Remove(options) => cluster::remove(&client()?, options, as_json).await,
         Command::Replace(options) => cluster::replace(&client()?, options, as_json).await,
@@ -70,7 +70,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Sink(command) => sinks::sink(&client()?, command, as_json).await,
         Command::Export(options) => transfer::export(&client()?, options).await,
         Command::Backup(options) => backup::make(&client()?, options).await,
-        Command::Backups => backup::list(&client()?, as_json).await,
+        Command::Backups { command } => backup::run(&client()?, command.as_ref(), as_json).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
         Command::Document(command) => documents::document(&client()?, command, as_json).await,

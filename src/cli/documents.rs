@@ -26,6 +26,7 @@ pub enum DocumentCommand {
     #[command(visible_alias = "list")]
     Ls,
     /// Add a version, at once or from a later time
+    #[command(visible_alias = "set")]
     Put {
         /// The name of the document
         name: String,
@@ -33,6 +34,7 @@ pub enum DocumentCommand {
         upload: Upload,
     },
     /// Print the version in force
+    #[command(visible_alias = "show")]
     Get {
         /// The name of the document
         name: String,
@@ -77,6 +79,7 @@ pub enum RouteCommand {
     /// Print the table
     Show(Which),
     /// Replace the whole table, at once or from a later time
+    #[command(visible_alias = "set")]
     Put(Upload),
     /// Show where a path leads, and by which rule
     Try {

@@ -16,6 +16,7 @@ use crate::client::{Client, escape};
 use crate::files::checked::CheckedReader;
 use crate::kv::quoted;
 use crate::output::{self, Done, Failure};
+use crate::table::print_pairs;
 use crate::transfer::source::Source;
 use crate::transfer::{self, Progress};
 use ringfort_api::files::{FileList, FileView};
@@ -38,6 +39,7 @@ pub enum FileCommand {
         to: Option<PathBuf>,
     },
     /// List files with size, time and SHA-256
+    #[command(visible_alias = "list")]
     Ls {
         /// The bucket
         bucket: String,
@@ -45,7 +47,15 @@ pub enum FileCommand {
         #[arg(long, default_value = "")]
         prefix: String,
     },
+    /// Show a file's size, type, time and SHA-256
+    Show {
+        /// The bucket
+        bucket: String,
+        /// The key
+        key: String,
+    },
     /// Delete a file; exits with 66 if there is none
+    #[command(visible_alias = "remove")]
     Rm {
         /// The bucket
         bucket: String,
@@ -93,6 +103,7 @@ pub async fn run(client: &Client, command: &FileCommand, as_json: bool) -> Done 
             download::get(client, &file_api_path(bucket, key)?, &output_path(key, to.as_deref())?, as_json).await
         }
         FileCommand::Ls { bucket, prefix } => list(client, bucket, prefix, as_json).await,
+        FileCommand::Show { bucket, key } => show(client, bucket, key, as_json).await,
         FileCommand::Rm { bucket, key, if_match } => {
             // `If-Match: *` makes a mistyped key fail. Otherwise the user could believe that a bad file was deleted.
             let headers = [("if-match", if_match.as_deref().unwrap_or("*"))];
@@ -157,6 +168,24 @@ fn open(path: &Path, has_changed: &Arc<AtomicBool>) -> io::Result<Source> {
         return Ok(Source { reader: Box::new(file), len: None });
     }
     Ok(Source { reader: Box::new(CheckedReader::new(file, len, Arc::clone(has_changed))?), len: Some(len) })
+}
+
+async fn show(client: &Client, bucket: &str, key: &str, as_json: bool) -> Done {
+    // A key sorts before all others that begin with it.
+    let path = format!("/v1/files/{}?prefix={}&limit=1", escape(bucket.as_bytes()), escape(key.as_bytes()));
+    let FileList { files, .. } = client.get(&path).await?;
+    let file = files.iter().find(|file| file.key.as_deref() == Some(key));
+    let file = file.ok_or_else(|| Failure::not_found("file", key))?;
+
+    output::answer(&json!(file), as_json, |file: FileView| {
+        print_pairs(&[
+            ("key", key.to_owned()),
+            ("size", units::size(file.size)),
+            ("type", file.content_type),
+            ("written", file.at),
+            ("sha256", file.sha256),
+        ]);
+    })
 }
 
 async fn list(client: &Client, bucket: &str, prefix: &str, as_json: bool) -> Done {

@@ -9,8 +9,9 @@ use ringfort_base::time::WallTime;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
+use crate::definition::{given_or, replaced_warning};
 use crate::output::{Done, Failure};
-use crate::table::{cell, print_table};
+use crate::table::{cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
 use ringfort_api::fleets::{BlockedDevices, DeviceIds, Fleets};
 use ringfort_base::exit::Exit;
@@ -70,6 +71,13 @@ pub enum FleetCommand {
     /// List all fleets
     #[command(visible_alias = "list")]
     Ls,
+    /// Show one fleet
+    Show {
+        /// The fleet
+        name: String,
+    },
+    /// Change the given options of a fleet, and keep the others
+    Set(SetArguments),
     /// Show a device: its keys, and whether it is present or blocked
     Device {
         /// The fleet
@@ -92,6 +100,33 @@ pub enum FleetCommand {
         /// The fleet
         name: String,
     },
+}
+
+#[derive(Args, Debug)]
+pub struct SetArguments {
+    /// The fleet
+    name: String,
+    /// Replace the list of public keys; repeat it for each. Tokens of any other key stop working
+    #[arg(long, value_name = "FILE")]
+    key: Vec<PathBuf>,
+    /// Replace the list of what a device may read; repeat it for each pattern
+    #[arg(long, value_name = "PATTERN")]
+    read: Vec<String>,
+    /// Remove all read patterns
+    #[arg(long, conflicts_with = "read")]
+    no_read: bool,
+    /// Replace the list of what a device may write; repeat it for each pattern
+    #[arg(long, value_name = "PATTERN")]
+    write: Vec<String>,
+    /// Remove all write patterns
+    #[arg(long, conflicts_with = "write")]
+    no_write: bool,
+    /// Requests a second of one device
+    #[arg(long, value_name = "COUNT")]
+    rate: Option<u32>,
+    /// What one device may write in an hour, such as 1GiB or none
+    #[arg(long, value_name = "SIZE", value_parser = size::parse_limit)]
+    volume: Option<u64>,
 }
 
 #[derive(Args, Debug)]
@@ -156,12 +191,18 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
                 rate: *rate,
                 volume: *volume,
             };
-            let made = client()?.tell(Method::PUT, &path(name), &document).await?;
+            let made = client()?.create(&path(name), &document, replaced_warning("fleet", name)).await?;
             output::warnings(&output::read::<FleetView>(&made)?.warnings);
             made
         }
         FleetCommand::Ls => {
             return output::answer(&client()?.ask(Method::GET, "/v1/fleets").await?, as_json, print_fleets);
+        }
+        FleetCommand::Show { name } => {
+            return output::answer(&client()?.ask(Method::GET, &path(name)).await?, as_json, print_fleet);
+        }
+        FleetCommand::Set(arguments) => {
+            return output::answer(&set(&client()?, arguments).await?, as_json, print_fleet);
         }
         FleetCommand::Device { name, id } => {
             let path = format!("{}/devices/{}", path(name), escape(id.as_bytes()));
@@ -181,6 +222,22 @@ pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Fai
         }
     };
     output::answer(&fleet, as_json, |fleet| print_fleets(Fleets { fleets: vec![fleet] }))
+}
+
+async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+    let SetArguments { name, key, read, no_read, write, no_write, rate, volume } = arguments;
+    let keys = public_keys(key)?;
+    let current: FleetView = client.get(&path(name)).await?;
+
+    let document = Document {
+        keys: given_or(&keys, current.keys),
+        read: if *no_read { Vec::new() } else { given_or(read, current.read) },
+        write: if *no_write { Vec::new() } else { given_or(write, current.write) },
+        rate: Some(rate.unwrap_or(current.rate)),
+        // The node keeps the volume if the request has none.
+        volume: *volume,
+    };
+    client.tell(Method::PUT, &path(name), &document).await
 }
 
 /// They are read here, so that a private key is not sent by mistake.
@@ -271,6 +328,19 @@ fn print_fleets(Fleets { fleets }: Fleets) {
         row,
         "there are no fleets; `ringfort fleet create` makes one",
     )
+}
+
+fn print_fleet(fleet: FleetView) {
+    print_pairs(&[
+        ("name", fleet.name),
+        ("keys", fleet.fingerprints.join(" ")),
+        ("read", fleet.read.join(" ")),
+        ("write", fleet.write.join(" ")),
+        ("rate", format!("{}/s", fleet.rate)),
+        ("volume", size::limit_in_words(fleet.volume)),
+        ("blocked", fleet.blocked.to_string()),
+    ]);
+    output::warnings(&fleet.warnings);
 }
 
 fn print_device(device: DeviceView) {

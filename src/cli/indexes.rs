@@ -45,6 +45,13 @@ pub enum IndexCommand {
         /// The bucket
         bucket: String,
     },
+    /// Show one index, and how far it is built
+    Show {
+        /// The bucket
+        bucket: String,
+        /// The name of the index
+        name: String,
+    },
     /// Remove an index; the values stay
     #[command(visible_alias = "remove")]
     Rm {
@@ -68,14 +75,16 @@ fn error_of(index: &IndexView) -> Option<String> {
 pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done {
     match command {
         IndexCommand::Create { bucket, field, number, decimal_comma, name, no_wait } => {
-            let path = path(bucket, Some(&name.clone().unwrap_or_else(|| schemas::name_for(field))));
+            let name = name.clone().unwrap_or_else(|| schemas::name_for(field));
+            let path = path(bucket, Some(&name));
             let of_type = match (decimal_comma, number) {
                 (true, _) => Type::NumberWithComma,
                 (false, true) => Type::Number,
                 (false, false) => Type::Text,
             };
             let definition = Definition { field: field.clone(), of_type };
-            let mut index: IndexView = read(&client.tell(Method::PUT, &path, &definition).await?)?;
+            let warning = format!("index `{name}` already existed, and now has the given definition");
+            let mut index: IndexView = read(&client.create(&path, &definition, warning).await?)?;
             output::warnings(&index.warnings);
             let mut told = 0;
             while !no_wait && index.state != "ready" {
@@ -101,6 +110,10 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
             )),
             all => table(all),
         },
+        IndexCommand::Show { bucket, name } => {
+            let index = client.ask(Method::GET, &path(bucket, Some(name))).await?;
+            output::answer(&index, as_json, |index| table(&[index]))?;
+        }
         IndexCommand::Rm { bucket, name } => {
             client.ask(Method::DELETE, &path(bucket, Some(name))).await?;
             output::note(format_args!("index {name} is removed"));

@@ -1,20 +1,40 @@
-//! `ringfort invite ls` and `ringfort invite rm`.
+//! `ringfort invite`: creates, lists and removes the invites with which machines join.
 
-use clap::Subcommand;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
 use hyper::Method;
+use serde_json::json;
 
 use crate::client::Client;
-use crate::output;
-use crate::output::Done;
+use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
-use ringfort_api::cluster::Invites;
+use crate::{cluster, output};
+use ringfort_api::cluster::{CreateInviteRequest, Invites};
+use ringfort_base::exit::Exit;
+use ringfort_base::user_file;
+use ringfort_cluster::join::Invitation;
 
-/// The subcommands of `ringfort invite`.
+#[derive(Args, Debug)]
+pub struct InviteArguments {
+    #[command(subcommand)]
+    command: Option<InviteCommand>,
+    #[command(flatten)]
+    options: CreateArguments,
+}
+
 #[derive(Subcommand, Debug)]
-pub(super) enum InviteCommand {
+enum InviteCommand {
+    /// Print the command that adds a machine (also without this word)
+    Create(CreateArguments),
     /// List the invites that can still add a machine
     #[command(visible_alias = "list")]
     Ls,
+    /// Show one invite, without its token
+    Show {
+        /// Its number in `ringfort invite ls`
+        id: u64,
+    },
     /// Remove an invite, so that no machine can join with it
     #[command(visible_alias = "remove")]
     Rm {
@@ -23,20 +43,60 @@ pub(super) enum InviteCommand {
     },
 }
 
-impl InviteCommand {
-    pub(super) async fn run(&self, client: &Client, as_json: bool) -> Done {
-        match self {
-            Self::Ls => {
-                output::answer(&client.ask(Method::GET, "/v1/invites").await?, as_json, |Invites { invites }| {
-                    let head = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
-                    print_fields(invites, &head, |it| (it.id, it.by, it.via, it.made, it.expires, it.replaces));
-                })?
-            }
-            Self::Rm { id } => {
-                client.ask(Method::DELETE, &format!("/v1/invites/{id}")).await?;
-                output::note(format_args!("invite {id} is removed"));
-            }
+#[derive(Args, Debug, Default, PartialEq)]
+struct CreateArguments {
+    /// How long it is good, 7d at most [default: 24h]
+    #[arg(long)]
+    ttl: Option<String>,
+    /// Write the token to this new file, for `--join @FILE`, instead of printing the line
+    #[arg(long, value_name = "FILE")]
+    save: Option<PathBuf>,
+    /// With --save: do nothing if the file has a token already
+    #[arg(long, requires = "save")]
+    if_missing: bool,
+}
+
+pub async fn run(client: &Client, arguments: &InviteArguments, as_json: bool) -> Done {
+    match &arguments.command {
+        None => create(client, &arguments.options, as_json).await,
+        Some(InviteCommand::Create(_)) if arguments.options != CreateArguments::default() => {
+            Err(Failure::new(Exit::Usage, "write the options after `create`; nothing was changed"))
         }
-        Ok(())
+        Some(InviteCommand::Create(options)) => create(client, options, as_json).await,
+        Some(InviteCommand::Ls) => {
+            output::answer(&client.ask(Method::GET, "/v1/invites").await?, as_json, print_invites)
+        }
+        Some(InviteCommand::Show { id }) => {
+            let Invites { invites } = client.get("/v1/invites").await?;
+            let invite = invites.iter().find(|it| it.id == *id).ok_or_else(|| Failure::not_found("invite", id))?;
+            output::answer(&json!(invite), as_json, |invite| print_invites(Invites { invites: vec![invite] }))
+        }
+        Some(InviteCommand::Rm { id }) => {
+            client.ask(Method::DELETE, &format!("/v1/invites/{id}")).await?;
+            output::note(format_args!("invite {id} is removed"));
+            Ok(())
+        }
     }
+}
+
+async fn create(client: &Client, arguments: &CreateArguments, as_json: bool) -> Done {
+    let is_saved = |path: &PathBuf| path.metadata().is_ok_and(|about| about.len() > 0);
+    if arguments.if_missing && arguments.save.as_ref().is_some_and(is_saved) {
+        return Ok(());
+    }
+
+    let ttl = arguments.ttl.clone().unwrap_or_else(|| "24h".to_owned());
+    let document = CreateInviteRequest { ttl: ttl.into(), replaces: None, gone_for_good: false };
+    let made: Invitation = read(&client.tell(Method::POST, "/v1/invites", &document).await?)?;
+
+    let Some(path) = &arguments.save else {
+        cluster::show_invite(made, as_json);
+        return Ok(());
+    };
+    user_file::write_new_secret(path, made.token.as_bytes()).map_err(|error| Failure::io(path.display(), &error))
+}
+
+fn print_invites(Invites { invites }: Invites) {
+    let head = ["ID", "BY", "VIA", "MADE", "EXPIRES", "REPLACES"];
+    print_fields(invites, &head, |it| (it.id, it.by, it.via, it.made, it.expires, it.replaces));
 }

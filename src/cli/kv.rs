@@ -21,6 +21,7 @@ use ringfort_net::client::full_body;
 #[derive(Subcommand, Debug)]
 pub enum KvCommand {
     /// Print a value as it is stored; on a terminal, control characters are escaped
+    #[command(visible_alias = "show")]
     Get {
         /// The bucket
         bucket: String,
@@ -71,6 +72,7 @@ pub enum KvCommand {
         ttl: Option<String>,
     },
     /// Delete a value
+    #[command(visible_alias = "remove")]
     Rm {
         /// The bucket
         bucket: String,
@@ -81,6 +83,7 @@ pub enum KvCommand {
         if_match: Option<String>,
     },
     /// List keys in byte order; control characters are escaped, and --json gives the exact keys
+    #[command(visible_alias = "list")]
     Ls(ListArguments),
     /// Find keys by an index, in the order of its values; --from and --before are values then
     Find(FindArguments),

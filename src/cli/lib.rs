@@ -21,6 +21,7 @@ pub mod client;
 pub mod cluster;
 pub mod connect;
 pub mod crashes;
+mod definition;
 pub mod dev;
 pub mod dispatch;
 pub mod doctor;
@@ -225,7 +226,7 @@ pub enum Command {
     Timeline(timeline::TimelineArguments),
     /// Crash reports of all machines
     Crashes {
-        /// list, if nothing else is said
+        /// ls, if nothing else is said
         #[command(subcommand)]
         command: Option<crashes::CrashesCommand>,
     },
@@ -246,7 +247,7 @@ pub enum Command {
     /// The machines that have a key, and their copies of it
     Where(cluster::WhereArguments),
     /// Print the command that adds a machine; list or remove invites
-    Invite(cluster::InviteArguments),
+    Invite(invite::InviteArguments),
     /// Take a machine out; its data is copied to the others first
     Leave(cluster::LeaveArguments),
     /// Remove a machine that never comes back
@@ -301,7 +302,10 @@ pub enum Command {
     /// Save everything in one file
     Backup(backup::BackupArguments),
     /// List the automatic backups of all machines and in S3
-    Backups,
+    Backups {
+        #[command(subcommand)]
+        command: Option<backup::BackupsCommand>,
+    },
     /// Restore a backup, or one of its buckets
     Restore(backup::RestoreArguments),
     /// Update all machines to another release, one after the other
@@ -342,7 +346,7 @@ pub enum Command {
     /// Devices that each have a token and a part of the data of their own
     #[command(subcommand)]
     Fleet(fleets::FleetCommand),
-    /// Add, list and remove people who sign in
+    /// Create, list, change and remove people who sign in
     #[command(subcommand)]
     User(admin::UserCommand),
     /// Who changed what

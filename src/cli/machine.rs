@@ -24,7 +24,8 @@ const BACK_WITHIN: Duration = Duration::from_secs(300);
 #[derive(Subcommand, Debug)]
 pub enum CertificateCommand {
     /// Show this certificate to new connections of one machine
-    Upload {
+    #[command(visible_alias = "upload")]
+    Set {
         /// PEM text, with the intermediate certificates after it
         certificate: PathBuf,
         /// The private key as PEM text, unless the first file has it too
@@ -36,7 +37,7 @@ pub enum CertificateCommand {
 }
 
 pub async fn certificate(client: &Client, command: &CertificateCommand, as_json: bool) -> Done {
-    let CertificateCommand::Upload { certificate, key } = command else {
+    let CertificateCommand::Set { certificate, key } = command else {
         client.ask(Method::DELETE, "/v1/certificate").await?;
         output::note("new connections are shown the certificate that the cluster issues");
         return Ok(());

@@ -36,6 +36,10 @@ impl Failure {
         self.code.as_deref().unwrap_or(&self.message)
     }
 
+    pub(crate) fn not_found(noun: &str, name: impl std::fmt::Display) -> Self {
+        Self::new(Exit::NoInput, format!("there is no {noun} `{name}`"))
+    }
+
     /// Reading or writing `what` failed.
     pub fn io(what: impl std::fmt::Display, error: &std::io::Error) -> Self {
         let is_no_file = [std::io::ErrorKind::NotFound, std::io::ErrorKind::IsADirectory].contains(&error.kind());

@@ -42,6 +42,7 @@ pub enum PresenceCommand {
         id: String,
     },
     /// Let an id arrive, or stay for another TTL
+    #[command(visible_alias = "set")]
     Put {
         /// The bucket
         bucket: String,

@@ -1,6 +1,7 @@
 //! `ringfort queue`: enqueues, lists, retries and removes jobs. `work` runs a command for each job. A dead job has
 //! failed for good or has expired, and runs again only on request.
 
+mod manage;
 mod work;
 
 use clap::{Args, Subcommand};
@@ -22,6 +23,7 @@ pub enum QueueCommand {
     /// Run a command for each job, with the job on its standard input
     Work(work::WorkArguments),
     /// Count the jobs of all queues or of one, or list those of a group
+    #[command(visible_alias = "list")]
     Ls {
         /// The queue
         queue: Option<String>,
@@ -29,6 +31,8 @@ pub enum QueueCommand {
         #[arg(long, requires = "queue")]
         group: Option<String>,
     },
+    #[command(flatten)]
+    Manage(manage::ManageCommand),
     /// List dead jobs with their last errors
     Dead {
         /// The queue
@@ -117,6 +121,7 @@ pub async fn run(connect: &dyn Fn() -> Result<Client, Failure>, command: &QueueC
             list(&connect()?, queue, group.as_deref(), as_json).await
         }
         QueueCommand::Ls { queue, .. } => print_counts(&connect()?, queue.as_deref(), as_json).await,
+        QueueCommand::Manage(command) => manage::run(&connect()?, command, as_json).await,
         QueueCommand::Dead { queue } => list(&connect()?, queue, None, as_json).await,
         QueueCommand::Retry(which) => change_jobs(&connect()?, which, ("/dead/retry", "retried"), as_json).await,
         QueueCommand::Drop(which) => change_jobs(&connect()?, which, ("/dead/drop", "dropped"), as_json).await,
@@ -156,7 +161,7 @@ async fn print_counts(client: &Client, queue: Option<&str>, as_json: bool) -> Do
             [it.ready, it.running, it.delayed, it.dead].map(|count| count.to_string());
         [it.name, ready, running, delayed, dead + &displaced, table::text(it.oldest)]
     };
-    let empty_message = "There is no queue. Create one with `ringfort bucket create NAME --kind queue`.";
+    let empty_message = "There is no queue. Create one with `ringfort queue create NAME`.";
     output::answer(&response, as_json, |QueueList { queues, uncounted }| {
         let empty_message = if uncounted.is_empty() { empty_message } else { "" };
         table::print_table(queues, ["QUEUE", "READY", "RUNNING", "DELAYED", "DEAD", "OLDEST"], row, empty_message);

@@ -25,7 +25,7 @@ use ringfort_runtime::settings::shared::{Lock, SettingView, SettingsView};
 pub enum SettingCommand {
     /// Change a setting on all machines at once
     Set {
-        /// Such as backup_dir or mail_to; `config list` shows all
+        /// Such as backup_dir or mail_to; `config ls` shows all
         key: String,
         /// Lists have commas. Leave it out for mail_password, oidc_secret and backup_s3_secret, which are asked for or read from standard input
         #[arg(allow_hyphen_values = true)]
@@ -43,7 +43,8 @@ pub enum SettingCommand {
         value: String,
     },
     /// Remove a setting of the cluster, so that its default holds
-    Unset {
+    #[command(visible_aliases = ["remove", "unset"])]
+    Rm {
         /// The setting
         key: String,
     },
@@ -53,8 +54,8 @@ pub enum SettingCommand {
         key: String,
     },
     /// List the settings of the cluster, and the machines whose own file wins
-    #[command(visible_alias = "ls")]
-    List,
+    #[command(visible_alias = "list")]
+    Ls,
     /// List every address that the cluster may contact
     Contacts,
     /// Test a group of settings on every machine
@@ -97,14 +98,14 @@ pub async fn run(client: &Client, command: &SettingCommand, as_json: bool) -> Do
             Ok(())
         }
         SettingCommand::Add { key, value } => add(client, key, &read_value(key, Some(value), None)?, as_json).await,
-        SettingCommand::Unset { key } => {
+        SettingCommand::Rm { key } => {
             output::answer(&client.ask(Method::DELETE, &path(key)).await?, as_json, print_change)
         }
         SettingCommand::Get { key } => output::answer(&client.ask(Method::GET, &path(key)).await?, as_json, print_one),
         SettingCommand::Contacts => {
             output::answer(&client.ask(Method::GET, "/v1/contacts").await?, as_json, print_contacts)
         }
-        SettingCommand::List => output::answer(&client.ask(Method::GET, "/v1/settings").await?, as_json, print_all),
+        SettingCommand::Ls => output::answer(&client.ask(Method::GET, "/v1/settings").await?, as_json, print_all),
         SettingCommand::Test { group } => {
             let test = client.ask(Method::POST, &format!("{}/test", path(group))).await?;
             output::answer(&test, as_json, print_trials)?;

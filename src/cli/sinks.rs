@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::{Client, escape};
+use crate::definition::{given_or, hide_default, replaced_warning};
 use crate::output::{Done, Failure, read};
 use crate::table::{print_pairs, print_table, text};
 use crate::{output, secret};
@@ -35,6 +36,8 @@ pub enum SinkCommand {
     Create(CreateArguments),
     /// Show one sink
     Show(Named),
+    /// Change the given options of a sink, and keep the others
+    Set(SetArguments),
     /// Deliver nothing; changes wait in the log
     Pause(Named),
     /// End a pause
@@ -96,6 +99,30 @@ pub struct CreateArguments {
     /// The receiver's URL, or `pull` if consumers fetch
     #[arg(long, value_name = "URL|pull")]
     to: String,
+    #[command(flatten)]
+    options: SinkOptions,
+}
+
+#[derive(Args, Debug)]
+#[command(mut_args = hide_default)]
+pub struct SetArguments {
+    #[command(flatten)]
+    sink: Named,
+    /// Replace the list of buckets whose changes it delivers; repeat it for each
+    #[arg(long)]
+    bucket: Vec<String>,
+    /// The receiver's URL, or `pull`; a change of server removes the stored Authorization value
+    #[arg(long, value_name = "URL|pull")]
+    to: Option<String>,
+    #[command(flatten)]
+    options: SinkOptions,
+    /// Send events in batches
+    #[arg(long, conflicts_with = "single")]
+    no_single: bool,
+}
+
+#[derive(Args, Debug)]
+struct SinkOptions {
     /// Send one event in each request, not a batch
     #[arg(long)]
     single: bool,
@@ -151,19 +178,20 @@ impl Named {
     }
 }
 
-impl CreateArguments {
-    fn document(&self) -> Result<Document, Failure> {
+impl SinkOptions {
+    fn apply_to(&self, current: Document) -> Result<Document, Failure> {
         let read = |file: &PathBuf| {
             secret::warn_if_open(file);
             secret::read(file).map(|line| Secret::new(line.reveal().clone()))
         };
         let authorization = self.authorization_file.as_ref().map(read).transpose()?;
+
         Ok(Document {
-            buckets: self.bucket.clone(),
-            to: self.to.clone(),
-            single: self.single,
-            keep: self.keep.clone(),
-            behind: self.behind.clone(),
+            buckets: current.buckets,
+            to: current.to,
+            single: self.single || current.single,
+            keep: self.keep.clone().or(current.keep),
+            behind: self.behind.clone().or(current.behind),
             secret: self.secret_file.as_ref().map(read).transpose()?,
             authorization: authorization.or_else(|| self.no_authorization.then(|| Secret::new(String::new()))),
         })
@@ -173,7 +201,8 @@ impl CreateArguments {
 pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done {
     let answer = match command {
         SinkCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/sinks").await?, as_json, print_sinks),
-        SinkCommand::Create(create) => client.tell(Method::PUT, &create.sink.path(""), &create.document()?).await?,
+        SinkCommand::Create(arguments) => create(client, arguments).await?,
+        SinkCommand::Set(arguments) => set(client, arguments).await?,
         SinkCommand::Show(sink) => client.ask(Method::GET, &sink.path("")).await?,
         SinkCommand::Pause(sink) => client.ask(Method::POST, &sink.path("/pause")).await?,
         SinkCommand::Resume(sink) => client.ask(Method::POST, &sink.path("/resume")).await?,
@@ -201,6 +230,32 @@ pub async fn sink(client: &Client, command: &SinkCommand, as_json: bool) -> Done
         }
     };
     output::answer(&answer, as_json, print_sink)
+}
+
+async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
+    let CreateArguments { sink, bucket, to, options } = arguments;
+    let document = options.apply_to(Document { buckets: bucket.clone(), to: to.clone(), ..Document::default() })?;
+    client.create(&sink.path(""), &document, replaced_warning("sink", &sink.name)).await
+}
+
+async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+    let SetArguments { sink, bucket, to, options, no_single } = arguments;
+    let current: SinkView = client.get(&sink.path("")).await?;
+
+    let mut document = options.apply_to(current.definition)?;
+    document.buckets = given_or(bucket, document.buckets);
+    document.to = to.clone().unwrap_or(document.to);
+    if *no_single {
+        document.single = false;
+    }
+
+    let response = client.tell(Method::PUT, &sink.path(""), &document).await?;
+    if current.has_authorization && !options.no_authorization && !read::<SinkView>(&response)?.has_authorization {
+        output::note(
+            "warning: the Authorization value was removed because the server changed; --authorization-file sets it",
+        );
+    }
+    Ok(response)
 }
 
 fn events(count: u64) -> String {

@@ -4,8 +4,10 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
+use serde_json::Value;
 
 use crate::client::{Client, choice, escape};
+use crate::definition::{Schedule, hide_default, replaced_warning};
 use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, secret};
@@ -25,6 +27,8 @@ pub enum SourceCommand {
     Create(Box<CreateArguments>),
     /// Show one source with its last runs
     Show(Named),
+    /// Change the given options of a source, and keep the others
+    Set(Box<SetArguments>),
     /// Import now, even if the file is unchanged
     Run(Named),
     /// Start no further runs
@@ -52,6 +56,7 @@ pub struct Named {
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("schedule").required(true).args(["cron", "every"])))]
+#[command(mut_arg("max_removed", |option| option.requires("mirror")))]
 pub struct CreateArguments {
     #[command(flatten)]
     source: Named,
@@ -61,23 +66,40 @@ pub struct CreateArguments {
     /// The bucket; the first run makes it
     #[arg(long)]
     bucket: String,
+    #[command(flatten)]
+    options: SourceOptions,
+}
+
+#[derive(Args, Debug)]
+#[command(mut_args = hide_default)]
+pub struct SetArguments {
+    #[command(flatten)]
+    source: Named,
+    /// A URL, or a file in the server's import_dir; a change of server removes the stored secret
+    #[arg(long, value_name = "URL|FILE")]
+    from: Option<String>,
+    /// The bucket
+    #[arg(long)]
+    bucket: Option<String>,
+    #[command(flatten)]
+    options: SourceOptions,
+    /// Keep the rows that vanish from the file
+    #[arg(long, conflicts_with_all = ["mirror", "max_removed"])]
+    no_mirror: bool,
+}
+
+#[derive(Args, Debug)]
+struct SourceOptions {
     /// The column or field that is the key; `A,B` joins several, as for an import [default: the first column]
     #[arg(long, value_name = "FIELD")]
     key: Option<String>,
-    /// An interval, such as 10m; at least 10s
-    #[arg(long, value_name = "DURATION")]
-    every: Option<String>,
-    /// Minute, hour, day, month and weekday, such as "0 2 * * *"
-    #[arg(long, value_name = "EXPRESSION")]
-    cron: Option<String>,
-    /// The time zone of --cron, such as Europe/Stockholm [default: UTC]
-    #[arg(long)]
-    zone: Option<String>,
+    #[command(flatten)]
+    schedule: Schedule,
     /// Also remove the rows that vanished from the file; nothing else may write the bucket
     #[arg(long)]
     mirror: bool,
     /// The share of its rows that a mirror removes without an approval [default: 10]
-    #[arg(long, value_name = "PERCENT", requires = "mirror")]
+    #[arg(long, value_name = "PERCENT")]
     max_removed: Option<u32>,
     /// A file with the token, or the whole Authorization value, in its first line [default: keep the stored one]
     #[arg(long, value_name = "FILE")]
@@ -108,24 +130,27 @@ impl Named {
     }
 }
 
-impl CreateArguments {
-    fn document(&self) -> Result<Document, Failure> {
+impl SourceOptions {
+    fn apply_to(&self, current: Document) -> Result<Document, Failure> {
         self.secret_file.as_deref().into_iter().for_each(secret::warn_if_open);
         let secret = self.secret_file.as_deref().map(secret::read).transpose()?;
+        let Schedule { every, cron, zone } =
+            self.schedule.apply_to(Schedule { every: current.every, cron: current.cron, zone: current.zone });
+
         Ok(Document {
-            from: self.from.clone(),
-            bucket: self.bucket.clone(),
-            key: self.key.clone(),
-            every: self.every.clone(),
-            cron: self.cron.clone(),
-            zone: self.zone.clone(),
-            encoding: self.encoding.clone(),
-            separator: self.separator.clone(),
-            sheet: self.sheet.clone(),
-            mode: Some(if self.mirror { Mode::Mirror } else { Mode::Add }),
-            format: choice("--format", &self.format)?,
-            skip_lines: self.skip_lines,
-            max_removed: self.max_removed,
+            from: current.from,
+            bucket: current.bucket,
+            every,
+            cron,
+            zone,
+            key: self.key.clone().or(current.key),
+            encoding: self.encoding.clone().or(current.encoding),
+            separator: self.separator.clone().or(current.separator),
+            sheet: self.sheet.clone().or(current.sheet),
+            mode: if self.mirror { Some(Mode::Mirror) } else { current.mode },
+            format: choice::<Option<_>>("--format", &self.format)?.or(current.format),
+            skip_lines: self.skip_lines.or(current.skip_lines),
+            max_removed: self.max_removed.or(current.max_removed),
             secret: secret.map(|secret| secret.reveal().clone()).or(self.no_secret.then(String::new)).map(Secret::new),
         })
     }
@@ -136,7 +161,8 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         SourceCommand::Ls => {
             return output::answer(&client.ask(Method::GET, "/v1/sources").await?, as_json, print_sources);
         }
-        SourceCommand::Create(create) => client.tell(Method::PUT, &create.source.path(""), &create.document()?).await?,
+        SourceCommand::Create(arguments) => create(client, arguments).await?,
+        SourceCommand::Set(arguments) => set(client, arguments).await?,
         SourceCommand::Show(source) => client.ask(Method::GET, &source.path("")).await?,
         SourceCommand::Run(source) => client.ask(Method::POST, &source.path("/run")).await?,
         SourceCommand::Pause(source) => client.ask(Method::POST, &source.path("/pause")).await?,
@@ -155,6 +181,31 @@ pub async fn source(client: &Client, command: &SourceCommand, as_json: bool) -> 
         }
     };
     output::answer(&answer, as_json, print_source)
+}
+
+async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
+    let CreateArguments { source, from, bucket, options } = arguments;
+    let required =
+        Document { from: from.clone(), bucket: bucket.clone(), mode: Some(Mode::Add), ..Document::default() };
+    client.create(&source.path(""), &options.apply_to(required)?, replaced_warning("source", &source.name)).await
+}
+
+async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+    let SetArguments { source, from, bucket, options, no_mirror } = arguments;
+    let current: SourceView = client.get(&source.path("")).await?;
+
+    let mut document = options.apply_to(current.definition)?;
+    document.from = from.clone().unwrap_or(document.from);
+    document.bucket = bucket.clone().unwrap_or(document.bucket);
+    if *no_mirror {
+        document.mode = Some(Mode::Add);
+    }
+
+    let response = client.tell(Method::PUT, &source.path(""), &document).await?;
+    if current.has_secret && !options.no_secret && !output::read::<SourceView>(&response)?.has_secret {
+        output::note("warning: the secret was removed because the server changed; --secret-file sets it");
+    }
+    Ok(response)
 }
 
 fn print_sources(Sources { sources }: Sources) {

@@ -2,8 +2,10 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
+use serde_json::Value;
 
 use crate::client::{Client, choice, escape};
+use crate::definition::{Schedule, hide_default, replaced_warning};
 use crate::output::{Done, Failure};
 use crate::table::{print_pairs, print_table, shown, text};
 use crate::{output, transfer};
@@ -21,6 +23,8 @@ pub enum TaskCommand {
     Create(Box<CreateArguments>),
     /// Show one task
     Show(Named),
+    /// Change the given options of a task, and keep the others
+    Set(Box<SetArguments>),
     /// Show the ledger of a task, the latest run first
     Runs {
         #[command(flatten)]
@@ -54,24 +58,35 @@ pub struct Named {
 pub struct CreateArguments {
     #[command(flatten)]
     task: Named,
-    /// Minute, hour, day, month and weekday, such as "0 2 * * *"
-    #[arg(long, value_name = "EXPRESSION")]
-    cron: Option<String>,
-    /// The time zone of --cron, such as Europe/Stockholm [default: UTC]
-    #[arg(long)]
-    zone: Option<String>,
-    /// An interval, such as 10m; at least 10s
-    #[arg(long, value_name = "DURATION")]
-    every: Option<String>,
+    #[command(flatten)]
+    options: TaskOptions,
     /// No schedule: one program at a time runs it for as long as it lives
     #[arg(long)]
     always: bool,
-    /// The URL that gets a POST for each run [default: workers take the runs]
-    #[arg(long, value_name = "URL")]
-    call: Option<String>,
     /// Run on one machine, or on each [default: one]
     #[arg(long, value_parser = ["one", "each"])]
     on: Option<String>,
+}
+
+#[derive(Args, Debug)]
+#[command(mut_args = hide_default)]
+pub struct SetArguments {
+    #[command(flatten)]
+    task: Named,
+    #[command(flatten)]
+    options: TaskOptions,
+    /// Call no URL; workers take the runs
+    #[arg(long, conflicts_with = "call")]
+    no_call: bool,
+}
+
+#[derive(Args, Debug)]
+struct TaskOptions {
+    #[command(flatten)]
+    schedule: Schedule,
+    /// The URL that gets a POST for each run [default: workers take the runs]
+    #[arg(long, value_name = "URL")]
+    call: Option<String>,
     /// How long after its time a run may still begin [default: 1h]
     #[arg(long, value_name = "DURATION")]
     late: Option<String>,
@@ -86,19 +101,21 @@ pub struct CreateArguments {
     limit: Option<String>,
 }
 
-impl CreateArguments {
-    fn document(&self) -> Result<Document, Failure> {
+impl TaskOptions {
+    fn apply_to(&self, current: Document) -> Result<Document, Failure> {
+        let Schedule { every, cron, zone } =
+            self.schedule.apply_to(Schedule { every: current.every, cron: current.cron, zone: current.zone });
+
         Ok(Document {
-            every: self.every.clone(),
-            cron: self.cron.clone(),
-            zone: self.zone.clone(),
-            call: self.call.clone(),
-            late: self.late.clone(),
-            limit: self.limit.clone(),
-            always: self.always,
-            on: choice("--on", &self.on)?,
-            overlap: choice("--overlap", &self.overlap)?,
-            tries: self.tries,
+            every,
+            cron,
+            zone,
+            call: self.call.clone().or(current.call),
+            late: self.late.clone().or(current.late),
+            limit: self.limit.clone().or(current.limit),
+            overlap: choice::<Option<_>>("--overlap", &self.overlap)?.or(current.overlap),
+            tries: self.tries.or(current.tries),
+            ..current
         })
     }
 }
@@ -112,7 +129,8 @@ impl Named {
 pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done {
     let task = match command {
         TaskCommand::Ls => return output::answer(&client.ask(Method::GET, "/v1/tasks").await?, as_json, print_tasks),
-        TaskCommand::Create(create) => client.tell(Method::PUT, &create.task.path(""), &create.document()?).await?,
+        TaskCommand::Create(arguments) => create(client, arguments).await?,
+        TaskCommand::Set(arguments) => set(client, arguments).await?,
         TaskCommand::Show(task) => client.ask(Method::GET, &task.path("")).await?,
         TaskCommand::Runs { task, limit, before } => {
             let path =
@@ -129,6 +147,24 @@ pub async fn task(client: &Client, command: &TaskCommand, as_json: bool) -> Done
         }
     };
     output::answer(&task, as_json, print_task)
+}
+
+async fn create(client: &Client, arguments: &CreateArguments) -> Result<Value, Failure> {
+    let CreateArguments { task, options, always, on } = arguments;
+    let document = options.apply_to(Document { always: *always, on: choice("--on", on)?, ..Document::default() })?;
+    client.create(&task.path(""), &document, replaced_warning("task", &task.name)).await
+}
+
+async fn set(client: &Client, arguments: &SetArguments) -> Result<Value, Failure> {
+    let path = arguments.task.path("");
+    let current: TaskView = client.get(&path).await?;
+
+    let mut document = arguments.options.apply_to(current.definition)?;
+    if arguments.no_call {
+        document.call = None;
+    }
+
+    client.tell(Method::PUT, &path, &document).await
 }
 
 pub async fn programs(client: &Client, as_json: bool) -> Done {

@@ -42,6 +42,7 @@ pub enum UpdateCommand {
         pre_releases: bool,
     },
     /// Which release runs where, and how the last update stands
+    #[command(visible_alias = "show")]
     Status,
     /// Let no further machine restart
     Pause,

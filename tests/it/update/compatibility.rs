@@ -15,6 +15,12 @@ fn first_word(line: &str) -> Option<&str> {
     line.split([' ', ',']).find(is_long)
 }
 
+/// The aliases at the end of a command's line of help, as in `[aliases: remove, unset]`.
+fn aliases(line: &str) -> impl Iterator<Item = &str> {
+    let list = line.split_once("[alias: ").or_else(|| line.split_once("[aliases: "));
+    list.into_iter().flat_map(|(_, names)| names.trim_end_matches(']').split(", "))
+}
+
 fn commands(dir: &Path, words: &[&str], found: &mut BTreeSet<String>) {
     let help = ringfort_in(dir, &[words, &["--help"]].concat()).out;
     let name = |word: &str| [&["command"], words, &[word]].concat().join(" ");
@@ -23,11 +29,16 @@ fn commands(dir: &Path, words: &[&str], found: &mut BTreeSet<String>) {
         match first_word(line).filter(|_| !line.ends_with(':')) {
             Some(option) if option.starts_with("--") => drop(found.insert(name(option))),
             Some(command) if is_command && line.starts_with("  ") && command != "help" => {
-                found.insert(name(command));
-                commands(dir, &[words, &[command]].concat(), found);
+                for spelling in std::iter::once(command).chain(aliases(line)) {
+                    found.insert(name(spelling));
+                    commands(dir, &[words, &[spelling]].concat(), found);
+                }
             }
             // Those of the first level stand in groups.
-            _ => is_command = line.ends_with(':') && line != "Options:" && line != "Arguments:",
+            _ => {
+                is_command =
+                    line.ends_with(':') && !["Arguments:", "Options:", "General options:", "Examples:"].contains(&line)
+            }
         }
     }
 }

@@ -1,0 +1,119 @@
+//! `ringfort queue show`, `create`, `set` and `rm`. A queue is a bucket of kind `queue`.
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::json;
+
+use super::queue_api_path;
+use crate::client::Client;
+use crate::output::{self, Done, Failure};
+use crate::table::{print_pairs, text};
+use crate::{bucket, prompt};
+use ringfort_api::bucket::BucketView;
+use ringfort_base::exit::Exit;
+use ringfort_features::queues::view::QueueView;
+use ringfort_proto::kv::bucket::Kind;
+
+#[derive(Subcommand, Debug)]
+pub enum ManageCommand {
+    /// Show how many jobs a queue has in each state
+    Show {
+        /// The queue
+        queue: String,
+    },
+    /// Create a queue
+    Create {
+        /// The queue
+        queue: String,
+        /// How many machines keep a copy of each job [default: 3]
+        #[arg(long)]
+        n: Option<u8>,
+    },
+    /// Change a queue's number of copies
+    Set {
+        /// The queue
+        queue: String,
+        /// How many machines keep a copy of each job
+        #[arg(long)]
+        n: u8,
+    },
+    /// Remove a queue and all its jobs
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The queue
+        queue: String,
+    },
+}
+
+pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool) -> Done {
+    match command {
+        ManageCommand::Show { queue } => {
+            output::answer(&client.ask(Method::GET, &queue_api_path(queue, "", &[])).await?, as_json, print_queue)
+        }
+        ManageCommand::Create { queue, n } => {
+            require_unused(client, queue).await?;
+            define(client, queue, *n, as_json).await
+        }
+        ManageCommand::Set { queue, n } => {
+            require_queue(client, queue).await?;
+            define(client, queue, Some(*n), as_json).await
+        }
+        ManageCommand::Rm { queue } => {
+            require_queue(client, queue).await?;
+            prompt::confirm(&format!("This removes queue {queue} and all its jobs."), queue)?;
+
+            client.ask(Method::DELETE, &bucket::path(queue)).await?;
+            output::note(format_args!("queue {queue} and all its jobs are removed"));
+            Ok(())
+        }
+    }
+}
+
+async fn require_unused(client: &Client, name: &str) -> Done {
+    match kind_of(client, name).await? {
+        Some(kind) => {
+            let message = format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
+            Err(Failure::new(Exit::BadData, message))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Keeps a mistyped name from changing or removing a bucket of another kind.
+async fn require_queue(client: &Client, name: &str) -> Done {
+    match kind_of(client, name).await? {
+        Some(kind) if kind == Kind::Queue.name() => Ok(()),
+        Some(kind) => {
+            let message = format!("`{name}` is a bucket of kind {kind}, not a queue; nothing was changed");
+            Err(Failure::new(Exit::BadData, message))
+        }
+        None => Err(Failure::not_found("queue", name)),
+    }
+}
+
+async fn kind_of(client: &Client, name: &str) -> Result<Option<String>, Failure> {
+    match client.get::<BucketView>(&bucket::path(name)).await {
+        Ok(bucket) => Ok(Some(bucket.kind)),
+        Err(Failure { exit: Exit::NoInput, .. }) => Ok(None),
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn define(client: &Client, name: &str, n: Option<u8>, as_json: bool) -> Done {
+    let response = client.tell(Method::PUT, &bucket::path(name), &json!({ "kind": Kind::Queue, "n": n })).await?;
+    output::answer(&response, as_json, |queue: BucketView| {
+        print_pairs(&[("name", queue.name), ("copies", queue.n.to_string())]);
+    })
+}
+
+fn print_queue(queue: QueueView) {
+    print_pairs(&[
+        ("name", queue.name),
+        ("ready", queue.ready.to_string()),
+        ("running", queue.running.to_string()),
+        ("delayed", queue.delayed.to_string()),
+        ("dead", queue.dead.to_string()),
+        ("displaced", text((queue.displaced > 0).then_some(queue.displaced))),
+        ("oldest", text(queue.oldest)),
+    ]);
+}
