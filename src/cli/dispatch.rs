@@ -12,9 +12,9 @@ use crate::bundle::BundleCommand;
 use crate::output::{Done, Failure};
 use crate::place::{ConfigCommand, RunArguments};
 use crate::{
-    Arguments, Command, admin, alone, app, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev, doctor,
-    events, install, invite, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status, tasks,
-    timeline, transfer, update,
+    Arguments, Command, admin, alarms, alone, app, audit, backup, bucket, bundle, ca, cluster, connect, crashes, dev,
+    doctor, events, install, invite, kv, load, logs, output, place, plan, recover, rescue, shared, sources, status,
+    tasks, timeline, transfer, update,
 };
 use ringfort_manual::legal;
 use ringfort_runtime::program::TARGET;
@@ -38,6 +38,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Uninstall(options) => install::uninstall(options),
         Command::Dev(options) => dev::dev(options, &arguments.global).await,
         Command::Status => status::status(&client()?, as_json, arguments.global.verbose).await,
+        Command::Alarms { command } => alarms::run(&client()?, command.as_ref(), &arguments.global).await,
         Command::Members(options) => cluster::members(&client()?, options, as_json).await,
         Command::Ring(options) => cluster::ring(&client()?, options, as_json).await,
         Command::Watch(options) => watch::watch(client()?, options, as_json).await,

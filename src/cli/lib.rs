@@ -9,6 +9,7 @@ use crate::output::Failure;
 use ringfort_base::exit::Exit;
 
 pub mod admin;
+mod alarms;
 pub mod alone;
 pub mod app;
 pub mod audit;
@@ -139,6 +140,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         "Look",
         &[
             "status",
+            "alarms",
             "members",
             "timeline",
             "logs",
@@ -214,6 +216,12 @@ pub enum Command {
     Dev(dev::DevArguments),
     /// The cluster on one screen
     Status,
+    /// The active alarms of all machines
+    #[command(alias = "alarm")]
+    Alarms {
+        #[command(subcommand)]
+        command: Option<alarms::AlarmsCommand>,
+    },
     /// All machines, with their state and figures
     Members(cluster::MembersArguments),
     /// Where data is, and what is being copied

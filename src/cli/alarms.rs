@@ -1,0 +1,106 @@
+//! `ringfort alarms`: the active alarms of all machines.
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::json;
+
+use crate::Global;
+use crate::client::Client;
+use crate::output::{self, Done, Failure};
+use crate::table::{print_pairs, print_table, text};
+use ringfort_api::cluster::Members;
+use ringfort_base::exit::Exit;
+use ringfort_base::id::NodeId;
+use ringfort_cluster::members::MemberView;
+use ringfort_diagnostics::alarms::AllAlarms;
+use ringfort_observe::alarm::AlarmDocument;
+use ringfort_observe::logline::text::with_names;
+
+#[derive(Subcommand, Debug)]
+pub enum AlarmsCommand {
+    /// List the active alarms, critical ones first (also without this word)
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show the active alarms with one code, and what to do about them
+    Show {
+        /// The code, as `ringfort alarms` lists it
+        code: String,
+    },
+}
+
+pub async fn run(client: &Client, command: Option<&AlarmsCommand>, global: &Global) -> Done {
+    let response = client.ask(Method::GET, "/v1/alarms").await?;
+    let (response, in_full) = match command {
+        None | Some(AlarmsCommand::Ls) => (response, global.verbose),
+        Some(AlarmsCommand::Show { code }) => (json!(select(output::read(&response)?, code)?), true),
+    };
+    if global.json {
+        output::json(&response);
+        return Ok(());
+    }
+
+    let AllAlarms { alarms, unanswered } = output::read(&response)?;
+    let Members { members } = client.get("/v1/members").await?;
+    let mut alarms: Vec<_> = alarms.into_iter().map(|reported| reported.alarm).collect();
+    alarms.sort_by_key(|alarm| (alarm.severity, alarm.follows_from.is_some()));
+
+    if in_full && !alarms.is_empty() {
+        print_details(&members, alarms);
+    } else {
+        let rows = alarms.into_iter().map(|alarm| row(&members, alarm)).collect();
+        let none =
+            if unanswered.is_empty() { "no alarm is active" } else { "the machines that answered have no alarm" };
+        print_table(rows, ["SEVERITY", "CODE", "MACHINE", "SINCE", "CAUSE"], |row| row, none);
+    }
+
+    for (node, reason) in unanswered {
+        output::warnings(&[format!("the alarms of {} are missing: {reason}", machine_name(&members, node))]);
+    }
+    Ok(())
+}
+
+fn select(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
+    all.alarms.retain(|reported| reported.alarm.code == code);
+
+    if !all.alarms.is_empty() {
+        Ok(all)
+    } else if all.unanswered.is_empty() {
+        Err(Failure::not_found("active alarm", code))
+    } else {
+        Err(Failure::new(Exit::TryAgain, format!("some machines did not answer; the others have no alarm `{code}`")))
+    }
+}
+
+fn row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
+    let machines = affected_machines(members, &alarm);
+    [alarm.severity.name().to_owned(), alarm.code, machines, alarm.since, with_names(&alarm.cause)]
+}
+
+fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
+    for (index, alarm) in alarms.into_iter().enumerate() {
+        if index > 0 {
+            output::line("");
+        }
+
+        let machines = affected_machines(members, &alarm);
+        print_pairs(&[
+            ("code", alarm.code),
+            ("severity", alarm.severity.name().to_owned()),
+            ("machine", machines),
+            ("since", alarm.since),
+            ("cause", with_names(&alarm.cause)),
+            ("follows from", text(alarm.follows_from)),
+            ("to do", with_names(&alarm.to_do)),
+        ]);
+    }
+}
+
+fn affected_machines(members: &[MemberView], alarm: &AlarmDocument) -> String {
+    let nodes = alarm.node.iter().chain(&alarm.also_on);
+    nodes.map(|node| machine_name(members, *node)).collect::<Vec<_>>().join(",")
+}
+
+fn machine_name(members: &[MemberView], node: NodeId) -> String {
+    let member = members.iter().find(|member| member.id == node);
+    member.map_or_else(|| format!("machine {node}"), |member| member.name.clone())
+}
