@@ -1,6 +1,7 @@
 //! The command line has one file for each family of commands. [`client`] talks to a node, and [`output`] writes to the
 //! terminal.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -32,6 +33,7 @@ pub mod events;
 pub mod fields;
 mod files;
 mod fleets;
+mod help;
 pub mod indexes;
 pub mod install;
 mod invite;
@@ -44,6 +46,7 @@ mod monitoring;
 pub mod output;
 pub mod place;
 pub mod plan;
+mod plural;
 pub mod presence;
 pub mod prompt;
 pub mod queues;
@@ -176,7 +179,13 @@ const GROUPS: [(&str, &[&str]); 9] = [
 impl Arguments {
     /// Reads the command line.
     pub fn read() -> Result<Self, clap::Error> {
-        Self::from_arg_matches(&Self::grouped().try_get_matches()?)
+        Self::from_words(std::env::args_os().collect())
+    }
+
+    fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
+        let command = Self::grouped();
+        let words = plural::expand(&command, words);
+        Self::from_arg_matches(&command.try_get_matches_from(words)?)
     }
 
     /// The same for completions and the manual: `help` names each command again, which would double them.
@@ -188,7 +197,7 @@ impl Arguments {
     /// The command line, with its commands by purpose.
     #[must_use]
     pub fn grouped() -> clap::Command {
-        let command = Self::command();
+        let command = help::complete(Self::command());
         let about =
             |name: &str| command.find_subcommand(name).and_then(clap::Command::get_about).map(ToString::to_string);
         let group = |(title, names): (&str, &[&str])| {
@@ -197,7 +206,7 @@ impl Arguments {
         };
         let groups: String = GROUPS.into_iter().map(group).collect();
         let template = format!(
-            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}Options:\n{{options}}\n"
+            "{{about}}\n\n{{usage-heading}} {{usage}}\n\nNew here? `install` sets up this machine as root; `dev` tries Ringfort out in one directory.\nEach machine serves the manual at /manual/ of its console.\n\n{groups}General options:\n{{options}}{{after-help}}\n"
         );
         command.help_template(template)
     }
@@ -223,6 +232,7 @@ pub enum Command {
         command: Option<alarms::AlarmsCommand>,
     },
     /// All machines, with their state and figures
+    #[command(aliases = ["member", "machine", "node"])]
     Members(cluster::MembersArguments),
     /// Where data is, and what is being copied
     Ring(cluster::RingArguments),
@@ -233,6 +243,7 @@ pub enum Command {
     /// What changed, and why
     Timeline(timeline::TimelineArguments),
     /// Crash reports of all machines
+    #[command(alias = "crash")]
     Crashes {
         /// ls, if nothing else is said
         #[command(subcommand)]
@@ -367,7 +378,7 @@ pub enum Command {
     #[command(subcommand)]
     Certificate(machine::CertificateCommand),
     /// Change the settings of the cluster; show, check or reload those of a machine
-    #[command(subcommand)]
+    #[command(subcommand, alias = "setting")]
     Config(place::ConfigCommand),
     /// Check all files and stored data
     Doctor(doctor::DoctorArguments),
@@ -392,17 +403,4 @@ pub enum Command {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::{Arguments, GROUPS};
-
-    #[test]
-    fn each_command_is_in_one_group() {
-        let command = Arguments::grouped();
-        let commands: BTreeSet<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
-        let grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
-        assert_eq!(grouped.iter().copied().collect::<BTreeSet<_>>(), commands);
-        assert_eq!(grouped.len(), commands.len());
-    }
-}
+mod tests;

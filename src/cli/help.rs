@@ -1,0 +1,30 @@
+//! Adds the general options and the examples to every help page.
+
+use clap::{Arg, ArgAction, Command};
+
+const EXAMPLES: &str = include_str!("examples.txt");
+/// Keeps the page of a noun short. The page of each verb has the rest.
+const EXAMPLES_PER_PAGE: usize = 4;
+
+pub(crate) fn complete(root: Command) -> Command {
+    // The built-in flags cannot have a heading.
+    let help = Arg::new("print_help").short('h').long("help").action(ArgAction::Help).help("Print help");
+    let version = Arg::new("print_version").short('V').long("version").action(ArgAction::Version).help("Print version");
+    let root = root.disable_help_flag(true).disable_version_flag(true).args([help.global(true), version.global(true)]);
+    let root = root.mut_args(|option| option.help_heading("General options"));
+
+    add_examples(root, 0, &examples().collect::<Vec<_>>())
+}
+
+pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
+    EXAMPLES.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Gives `command` those examples of its parent that have its name as word number `depth`.
+fn add_examples(command: Command, depth: usize, of_parent: &[&str]) -> Command {
+    let is_own = |line: &&str| line.split(' ').nth(depth) == Some(command.get_name());
+    let own: Vec<&str> = of_parent.iter().copied().filter(is_own).collect();
+    let shown: String = own.iter().take(EXAMPLES_PER_PAGE).flat_map(|line| ["\n  ", line]).collect();
+
+    command.after_help(format!("Examples:{shown}")).mut_subcommands(|child| add_examples(child, depth + 1, &own))
+}
