@@ -89,6 +89,7 @@ mod cli {
     mod commands;
     mod load;
     mod unexpected_responses;
+    mod verbs;
 }
 
 /// Third-party HTTP and TLS clients, and our client libraries.

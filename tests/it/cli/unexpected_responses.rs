@@ -49,3 +49,14 @@ async fn alarms_that_cannot_be_read_are_not_taken_for_none() {
     let ended = run(&["status"], answers.map(|it| it.to_string()).into(), true);
     assert!(ended.code == 65 && !ended.out.contains("All is well"), "{ended:?}");
 }
+
+#[test]
+fn a_silent_machine_is_not_taken_for_one_without_alarms() {
+    let alarms = json!({ "alarms": [], "unanswered": { "2": "timed out" } }).to_string();
+
+    let listed = run(&["alarms"], vec![alarms.clone(), json!({ "members": [] }).to_string()], true);
+    assert!(listed.err.contains("the alarms of machine 2 are missing: timed out"), "{listed:?}");
+    assert!(!listed.err.contains("no alarm is active"), "{listed:?}");
+
+    assert_eq!(run(&["alarms", "show", "backup_failed"], vec![alarms], true).code, 75);
+}
