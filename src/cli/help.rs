@@ -13,18 +13,21 @@ pub(crate) fn complete(root: Command) -> Command {
     let root = root.disable_help_flag(true).disable_version_flag(true).args([help.global(true), version.global(true)]);
     let root = root.mut_args(|option| option.help_heading("General options"));
 
-    add_examples(root, 0, &examples().collect::<Vec<_>>())
+    add_examples(root, "", &examples().collect::<Vec<_>>())
 }
 
 pub(crate) fn examples() -> impl Iterator<Item = &'static str> {
     EXAMPLES.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Gives `command` those examples of its parent that have its name as word number `depth`.
-fn add_examples(command: Command, depth: usize, of_parent: &[&str]) -> Command {
-    let is_own = |line: &&str| line.split(' ').nth(depth) == Some(command.get_name());
+/// Gives `command` those examples of its parent that begin with `prefix` and its name.
+fn add_examples(command: Command, prefix: &str, of_parent: &[&str]) -> Command {
+    let path = format!("{prefix}{}", command.get_name());
+    let prefix = format!("{path} ");
+
+    let is_own = |line: &&str| *line == path || line.starts_with(&prefix);
     let own: Vec<&str> = of_parent.iter().copied().filter(is_own).collect();
     let shown: String = own.iter().take(EXAMPLES_PER_PAGE).flat_map(|line| ["\n  ", line]).collect();
 
-    command.after_help(format!("Examples:{shown}")).mut_subcommands(|child| add_examples(child, depth + 1, &own))
+    command.after_help(format!("Examples:{shown}")).mut_subcommands(|child| add_examples(child, &prefix, &own))
 }
