@@ -232,7 +232,7 @@ pub enum Command {
         command: Option<alarms::AlarmsCommand>,
     },
     /// All machines, with their state and figures
-    #[command(aliases = ["member", "machine", "node"])]
+    #[command(aliases = ["member", "machine", "machines", "node", "nodes"])]
     Members(cluster::MembersArguments),
     /// Where data is, and what is being copied
     Ring(cluster::RingArguments),

@@ -159,7 +159,7 @@ fn old_and_regular_spellings_are_the_same_command() {
 fn a_plural_lists_unless_a_verb_follows() {
     assert_same("buckets", "bucket ls");
     assert_same("invites", "invite ls");
-    assert_same("nodes", "members ls");
+    assert_same("nodes", "members");
     assert_same("settings", "config ls");
     assert_same("routes", "route show");
     assert_same("indexes airports", "index ls airports");
