@@ -2,8 +2,8 @@
 
 use crate::client::Client;
 use crate::{
-    cache, documents, files, fleets, indexes, machine, monitoring, presence, queues, register, settings, sinks, site,
-    watch,
+    cache, devices, documents, files, fleets, indexes, machine, monitoring, presence, queues, register, settings,
+    sinks, site, watch,
 };
 use ringfort_base::exit::Exit;
 use tokio::runtime;
@@ -86,6 +86,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Audit(options) => audit::audit(&client()?, options, as_json).await,
         Command::ClaimCode => admin::claim_code(&client()?, as_json).await,
         Command::Token(command) => admin::token(&client()?, command, as_json).await,
+        Command::Device(command) => devices::run(command, client, as_json).await,
         Command::Fleet(command) => fleets::run(command, client, as_json).await,
         Command::User(command) => admin::user(&client()?, command, as_json).await,
         Command::Ca(options) => ca::ca(options, &arguments.global, &RunArguments::default().load()?).await,

@@ -25,6 +25,7 @@ pub mod connect;
 pub mod crashes;
 mod definition;
 pub mod dev;
+mod devices;
 pub mod dispatch;
 pub mod doctor;
 pub mod documents;
@@ -171,7 +172,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Configuration for devices", &["document", "route"]),
     ("Presence, registers and cache", &["presence", "register", "cache"]),
     ("App, queues and tasks", &["app", "queue", "alone", "task", "programs"]),
-    ("Access", &["user", "token", "fleet", "audit", "ca", "certificate"]),
+    ("Access", &["user", "token", "fleet", "device", "audit", "ca", "certificate"]),
     ("Cluster", &["invite", "replace", "leave", "remove", "drain", "undrain", "restart", "plan", "update", "site"]),
     ("Repair", &["doctor", "rescue", "recover"]),
 ];
@@ -365,6 +366,9 @@ pub enum Command {
     /// Devices that each have a token and a part of the data of their own
     #[command(subcommand)]
     Fleet(fleets::FleetCommand),
+    /// List and search the devices of all fleets
+    #[command(subcommand)]
+    Device(devices::DeviceCommand),
     /// Create, list, change and remove people who sign in
     #[command(subcommand)]
     User(admin::UserCommand),

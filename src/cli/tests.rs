@@ -18,6 +18,7 @@ const NOUNS: &[(&str, &str)] = &[
     ("crashes", "ls show"),
     ("document", "ls get put rm"),
     ("file", "ls show get put rm"),
+    ("device", "ls show"),
     ("fleet", "ls show create set rm"),
     ("index", "ls show create rm"),
     ("invite", "ls show create rm"),

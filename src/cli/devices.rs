@@ -1,0 +1,79 @@
+//! `ringfort device`: the devices of all fleets, with their last contact.
+
+use clap::builder::PossibleValuesParser;
+use clap::{Args, Subcommand};
+use hyper::Method;
+
+use crate::client::{Client, escape};
+use crate::fleets::{self, FleetCommand};
+use crate::output::{self, Done, Failure};
+use crate::table::{print_table, text};
+use ringfort_apps::devices::{DeviceList, DeviceRow, Filter};
+
+#[derive(Subcommand, Debug)]
+pub enum DeviceCommand {
+    /// List devices with their state, last contact and alarms
+    #[command(visible_alias = "list")]
+    Ls(ListArguments),
+    /// Show a device's keys and presence, and whether it is blocked
+    Show {
+        /// The fleet
+        fleet: String,
+        /// The device
+        id: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct ListArguments {
+    /// Only the devices of this fleet
+    #[arg(long)]
+    fleet: Option<String>,
+    /// Only ids that contain this text
+    #[arg(long, value_name = "TEXT")]
+    search: Option<String>,
+    /// Only these; active means a request in the last 15 minutes
+    #[arg(long, value_parser = PossibleValuesParser::new(Filter::ALL.map(Filter::name)))]
+    only: Option<String>,
+    /// Continue after this id
+    #[arg(long, value_name = "ID")]
+    after: Option<String>,
+    /// The size of the page, at most 500
+    #[arg(long, default_value_t = 100)]
+    limit: usize,
+}
+
+pub async fn run(command: &DeviceCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
+    match command {
+        DeviceCommand::Ls(arguments) => list(&client()?, arguments, as_json).await,
+        DeviceCommand::Show { fleet, id } => {
+            fleets::run(&FleetCommand::Device { name: fleet.clone(), id: id.clone() }, client, as_json).await
+        }
+    }
+}
+
+async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done {
+    let ListArguments { fleet, search, only, after, limit } = arguments;
+    let mut path = format!("/v1/devices?limit={limit}");
+    for (name, value) in [("fleet", fleet), ("search", search), ("only", only), ("after", after)] {
+        path.extend(value.as_ref().map(|value| format!("&{name}={}", escape(value.as_bytes()))));
+    }
+
+    output::answer(&client.ask(Method::GET, &path).await?, as_json, |list: DeviceList| {
+        let row = |it: DeviceRow| {
+            let alarms = it.error.map_or_else(|| it.alarms.join(","), |error| format!("unknown: {error}"));
+            [it.id, text(it.fleet), it.state, text(it.last_contact), alarms]
+        };
+        print_table(list.devices, ["DEVICE", "FLEET", "STATE", "LAST CONTACT", "ALARMS"], row, "no device matches");
+
+        if let Some(next) = list.next {
+            output::note(format_args!("more may follow: --after {next:?}"));
+        }
+        let mut warnings =
+            Vec::from_iter(list.unanswered.iter().map(|it| format!("{} is left out: {}", it.machine, it.why)));
+        warnings
+            .extend(list.is_truncated.then(|| "only the first 1,000 objects of each alarm were searched".to_owned()));
+        warnings.extend(list.counts.is_full.then(|| "a machine lists no further devices".to_owned()));
+        output::warnings(&warnings);
+    })
+}
