@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::manifest::Manifest;
 use crate::servers;
-use ringfort_base::time;
+use ringfort_base::time::{self, WallTime};
 use ringfort_observe::outcomes::HANDLER;
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_proto::app::export_of;
@@ -20,9 +20,15 @@ const ERRORS_MAX: usize = 64;
 #[derive(Default)]
 pub(crate) struct Uses(BTreeMap<String, Vec<Resource>>);
 
-/// The count and the last occurrence of each error, by component and text.
+/// The occurrences of each error, by component and text.
 #[derive(Default)]
-pub(crate) struct RecentErrors(BTreeMap<(Resource, String), (u64, Instant)>);
+pub(crate) struct RecentErrors(BTreeMap<(Resource, String), Occurrences>);
+
+struct Occurrences {
+    count: u64,
+    first: WallTime,
+    last: Instant,
+}
 
 impl Uses {
     /// Records a nested request. It allocates only for the first use of a resource.
@@ -40,6 +46,10 @@ impl Uses {
         if !self.0.get(export).is_some_and(|used| used.iter().any(|it| it.kind == kind && it.name == name)) {
             self.0.entry(export.to_owned()).or_default().push(kind.named(name));
         }
+    }
+
+    pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
+        self.0.get(export).into_iter().flatten().filter(|it| it.kind == Document).cloned()
     }
 
     /// The recorded uses, and those that follow from the manifest and the app's methods.
@@ -76,19 +86,27 @@ impl Uses {
 impl RecentErrors {
     pub(crate) fn record(&mut self, component: Resource, text: String) {
         let now = time::mono();
-        self.0.retain(|_, (_, last)| now < *last + ERROR_MEMORY);
+        self.0.retain(|_, it| now < it.last + ERROR_MEMORY);
 
         let key = (component, text);
         if self.0.len() < ERRORS_MAX || self.0.contains_key(&key) {
-            let (count, last) = self.0.entry(key).or_insert((0, now));
-            *count += 1;
-            *last = now;
+            let seen = self.0.entry(key).or_insert_with(|| Occurrences { count: 0, first: WallTime::now(), last: now });
+            seen.count += 1;
+            seen.last = now;
         }
     }
 
+    /// The handler or method with the most frequent error of the last minutes, and when that error first occurred.
+    pub(crate) fn worst_call(&self) -> Option<(&Resource, WallTime)> {
+        let current = self.0.iter().filter(|((export, _), it)| {
+            (export.name == HANDLER || export.name.contains('.')) && it.last.elapsed() < ERROR_MEMORY / 3
+        });
+        current.max_by_key(|(_, it)| it.count).map(|((export, _), it)| (export, it.first))
+    }
+
     pub(crate) fn list(&self) -> impl Iterator<Item = RecentError> {
-        let recent = self.0.iter().filter(|(_, (_, last))| last.elapsed() < ERROR_MEMORY);
-        recent.map(|((component, text), (count, last))| RecentError {
+        let recent = self.0.iter().filter(|(_, it)| it.last.elapsed() < ERROR_MEMORY);
+        recent.map(|((component, text), Occurrences { count, last, .. })| RecentError {
             resources: vec![component.clone()],
             reason: text.clone(),
             count: *count,

@@ -15,14 +15,13 @@ use crate::view::{AppClass, AppFailure, AppMachineStatus, AppServer, AppStatus, 
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_observe::outcomes::HANDLER;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppRequest, DeployedVersion, Server, TRIAL_MS};
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
-use ringfort_proto::resource::{Resource, ResourceKind};
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
 use ringfort_runtime::error::NodeError;
@@ -270,9 +269,11 @@ impl Subsystem for Host {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding =
                 Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do);
-            // The tally covers the handler and the methods, and no job.
-            let is_tallied = |export: &Resource| export.name == HANDLER || export.name.contains('.');
-            return vec![finding.about(record.errors.list().flat_map(|error| error.resources).filter(is_tallied))];
+            let Some((export, since)) = record.errors.worst_call() else { return vec![finding] };
+
+            let mut finding = finding.about([export.clone()]).about(record.uses.documents_of(&export.name));
+            finding.facts.onsets_ms.push(since.as_millis());
+            return vec![finding];
         }
 
         let failing = record

@@ -102,7 +102,7 @@ pub(crate) struct VersionStats {
     pub(crate) failures: BTreeMap<String, (u64, String)>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
-    uses: Uses,
+    pub(crate) uses: Uses,
     /// Each text is a key of `failures` or of `unreported`.
     pub(crate) errors: RecentErrors,
 }

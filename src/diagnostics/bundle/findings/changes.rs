@@ -38,8 +38,9 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let starts = facts.onsets_ms.iter().copied();
     let began_ms =
         starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
+    let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() { Onset::Exact } else { Onset::Noticed };
     let Suspects { linked, shortly_before, .. } =
-        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, Onset::Noticed));
+        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, onset));
     finding.linked = linked;
     finding.shortly_before = shortly_before;
 }
