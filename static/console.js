@@ -39,6 +39,8 @@
     day: { month: "short", day: "numeric" },
   };
 
+  const offsetOf = (ahead) => (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16);
+
   // The server reads a time without an offset as UTC, so a field gets the offset that holds here on that day.
   const withZone = (field, isUtc) => {
     const [, day, hour, rest] = field.value.trim().match(/^(\d{4}-\d\d-\d\d)(?:[T ](\d\d)(:\d\d(?::[\d.]+)?)?)?$/i) ?? [];
@@ -47,9 +49,17 @@
     // Not the offset of the result: in the hour that summer time skips, that would name an earlier instant.
     const ahead = Date.parse(`${day}T${time}Z`) - Date.parse(`${day}T${time}`);
     if (!day || Number.isNaN(ahead)) return;
-    const offset = (ahead < 0 ? "-" : "+") + new Date(Math.abs(ahead)).toISOString().slice(11, 16);
-    field.value = `${day} ${time} ${isUtc || !ahead ? "UTC" : offset}`;
+    field.value = `${day} ${time} ${isUtc || !ahead ? "UTC" : offsetOf(ahead)}`;
   };
+  // Rewrites an instant from a link, such as that of a histogram's bar, in the operator's zone.
+  const toLocal = (field) => {
+    const at = new Date(field.value);
+    if (!/T[\d:.]+Z$/.test(field.value) || Number.isNaN(+at)) return;
+    const ahead = -at.getTimezoneOffset() * 60000;
+    const local = new Date(+at + ahead).toISOString().replace("T", " ").replace(/(\.000)?Z/, "");
+    field.value = `${local} ${ahead ? offsetOf(ahead) : "UTC"}`;
+  };
+  each(document, "[data-time~=local]", toLocal);
   each(document, "[data-time]", (field) => {
     const complete = () => withZone(field, field.dataset.time.includes("utc"));
     const button = field.nextElementSibling;

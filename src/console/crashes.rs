@@ -209,6 +209,13 @@ pub fn headline(reason: &str) -> String {
     show::sentence(&begin(clause)).trim_end_matches('.').to_owned()
 }
 
+/// The rest of a reason after its [`headline`].
+#[must_use]
+pub fn details(reason: &str) -> Option<String> {
+    let (_, rest) = reason.split_once([';', '\n'])?;
+    Some(show::sentence(&begin(rest.trim())))
+}
+
 /// How a process ended, for people.
 #[must_use]
 pub fn words(kind: &Kind) -> &'static str {

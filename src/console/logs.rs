@@ -1,7 +1,8 @@
 //! `/logs`: searches and downloads the merged log of all machines. The filters are query parameters. The page with the
 //! newest lines updates live if JavaScript is enabled.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use askama::Template;
 use axum::body::Body;
@@ -11,14 +12,28 @@ use axum::response::{IntoResponse, Response};
 
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{page, show};
-use ringfort_base::limits::LOG_ROWS_MAX;
-use ringfort_diagnostics::logs::merged::{LineView, LogPage, SilentView};
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::{LOG_PAGE_LINES_MAX, LOG_ROWS_MAX};
+use ringfort_base::time::WallTime;
+use ringfort_diagnostics::logs::merged::{LineView, LogPage, LogQuery, SilentView};
 use ringfort_http::logs;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::search::Level;
+
+mod histogram;
+mod rows;
+
+use histogram::Histogram;
+use rows::{Group, Repeats};
+
+/// Lines that the machines together send for one page. A live page asks again at every beat.
+const LINES_READ_MAX: usize = 3 * LOG_PAGE_LINES_MAX;
+
+/// Machines that a folded row names.
+const MACHINES_SHOWN_MAX: usize = 3;
 
 /// The page truncates a line's target, message and details to this size each. The download has the full text.
 const LOG_SHOWN_BYTES_MAX: usize = 400;
@@ -32,7 +47,7 @@ pub const LOGS: &str = "/logs";
 pub const DOWNLOAD: &str = "/logs/{file}";
 
 /// The query parameters that filter the lines.
-const FILTERS: [&str; 7] = ["node", "level", "target", "text", "regex", "since", "until"];
+const FILTERS: [&str; 8] = ["node", "level", "target", "text", "regex", "since", "until", "repeats"];
 
 #[derive(Template)]
 #[template(path = "logs.html")]
@@ -48,10 +63,14 @@ pub struct LiveFragment {
     view: View,
 }
 
+#[derive(Default)]
 struct View {
     given: FilterForm,
-    nodes: Vec<(String, String)>,
-    rows: Vec<Row>,
+    nodes: BTreeMap<NodeId, String>,
+    groups: Vec<Group>,
+    histogram: Option<Histogram>,
+    /// The URL of the page with the lines before the histogram, or empty if there are none.
+    uncounted: String,
     silent: Vec<SilentView>,
     /// The URL of the page with older lines, or empty if there are none.
     earlier: String,
@@ -63,8 +82,8 @@ struct View {
 }
 
 /// The submitted filter values, in the order of `FILTERS`.
-#[derive(Default)]
-pub struct FilterForm([String; 7]);
+#[derive(Clone, Default)]
+pub struct FilterForm([String; 8]);
 
 impl FilterForm {
     pub(super) fn from_query(query: &Query) -> Result<Self, Problem> {
@@ -89,7 +108,27 @@ impl FilterForm {
     }
 
     fn has_advanced_filters(&self) -> bool {
-        FILTERS.into_iter().any(|name| name != "text" && !self.get(name).is_empty())
+        ["regex", "target", "repeats"].into_iter().any(|name| !self.get(name).is_empty())
+    }
+
+    fn repeats(&self) -> Result<Repeats, Problem> {
+        match self.get("repeats").as_str() {
+            "" => Ok(Repeats::Fold),
+            "list" => Ok(Repeats::List),
+            _ => Err(Problem::bad_request("bad_parameter", "`repeats` is empty or list")),
+        }
+    }
+
+    fn with_period(&self, since: &str, until: &str) -> Self {
+        let mut filters = self.clone();
+        for (name, value) in FILTERS.into_iter().zip(&mut filters.0) {
+            match name {
+                "since" => since.clone_into(value),
+                "until" => until.clone_into(value),
+                _ => {}
+            }
+        }
+        filters
     }
 
     /// The filters as a URL query string.
@@ -150,47 +189,49 @@ pub(super) fn row(line: LineView) -> Row {
     }
 }
 
-/// Converts lines to rows, newest first. Every machine logs each audit entry, so duplicates are dropped.
-fn rows(mut lines: Vec<LineView>) -> Vec<Row> {
-    let mut changes = BTreeSet::new();
-    lines.retain(|LineView { record, .. }| {
-        record.target != AUDIT_TARGET || record.fields.get("seq").is_none_or(|seq| changes.insert(seq.clone()))
-    });
-    lines.into_iter().rev().map(row).collect()
-}
-
 /// Parses the filters, and searches the logs of all machines.
 async fn load_view(node: &Node, query: &Query) -> Result<View, Problem> {
     let given = FilterForm::from_query(query)?;
-    let state = node.control.state();
-    let nodes = state.members.iter().map(|(id, member)| (id.to_string(), member.name.clone())).collect();
-    let before = query.text("before")?.unwrap_or_default().to_owned();
-    let (page, refused) = match logs::read(node, query) {
-        Ok(mut asked) => {
-            asked.lines_max = LOG_ROWS_MAX;
-            match node.log_search.page(&asked).await {
-                Ok(page) => (Some(page), String::new()),
-                Err(error) => (None, error.to_string()),
-            }
-        }
-        // Show an invalid filter as a message on the log page, so that the user can correct it.
-        Err(problem) => (None, problem.detail),
+    let repeats = given.repeats()?;
+    let nodes = node.control.state().members.iter().map(|(id, member)| (*id, member.name.clone())).collect();
+    let is_newest = query.text("before")?.is_none_or(str::is_empty);
+    let view = View { given, nodes, is_newest, ..View::default() };
+
+    // Show an invalid filter as a message on the log page, so that the user can correct it.
+    let mut asked = match logs::read(node, query) {
+        Ok(asked) => asked,
+        Err(problem) => return Ok(View { refused: text::one_line(&problem.detail), ..view }),
     };
-    let empty = LogPage { lines: Vec::new(), next: None, newest: None, silent: Vec::new(), damaged: 0 };
-    let LogPage { lines, next, silent, damaged, .. } = page.unwrap_or(empty);
-    let filters = given.query();
-    let earlier = next.map(|next| format!("{LOGS}?{filters}&before={next}").replace("?&", "?")).unwrap_or_default();
-    let rows = rows(lines);
-    Ok(View {
-        given,
-        nodes,
-        rows,
-        silent,
-        earlier,
-        is_newest: before.is_empty(),
-        refused: text::one_line(&refused),
-        damaged,
-    })
+    let machine_count = if asked.node.is_some() { 1 } else { view.nodes.len().max(1) };
+    asked.lines_max = (LINES_READ_MAX / machine_count).clamp(LOG_ROWS_MAX, LOG_PAGE_LINES_MAX);
+    let mut page = match node.log_search.page(&asked).await {
+        Ok(page) => page,
+        Err(error) => return Ok(View { refused: text::one_line(&error.to_string()), ..view }),
+    };
+
+    rows::remove_copies(&mut page.lines);
+    let histogram = covered_period(&asked, &page).map(|period| Histogram::new(&page.lines, period, &view.given));
+    let (groups, cursor) = rows::group(page.lines, repeats, &view.nodes);
+
+    let link = |cursor: String| format!("{LOGS}?{}&before={cursor}", view.given.query()).replace("?&", "?");
+    let uncounted = page.next.map(link).unwrap_or_default();
+    let earlier = cursor.map_or_else(|| uncounted.clone(), |cursor| link(cursor.to_string()));
+    Ok(View { groups, histogram, uncounted, earlier, silent: page.silent, damaged: page.damaged, ..view })
+}
+
+/// The period of which `page` has all matching lines. `None` if it has no lines.
+fn covered_period(asked: &LogQuery, page: &LogPage) -> Option<RangeInclusive<u64>> {
+    const MINUTE_MS: u64 = 60_000;
+
+    // Start at the first line even if `since` is earlier: the search may have stopped there, or the log was rotated.
+    let first_ms = page.lines.first()?.record.stamp.ms();
+    let last_ms = page.lines.last()?.record.stamp.ms();
+
+    // Whole minutes, so that a live page without new lines is not replaced at every beat.
+    let now_ms = WallTime::now().as_millis() / MINUTE_MS * MINUTE_MS;
+    let limits = [asked.search.until_ms, asked.before.map(|key| key.stamp.ms())];
+    let end_ms = limits.into_iter().flatten().fold(now_ms, u64::min);
+    Some(first_ms..=end_ms.max(last_ms))
 }
 
 /// The newest matching lines, newest first. Empty if the query is invalid or the search fails.
@@ -198,7 +239,10 @@ pub(super) async fn newest_rows(node: &Node, query: &Query, lines_max: usize) ->
     let Ok(mut asked) = logs::read(node, query) else { return Vec::new() };
     asked.lines_max = lines_max;
     let page = node.log_search.page(&asked).await;
-    page.map(|page| rows(page.lines)).unwrap_or_default()
+
+    let mut lines = page.map(|page| page.lines).unwrap_or_default();
+    rows::remove_copies(&mut lines);
+    lines.into_iter().rev().map(row).collect()
 }
 
 /// Builds the fragment for a live update of the page.

@@ -130,6 +130,7 @@ mod console {
     mod cluster;
     mod data;
     mod forms;
+    mod logs;
     mod manual;
     mod pages;
     mod tables;

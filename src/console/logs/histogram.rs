@@ -1,0 +1,135 @@
+//! The histogram of the log page. It counts the lines that the page has read anyway, and covers only their period.
+
+use std::ops::RangeInclusive;
+
+use ringfort_base::{time, units};
+use ringfort_diagnostics::logs::merged::LineView;
+use ringfort_proto::diagnostics::search::Level;
+
+use super::{FilterForm, LOGS};
+
+/// More bars would be too narrow on a phone.
+const BARS_MAX: u64 = 60;
+/// Labels on the time axis that fit on a phone.
+const TICKS_MAX: u64 = 4;
+/// The least height of a segment in percent, so that one error shows among many other lines.
+const HEIGHT_MIN: f64 = 3.0;
+
+const DAY_S: u64 = 86_400;
+/// Round periods for one bar. Longer ones are whole days.
+const STEPS_S: [u64; 16] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200];
+
+pub(super) struct Histogram {
+    pub(super) since: String,
+    pub(super) until: String,
+    /// The period of one bar, as in `5 min`.
+    pub(super) step: String,
+    pub(super) line_count: u64,
+    pub(super) totals: Vec<(Level, u64)>,
+    /// Lines in the highest bar.
+    pub(super) peak: u64,
+    /// The width of the plot, in which each bar has the width 1.
+    pub(super) width: u64,
+    pub(super) bars: Vec<Bar>,
+    pub(super) ticks: Vec<Tick>,
+}
+
+pub(super) struct Bar {
+    pub(super) x: u64,
+    pub(super) since: String,
+    pub(super) link: String,
+    /// As in `2 error, 40 info`.
+    pub(super) summary: String,
+    pub(super) segments: Vec<Segment>,
+}
+
+/// The lines of one level in a bar. Lengths are in percent of the plot's height.
+pub(super) struct Segment {
+    pub(super) level: Level,
+    pub(super) y: f64,
+    pub(super) height: f64,
+}
+
+pub(super) struct Tick {
+    pub(super) at_ms: u64,
+    pub(super) percent: f64,
+    /// The label in UTC, and the format in which the browser rewrites it.
+    pub(super) text: String,
+    pub(super) form: &'static str,
+}
+
+impl Histogram {
+    /// `lines` are all matching lines of `period_ms`, oldest first.
+    pub(super) fn new(lines: &[LineView], period_ms: RangeInclusive<u64>, filters: &FilterForm) -> Self {
+        let (since_ms, until_ms) = period_ms.into_inner();
+        let step_ms = step_ms(until_ms.saturating_sub(since_ms));
+        let start_ms = since_ms - since_ms % step_ms;
+        let x_of = |at_ms: u64| at_ms.saturating_sub(start_ms) / step_ms;
+        let x_of_line = |line: &LineView| x_of(line.record.stamp.ms());
+
+        let buckets = lines.chunk_by(|one, next| x_of_line(one) == x_of_line(next));
+        let peak = buckets.clone().map(|bucket| bucket.len() as u64).max().unwrap_or(0);
+        let bars = buckets.filter_map(|bucket| {
+            let x = x_of_line(bucket.first()?);
+            let bar_start_ms = start_ms + x * step_ms;
+            let since = time::rfc3339(bar_start_ms.max(since_ms));
+            let until = time::rfc3339((bar_start_ms + step_ms - 1).min(until_ms));
+            let link = format!("{LOGS}?{}", filters.with_period(&since, &until).query());
+
+            let counts = count_by_level(bucket);
+            let summary: Vec<String> = counts.iter().map(|(level, count)| format!("{count} {level}")).collect();
+            Some(Bar { x, since, link, summary: summary.join(", "), segments: segments(&counts, peak) })
+        });
+
+        let width = x_of(until_ms) + 1;
+        Self {
+            since: time::rfc3339(since_ms),
+            until: time::rfc3339(until_ms),
+            step: units::duration(step_ms / 1000),
+            line_count: lines.len() as u64,
+            totals: count_by_level(lines),
+            peak,
+            width,
+            bars: bars.collect(),
+            ticks: ticks(start_ms, step_ms, width),
+        }
+    }
+}
+
+fn step_ms(span_ms: u64) -> u64 {
+    let least_s = span_ms.div_ceil(BARS_MAX * 1000);
+    STEPS_S.into_iter().find(|step_s| *step_s >= least_s).unwrap_or(least_s.next_multiple_of(DAY_S)) * 1000
+}
+
+/// The levels that occur, the most severe first.
+fn count_by_level(lines: &[LineView]) -> Vec<(Level, u64)> {
+    let count = |level| (level, lines.iter().filter(|line| line.record.level == level).count() as u64);
+    Level::ALL.into_iter().map(count).filter(|(_, count)| *count > 0).collect()
+}
+
+/// Stacks the levels of a bar, with errors on the baseline.
+fn segments(counts: &[(Level, u64)], peak: u64) -> Vec<Segment> {
+    let mut y = 100.0;
+    let segment = |&(level, count): &(Level, u64)| {
+        let height = (100.0 * count as f64 / peak as f64).max(HEIGHT_MIN);
+        y -= height;
+        Segment { level, y, height }
+    };
+    counts.iter().map(segment).collect()
+}
+
+fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
+    let bars_per_tick = width.div_ceil(TICKS_MAX);
+    let (form, range) = match step_ms / 1000 {
+        ..60 => ("second", 11..19),
+        step_s if step_s * bars_per_tick < DAY_S => ("minute", 11..16),
+        _ => ("day", 5..10),
+    };
+
+    let tick = |x: u64| {
+        let at_ms = start_ms + x * step_ms;
+        let text = time::rfc3339(at_ms).get(range.clone()).unwrap_or_default().to_owned();
+        Tick { at_ms, percent: 100.0 * x as f64 / width as f64, text, form }
+    };
+    (0..width).filter(|x| x % bars_per_tick == bars_per_tick / 2).map(tick).collect()
+}

@@ -1,0 +1,137 @@
+//! Turns log lines into the rows of a table. An event that several machines log is one row, and repeats are folded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use askama::filters::Safe;
+
+use crate::show;
+use ringfort_base::id::NodeId;
+use ringfort_base::limits::LOG_ROWS_MAX;
+use ringfort_base::time;
+use ringfort_diagnostics::logs::merged::LineView;
+use ringfort_observe::crash::CrashId;
+use ringfort_observe::logline::Record;
+use ringfort_proto::diagnostics::search::Key;
+
+use super::{AUDIT_TARGET, Row, row};
+
+/// After a longer pause a repeat starts a new row, so that separate incidents stay apart.
+const REPEAT_GAP_MS: u64 = 5 * 60_000;
+
+/// Fields that differ between the repeats of a line.
+const VARYING_FIELDS: [&str; 2] = ["request_id", "said_at"];
+
+/// A line and its repeats.
+pub(super) struct Group {
+    pub(super) newest: Row,
+    /// The crash report that the newest line announces.
+    pub(super) report: Option<CrashId>,
+    pub(super) machines: BTreeMap<NodeId, String>,
+    pub(super) count: u64,
+    pub(super) oldest: LineView,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeats {
+    Fold,
+    List,
+}
+
+/// Keeps the first line about each audit entry and each crash report. Every machine that stores one logs it.
+pub(super) fn remove_copies(lines: &mut Vec<LineView>) {
+    let mut audit_entries = BTreeSet::new();
+    let mut reports = BTreeSet::new();
+    lines.retain(|LineView { record, .. }| match (crash_report(record), record.fields.get("seq")) {
+        (Some((id, _)), _) => reports.insert(id),
+        (None, Some(seq)) if record.target == AUDIT_TARGET => audit_entries.insert(seq.clone()),
+        (None, _) => true,
+    });
+}
+
+/// The rows of one page, newest first, and the cursor for the lines that did not fit.
+pub(super) fn group(
+    lines: Vec<LineView>,
+    repeats: Repeats,
+    names: &BTreeMap<NodeId, String>,
+) -> (Vec<Group>, Option<Key>) {
+    let mut groups: Vec<Group> = Vec::new();
+    let mut cursor = None;
+
+    for line in lines.into_iter().rev() {
+        let key = line.record.key();
+        let is_full = groups.len() == LOG_ROWS_MAX;
+        let newer =
+            groups.iter_mut().rev().find(|it| repeats == Repeats::Fold && is_repeat(&line.record, &it.oldest.record));
+
+        match newer {
+            Some(group) => {
+                group.count += 1;
+                group.machines.extend([machine(&line, names)]);
+                group.oldest = line;
+            }
+            None if is_full => return (groups, cursor),
+            None => groups.push(Group::new(line, names)),
+        }
+        cursor = Some(key);
+    }
+    (groups, None)
+}
+
+/// Like [`show::with_code`], and marks up timestamps so that the browser shows them in its time zone.
+pub(super) fn with_times(text: &str) -> Safe<String> {
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | ':' | '.');
+
+    let mut html = String::new();
+    for word in show::with_code(text).0.split_inclusive(is_separator) {
+        match word.split_inclusive('Z').next().filter(|at| at.ends_with('Z') && time::parse_rfc3339(at).is_some()) {
+            Some(at) => html += &word.replacen(at, &format!("<time datetime=\"{at}\">{}</time>", show::utc(at)), 1),
+            None => html += word,
+        }
+    }
+    Safe(html)
+}
+
+impl Group {
+    fn new(line: LineView, names: &BTreeMap<NodeId, String>) -> Self {
+        let report = crash_report(&line.record);
+
+        let mut shown = line.clone();
+        if let Some((_, reason)) = report {
+            reason.clone_into(&mut shown.record.message);
+            shown.record.fields.clear();
+        }
+
+        Self {
+            newest: row(shown),
+            report: report.map(|(id, _)| id),
+            machines: BTreeMap::from([machine(&line, names)]),
+            count: 1,
+            oldest: line,
+        }
+    }
+}
+
+/// The id and the reason of the crash report that a line announces.
+fn crash_report(record: &Record) -> Option<(CrashId, &str)> {
+    Some((CrashId::parse(record.fields.get("id")?)?, record.fields.get("reason")?))
+}
+
+/// The machine that a line is about. A peer may log a crash before the machine that crashed does.
+fn machine(line: &LineView, names: &BTreeMap<NodeId, String>) -> (NodeId, String) {
+    let crashed = crash_report(&line.record).and_then(|(id, _)| names.get_key_value(&id.node()));
+    let (node, name) = crashed.unwrap_or((&line.record.node, &line.name));
+    (*node, name.clone())
+}
+
+fn is_repeat(older: &Record, newer: &Record) -> bool {
+    if newer.stamp.ms().saturating_sub(older.stamp.ms()) > REPEAT_GAP_MS || older.message != newer.message {
+        return false;
+    }
+    if let (Some((_, older)), Some((_, newer))) = (crash_report(older), crash_report(newer)) {
+        return older == newer;
+    }
+
+    let is_stable = |(name, _): &(&String, &String)| !VARYING_FIELDS.contains(&name.as_str());
+    (older.level, &older.target, &older.spans) == (newer.level, &newer.target, &newer.spans)
+        && older.fields.iter().filter(is_stable).eq(newer.fields.iter().filter(is_stable))
+}
