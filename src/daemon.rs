@@ -24,7 +24,7 @@ use ringfort_cli::{Arguments, Command, dispatch, output};
 use ringfort_cluster::last_words;
 use ringfort_config::{Config, JOIN_FILE};
 use ringfort_console as console;
-use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start};
+use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start, stacks};
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_http::route::RouteSet;
@@ -192,9 +192,13 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
 
 fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {
     let panics = panic_hook::note_all();
+    if let Err(error) = stacks::install_handlers() {
+        tracing::warn!(%error, "cannot install signal handlers; a hang or a fault will leave no stack");
+    }
+
     let runtime = runtime::Builder::new_multi_thread()
         .enable_all()
-        .thread_name("worker")
+        .thread_name(stacks::RUNTIME_THREAD)
         .on_thread_park(allocator::join_give_back)
         .build();
     let runtime = runtime.map_err(|error| Failure::io("starting", &error))?;

@@ -39,6 +39,7 @@ pub mod classify;
 pub mod crash_sender;
 pub mod panic_hook;
 pub mod refused_start;
+pub mod stacks;
 pub mod view;
 pub mod whole_program;
 

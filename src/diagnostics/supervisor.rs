@@ -1,5 +1,6 @@
 //! The supervisor starts the worker from the same binary, forwards signals and restarts it after a failure. Both share
-//! a process group, and the worker dies with the supervisor. The supervisor uses no network, store or threads.
+//! a process group, and the worker dies with the supervisor. The supervisor uses no network or store, and a thread
+//! only to unwind stacks.
 //!
 //! Every unclean exit becomes a crash report. A crash sender takes it to other nodes while the next worker starts (ADR 26).
 //! If every start fails, the previous release takes over while the way back is open. Otherwise a rescue console replaces
@@ -120,7 +121,7 @@ impl Supervisor<'_> {
     /// Runs one worker to its end.
     async fn run_worker(&mut self) -> io::Result<WorkerEnd> {
         let mut watched = WatchedWorker::new(self.data);
-        let mut worker = watched.start(|deck| self.start(deck))?;
+        let mut worker = watched.start(|buffers| self.start(buffers))?;
         let (status, asked_to_stop) = self.until_end(&mut worker, &mut watched).await?;
         let code = final_code(status, asked_to_stop);
         let in_order = code.is_some_and(|code| [Exit::Ok, Exit::Switched].map(Exit::code).contains(&code))
@@ -138,15 +139,13 @@ impl Supervisor<'_> {
         Ok(life)
     }
 
-    fn start(&self, deck: Option<String>) -> io::Result<Child> {
+    fn start(&self, buffers: Vec<(&str, String)>) -> io::Result<Child> {
         let mut command = Command::new(program::own()?);
         command.args(self.arguments).env(WORKER_OF, std::process::id().to_string()).kill_on_drop(true);
         // An idle node should use little memory (docs/internals/adr/0009-memory.md).
         command.envs([allocator::settings()]);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        if let Some(deck) = deck {
-            command.env(flight::CRASH_BUFFER, deck);
-        }
+        command.envs(buffers);
         command.spawn()
     }
 

@@ -157,6 +157,7 @@ mod diagnostics {
     mod outcomes;
     mod refused_starts;
     mod rescue;
+    mod stacks;
     mod supervised;
     mod syslog;
     mod timeline;

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 
 use crate::crashes::classify;
 use crate::crashes::classify::Findings;
+use crate::crashes::stacks::{self, Backtrace, StackBuffer, Thread};
 use crate::logs::Logs;
 use ringfort_base::cgroup::Group;
 use ringfort_base::flight::{CrashBuffer, CrashContext, Stage};
@@ -56,6 +57,11 @@ impl LastExit {
 pub(super) struct WatchedWorker {
     data: PathBuf,
     deck: Option<CrashBuffer>,
+    stacks: Option<StackBuffer>,
+    /// The threads that were asked for snapshots at the last tick, because the worker hangs.
+    sampled: Option<io::Result<Vec<Thread>>>,
+    /// Where it hung.
+    hang_backtrace: Option<Backtrace>,
     started: Instant,
     dog: Watchdog,
     looks: u32,
@@ -84,9 +90,18 @@ impl WatchedWorker {
         if let Err(error) = &deck {
             tracing::warn!(%error, "no flight deck: if the worker fails its report will say little");
         }
+
+        let stacks = StackBuffer::create();
+        if let Err(error) = &stacks {
+            tracing::warn!(%error, "no stack buffer; a hang or a fault will leave no stack");
+        }
+
         Self {
             data: data.to_owned(),
             deck: deck.ok(),
+            stacks: stacks.ok(),
+            sampled: None,
+            hang_backtrace: None,
             started: time::mono(),
             dog: Watchdog::default(),
             looks: 0,
@@ -104,14 +119,25 @@ impl WatchedWorker {
         }
     }
 
-    /// Starts the worker with its crash buffer.
-    pub(super) fn start<T>(&mut self, start: impl FnOnce(Option<String>) -> io::Result<T>) -> io::Result<T> {
+    /// Starts the worker with its buffers. `start` gets the environment variables that name them.
+    pub(super) fn start<T>(
+        &mut self,
+        start: impl FnOnce(Vec<(&'static str, String)>) -> io::Result<T>,
+    ) -> io::Result<T> {
         self.note_group();
         self.oom_kills = procfs::oom_kills();
         self.refused = cgroup::thread_limit().map(|limit| limit.refused);
+
+        let with_stacks = |mut variables: Vec<_>| match &self.stacks {
+            Some(buffer) => buffer.hand_to(|number| {
+                variables.push((stacks::STACK_BUFFER, number));
+                start(variables)
+            }),
+            None => start(variables),
+        };
         match &self.deck {
-            Some(deck) => deck.hand_to(|number| start(Some(number))),
-            None => start(None),
+            Some(deck) => deck.hand_to(|number| with_stacks(vec![(flight::CRASH_BUFFER, number)])),
+            None => with_stacks(Vec::new()),
         }
     }
 
@@ -149,6 +175,15 @@ impl WatchedWorker {
         if let Some(since) = self.bitten {
             return (since.elapsed() >= ABORT_TIMEOUT).then_some(Signal::KILL);
         }
+
+        if let Some(threads) = self.sampled.take() {
+            let backtrace = self.stacks.as_ref().map(|buffer| buffer.during_hang(&threads?));
+            self.hang_backtrace = backtrace.map(|result| result.unwrap_or_else(Backtrace::unavailable));
+            self.bitten = Some(time::mono());
+            tracing::error!(pid, "the worker lives but its runtime does not turn; it is ended");
+            return Some(Signal::ABORT);
+        }
+
         if self.looks.is_multiple_of(VITALS_EVERY) {
             self.note_group();
             self.memory = procfs::memory(pid, self.group.as_ref().map(|(group, _)| group));
@@ -161,11 +196,12 @@ impl WatchedWorker {
         if !is_dead || procfs::is_stopped(pid) {
             return None;
         }
+
         // What each thread waits for explains a deadlock, and cannot be read after the end.
         self.threads = procfs::describe_threads(pid);
-        self.bitten = Some(time::mono());
-        tracing::error!(pid, "the worker lives but its runtime does not turn; it is ended");
-        Some(Signal::ABORT)
+        // The threads have until the next tick to write their snapshots.
+        self.sampled = Some(stacks::request_snapshots(pid));
+        None
     }
 
     /// The report about a hung worker, once. Peers get it at once, because the worker may not end until its disk
@@ -180,7 +216,7 @@ impl WatchedWorker {
         let (kind, reason) = findings.judge();
         let mut report = classify::report(node, kind, reason, &crash_context)?;
         self.add_vitals(&mut report);
-        let report = report.finish();
+        let report = finish(report, self.hang_backtrace.clone());
         self.hung = Some(report.clone());
         Some(report)
     }
@@ -287,6 +323,24 @@ impl WatchedWorker {
             let now = group.killed();
             report.kernel.push(format!("{path}: processes ended for memory: {before} before, {now} now"));
         }
-        Some(report.finish())
+
+        let backtrace = match (&self.stacks, status.signal()) {
+            (Some(buffer), Some(signal)) if kind == Kind::Signal => {
+                Some(buffer.after_signal(signal).unwrap_or_else(Backtrace::unavailable))
+            }
+            _ => self.hang_backtrace.clone(),
+        };
+        Some(finish(report, backtrace))
     }
+}
+
+/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
+/// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
+fn finish(report: Report, backtrace: Option<Backtrace>) -> Report {
+    let report = report.finish();
+    let Some(Backtrace { thread, lines }) = backtrace else { return report };
+
+    let fingerprint = report.fingerprint.clone();
+    let bounded = Report { thread, backtrace: lines, ..report }.finish();
+    Report { fingerprint, ..bounded }
 }

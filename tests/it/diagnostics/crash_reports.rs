@@ -131,8 +131,7 @@ async fn ready(cluster: &Cluster, before: Option<Pid>) -> Pid {
 async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Option<Child> {
     match way.name {
         "kill -KILL" => kill_process(worker, Signal::KILL).unwrap(),
-        // The first one that comes from outside is swallowed by whoever looks for overflowing stacks.
-        "kill -SEGV" => while kill_process(worker, Signal::SEGV).is_ok() && is_alive(worker) {},
+        "kill -SEGV" => kill_process(worker, Signal::SEGV).unwrap(),
         "sync" => {
             let strace = fail_syncs(worker);
             let client = cluster.client(VICTIM);

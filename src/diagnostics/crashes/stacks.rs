@@ -1,0 +1,269 @@
+//! Backtraces of a worker that hangs or gets a fatal signal (ADR 49). The worker's signal handler copies registers and
+//! raw stack memory into the *stack buffer*, a sparse memory file. The supervisor unwinds the copies. They may hold
+//! customer data, so only the names of functions and threads leave this module.
+//!
+//! ```text
+//! one slot per snapshot:  0 header words | 64 thread name | 4096 stack memory, from `stack_start(sp)` upwards
+//! ```
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use std::{io, thread};
+
+use procfs::process::{ProcState, Process};
+use rustix::fs::{MemfdFlags, SealFlags};
+use rustix::io::FdFlags;
+
+use ringfort_base::memory;
+
+mod handler;
+#[cfg(test)]
+mod tests;
+mod unwind;
+
+/// The environment variable with the buffer's descriptor. It lacks the usual prefix, because the preflight check of
+/// another release inherits it and would take it for an unknown setting.
+pub const STACK_BUFFER: &str = "_RINGFORT_STACKS";
+
+/// The name of the async runtime's threads.
+pub const RUNTIME_THREAD: &str = "worker";
+
+/// Threads of a hung worker that are asked for a snapshot. Their slots take at most 17 MiB.
+const THREADS_MAX: usize = 128;
+/// The smallest page size. Memory is mapped or unmapped in whole pages.
+const PAGE_BYTES: usize = 4096;
+/// Bytes copied from one stack. A deeper stack loses its outer frames.
+const STACK_BYTES: usize = 128 * 1024;
+const SLOT_BYTES: u64 = (PAGE_BYTES + STACK_BYTES) as u64;
+const NAME_OFFSET: u64 = 64;
+/// `TASK_COMM_LEN` of the kernel.
+const NAME_BYTES: usize = 16;
+
+/// Enough for an overloaded machine. It bounds the delay of a restart when the disk with the binary hangs.
+const UNWIND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The supervisor's side of the stack buffer.
+pub struct StackBuffer(Arc<File>);
+
+/// The fields `thread` and `backtrace` of a crash report.
+#[derive(Debug, Clone, Default)]
+pub struct Backtrace {
+    pub thread: Option<String>,
+    /// The numbered frames of `thread`. After a hang the other threads follow, each below a heading.
+    pub lines: Vec<String>,
+}
+
+/// A thread of a hung worker, before it was interrupted.
+pub struct Thread {
+    id: i32,
+    name: String,
+    state: ProcState,
+}
+
+#[derive(Clone, Copy)]
+struct Registers {
+    pc: u64,
+    sp: u64,
+    fp: u64,
+    /// The link register, which only ARM has.
+    lr: u64,
+}
+
+struct Header {
+    thread_id: i32,
+    signal: i32,
+    /// Another process sent the signal, so the kernel may have chosen any thread.
+    is_external: bool,
+    registers: Registers,
+}
+
+/// An unwound snapshot.
+struct Stack {
+    header: Header,
+    thread_name: String,
+    functions: Vec<String>,
+}
+
+/// Installs the worker's signal handlers, if it has inherited a stack buffer. Call it once.
+pub fn install_handlers() -> io::Result<()> {
+    let descriptor = std::env::var(STACK_BUFFER).ok().and_then(|number| number.parse().ok());
+    let Some(file) = descriptor.and_then(memory::inherited) else { return Ok(()) };
+
+    // The app's processes must not inherit it.
+    rustix::io::fcntl_setfd(&file, FdFlags::CLOEXEC)?;
+    handler::install(file)
+}
+
+/// Asks the threads of a hung worker for snapshots, without waiting for them.
+pub fn request_snapshots(pid: u32) -> io::Result<Vec<Thread>> {
+    let pid = i32::try_from(pid).map_err(io::Error::other)?;
+    let tasks = Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?;
+
+    // A thread that cannot be read has just ended.
+    let threads = tasks.flatten().filter_map(|task| {
+        let stat = task.stat().ok()?;
+        Some(Thread { id: task.tid, state: stat.state().ok()?, name: stat.comm })
+    });
+    let threads: Vec<Thread> = threads.take(THREADS_MAX).collect();
+
+    for thread in &threads {
+        handler::request_snapshot(pid, thread.id);
+    }
+    Ok(threads)
+}
+
+impl StackBuffer {
+    pub fn create() -> io::Result<Self> {
+        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+        let file = File::from(rustix::fs::memfd_create("ringfort-stacks", flags)?);
+        file.set_len(THREADS_MAX as u64 * SLOT_BYTES)?;
+        rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
+        Ok(Self(Arc::new(file)))
+    }
+
+    /// Starts a child that inherits this buffer. `start` gets the value for [`STACK_BUFFER`].
+    pub fn hand_to<T>(&self, start: impl FnOnce(String) -> io::Result<T>) -> io::Result<T> {
+        rustix::io::fcntl_setfd(&self.0, FdFlags::empty())?;
+        let started = start(self.0.as_raw_fd().to_string());
+        rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC)?;
+        started
+    }
+
+    /// The backtrace of a worker that `exit_signal` has ended. Empty for a signal that it does not catch.
+    pub fn after_signal(&self, exit_signal: i32) -> io::Result<Backtrace> {
+        if !handler::FATAL_SIGNALS.contains(&exit_signal) {
+            return Ok(Backtrace::default());
+        }
+
+        let stacks = self.unwind_with_timeout()?;
+        let stack = stacks.iter().find(|stack| handler::FATAL_SIGNALS.contains(&stack.header.signal));
+        let stack = stack.ok_or_else(|| io::Error::other("the signal handler left no snapshot"))?;
+
+        let note = match (stack.header.signal, exit_signal) {
+            _ if stack.header.is_external => " (signal sent by another process)",
+            // The standard library aborts when a fault hits the guard page of a stack.
+            (libc::SIGSEGV, libc::SIGABRT) => " (stack overflow)",
+            _ => "",
+        };
+        Ok(Backtrace { thread: Some(format!("{}{note}", stack.thread_name)), lines: numbered(&stack.functions) })
+    }
+
+    /// The backtraces of the threads that [`request_snapshots`] has asked, with a stuck one first.
+    pub fn during_hang(&self, threads: &[Thread]) -> io::Result<Backtrace> {
+        let stacks = self.unwind_with_timeout()?;
+        let functions_of = |thread: &Thread| {
+            let stack = stacks.iter().find(|stack| stack.header.thread_id == thread.id);
+            stack.map_or(&[][..], |stack| &stack.functions)
+        };
+        Ok(describe_hang(threads.iter().map(|thread| (thread, functions_of(thread))).collect()))
+    }
+
+    /// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the supervisor.
+    fn unwind_with_timeout(&self) -> io::Result<Vec<Stack>> {
+        let file = Arc::clone(&self.0);
+        let (sender, receiver) = mpsc::sync_channel(1);
+        thread::Builder::new().name("unwind".to_owned()).spawn(move || {
+            let _timed_out = sender.send(unwind_all(&file));
+        })?;
+        receiver.recv_timeout(UNWIND_TIMEOUT).map_err(|error| io::Error::other(format!("unwinding failed: {error}")))?
+    }
+}
+
+impl Backtrace {
+    /// Says in the report why it has no frames.
+    #[must_use]
+    pub fn unavailable(error: io::Error) -> Self {
+        Self { thread: None, lines: vec![format!("no stack: {error}")] }
+    }
+}
+
+impl Header {
+    fn encode(&self) -> [[u8; 8]; 7] {
+        let Registers { pc, sp, fp, lr } = self.registers;
+        let [thread_id, signal] = [self.thread_id, self.signal].map(|number| u64::from(number.cast_unsigned()));
+        [thread_id, signal, u64::from(self.is_external), pc, sp, fp, lr].map(u64::to_ne_bytes)
+    }
+
+    /// `None` for an unused slot.
+    fn decode(words: [[u8; 8]; 7]) -> Option<Self> {
+        let [thread_id, signal, is_external, pc, sp, fp, lr] = words.map(u64::from_ne_bytes);
+        Some(Self {
+            thread_id: i32::try_from(thread_id).ok().filter(|id| *id != 0)?,
+            signal: i32::try_from(signal).ok()?,
+            is_external: is_external != 0,
+            registers: Registers { pc, sp, fp, lr },
+        })
+    }
+}
+
+/// The lowest address of a snapshot. A function may keep registers in the red zone below the stack pointer.
+fn stack_start(sp: u64) -> u64 {
+    const RED_ZONE_BYTES: u64 = 128;
+    sp.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1)
+}
+
+fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
+    let binary = unwind::open_binary()?;
+    let unwinder = unwind::Unwinder::new(&binary)?;
+
+    let mut stacks = Vec::new();
+    let mut memory = vec![0; STACK_BYTES];
+    for offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
+        let mut words = [[0; 8]; 7];
+        file.read_exact_at(words.as_flattened_mut(), offset)?;
+        let Some(header) = Header::decode(words) else { continue };
+
+        let mut name = [0; NAME_BYTES];
+        file.read_exact_at(&mut name, offset + NAME_OFFSET)?;
+        file.read_exact_at(&mut memory, offset + PAGE_BYTES as u64)?;
+
+        stacks.push(Stack {
+            thread_name: String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned(),
+            functions: unwinder.functions(header.registers, &memory),
+            header,
+        });
+    }
+    Ok(stacks)
+}
+
+/// Lists all threads, because any of them may hold the lock that the first one waits for.
+fn describe_hang(mut threads: Vec<(&Thread, &[String])>) -> Backtrace {
+    threads.sort_by_key(|(thread, functions)| rank(thread, functions));
+
+    let mut backtrace = Backtrace::default();
+    while let Some(&(thread, functions)) = threads.first() {
+        let count_before = threads.len();
+        threads.retain(|(other, other_functions)| other.name != thread.name || *other_functions != functions);
+        let title = match count_before - threads.len() {
+            1 => thread.name.clone(),
+            count => format!("{} ({count} threads)", thread.name),
+        };
+
+        match backtrace.thread {
+            None => backtrace.thread = Some(title),
+            Some(_) => backtrace.lines.push(format!("thread {title}:")),
+        }
+        if functions.is_empty() {
+            backtrace.lines.push("no stack: the thread did not handle the signal, as in a wait for a disk".to_owned());
+        }
+        backtrace.lines.extend(numbered(functions));
+    }
+    backtrace
+}
+
+/// Sorts the likely cause of a hang first. No task has been polled for seconds, so a runtime thread that is inside our
+/// code is stuck. Among those, one that spins or waits for a disk probably blocks those that sleep.
+fn rank(thread: &Thread, functions: &[String]) -> (bool, bool) {
+    let is_asleep = thread.state == ProcState::Sleeping;
+    let is_idle = is_asleep && !functions.iter().any(|function| function.contains("ringfort::"));
+    let is_stuck = thread.name == RUNTIME_THREAD && !is_idle;
+    (!is_stuck, is_asleep)
+}
+
+/// Numbers frames as the backtrace of a panic does.
+fn numbered(functions: &[String]) -> Vec<String> {
+    functions.iter().enumerate().map(|(index, function)| format!("{index}: {function}")).collect()
+}

@@ -1,0 +1,135 @@
+//! The worker's signal handlers. A signal may arrive inside the allocator or with any lock held, so they only make
+//! system calls. The kernel copies the stack, so a corrupt stack pointer cannot cause a second fault.
+#![expect(unsafe_code, reason = "signal handlers have no safe interface (ADR 49)")]
+
+use std::ffi::{c_int, c_void};
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::{io, mem, ptr};
+
+use super::{Header, NAME_BYTES, NAME_OFFSET, PAGE_BYTES, Registers, SLOT_BYTES, STACK_BYTES, stack_start};
+
+pub(super) const FATAL_SIGNALS: [c_int; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT];
+
+/// Asks a thread for a snapshot. A process without the handler ignores it.
+const SNAPSHOT_SIGNAL: c_int = libc::SIGURG;
+
+struct State {
+    buffer: File,
+    next_slot: AtomicU32,
+    /// The earlier actions of [`FATAL_SIGNALS`].
+    previous: [libc::sigaction; FATAL_SIGNALS.len()],
+}
+
+static STATE: OnceLock<State> = OnceLock::new();
+
+pub(super) fn install(buffer: File) -> io::Result<()> {
+    // SAFETY: all zeroes are a valid `sigaction`.
+    let mut action: libc::sigaction = unsafe { mem::zeroed() };
+    let mut previous = [action; FATAL_SIGNALS.len()];
+    for (signal, previous) in FATAL_SIGNALS.into_iter().zip(&mut previous) {
+        // SAFETY: this only reads the current action into a valid struct.
+        check(unsafe { libc::sigaction(signal, ptr::null(), previous) })?;
+    }
+    STATE.get_or_init(|| State { buffer, next_slot: AtomicU32::new(0), previous });
+
+    // The standard library gives each thread an alternate stack. It has room for one signal, so block the others.
+    action.sa_sigaction = handle_signal as *const () as usize;
+    action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_RESTART;
+    // SAFETY: the set is valid for writes.
+    check(unsafe { libc::sigfillset(&raw mut action.sa_mask) })?;
+
+    for signal in FATAL_SIGNALS.into_iter().chain([SNAPSHOT_SIGNAL]) {
+        // SAFETY: the handler is async-signal-safe, and has the signature that `SA_SIGINFO` requires.
+        check(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) })?;
+    }
+    Ok(())
+}
+
+/// If this fails, the report says that the thread left no snapshot.
+pub(super) fn request_snapshot(pid: i32, thread_id: i32) {
+    // SAFETY: the call takes no pointer.
+    unsafe { libc::syscall(libc::SYS_tgkill, pid, thread_id, SNAPSHOT_SIGNAL) };
+}
+
+fn check(result: c_int) -> io::Result<()> {
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+extern "C" fn handle_signal(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    let Some(state) = STATE.get() else { return };
+
+    // SAFETY: the kernel passes valid pointers, and sets `si_pid` if a process sent the signal. Every function called
+    // here is async-signal-safe.
+    unsafe {
+        let errno = *libc::__errno_location();
+        let is_fault = (*info).si_code > 0;
+        let header = Header {
+            thread_id: libc::gettid(),
+            signal,
+            is_external: !is_fault && (*info).si_pid() != libc::getpid(),
+            registers: registers(&(*context.cast::<libc::ucontext_t>()).uc_mcontext),
+        };
+
+        if signal != SNAPSHOT_SIGNAL {
+            write_snapshot(state, &header);
+
+            // After the return a fault repeats under its earlier action. So the exit status, the core dump and the
+            // standard library's message about a stack overflow are the same as without this handler.
+            for (signal, previous) in FATAL_SIGNALS.iter().zip(&state.previous) {
+                libc::sigaction(*signal, previous, ptr::null_mut());
+            }
+            if !is_fault {
+                libc::signal(signal, libc::SIG_DFL);
+                libc::raise(signal);
+            }
+        } else if (*info).si_code == libc::SI_TKILL {
+            write_snapshot(state, &header);
+        }
+
+        *libc::__errno_location() = errno;
+    }
+}
+
+fn write_snapshot(state: &State, header: &Header) {
+    // The file cannot grow, so writes beyond its last slot fail.
+    let slot = u64::from(state.next_slot.fetch_add(1, Ordering::Relaxed)) * SLOT_BYTES;
+    let write = |source: *const c_void, bytes: usize, offset: u64| {
+        // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
+        unsafe { libc::pwrite(state.buffer.as_raw_fd(), source, bytes, (slot + offset).cast_signed()) > 0 }
+    };
+
+    // After an overflow the first pages are unreadable. A later unreadable page is the end of the stack.
+    let start = stack_start(header.registers.sp);
+    let mut has_copied = false;
+    for offset in (0..STACK_BYTES as u64).step_by(PAGE_BYTES) {
+        let is_copied = write(start.wrapping_add(offset) as *const c_void, PAGE_BYTES, PAGE_BYTES as u64 + offset);
+        if has_copied && !is_copied {
+            break;
+        }
+        has_copied = is_copied;
+    }
+
+    let mut name = [0_u8; NAME_BYTES];
+    // SAFETY: the kernel writes at most `NAME_BYTES`.
+    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
+    write(name.as_ptr().cast(), NAME_BYTES, NAME_OFFSET);
+
+    // The header comes last, because it marks the slot as complete.
+    let words = header.encode();
+    write(words.as_ptr().cast(), size_of_val(&words), 0);
+}
+
+#[cfg(target_arch = "x86_64")]
+fn registers(context: &libc::mcontext_t) -> Registers {
+    let read = |index: c_int| context.gregs.get(index.cast_unsigned() as usize).map_or(0, |it| it.cast_unsigned());
+    Registers { pc: read(libc::REG_RIP), sp: read(libc::REG_RSP), fp: read(libc::REG_RBP), lr: 0 }
+}
+
+#[cfg(target_arch = "aarch64")]
+fn registers(context: &libc::mcontext_t) -> Registers {
+    let [.., fp, lr] = context.regs;
+    Registers { pc: context.pc, sp: context.sp, fp, lr }
+}

@@ -1,0 +1,107 @@
+//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol table. The supervisor
+//! and the worker run the same static binary at a fixed address, so addresses need no translation.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+
+use framehop::{CacheNative, ExplicitModuleSectionInfo, Module, UnwindRegsNative, UnwinderNative};
+use object::read::elf::ElfFile64;
+use object::{NativeEndian, Object, ObjectSection, ObjectSymbol, ReadCache, SymbolIndex, SymbolKind};
+
+use super::{Registers, stack_start};
+use ringfort_base::{module_name, program};
+
+/// Frames of one thread. Those further out belong to the runtime, or repeat a recursion.
+const FRAMES_MAX: usize = 48;
+
+/// The symbols are indexed by blocks of code of this size, which is faster than sorting them.
+const BLOCK_BYTES: u64 = 64 * 1024;
+
+pub(super) struct Unwinder<'a> {
+    elf: ElfFile64<'a, NativeEndian, &'a ReadCache<File>>,
+    tables: UnwinderNative<&'a [u8]>,
+    /// The functions that start in each block, with their addresses.
+    blocks: Vec<Vec<(Range<u64>, SymbolIndex)>>,
+}
+
+pub(super) fn open_binary() -> io::Result<ReadCache<File>> {
+    File::open(program::own()?).map(ReadCache::new)
+}
+
+impl<'a> Unwinder<'a> {
+    pub(super) fn new(binary: &'a ReadCache<File>) -> io::Result<Self> {
+        let elf = ElfFile64::parse(binary).map_err(io::Error::other)?;
+        if elf.symbol_table().is_none() {
+            return Err(io::Error::other("the binary has no symbol table"));
+        }
+
+        let addresses = |name| elf.section_by_name(name).map(|it| it.address()..it.address() + it.size());
+        let text = addresses(".text").ok_or_else(|| io::Error::other("the binary has no code section"))?;
+
+        let mut blocks = vec![Vec::new(); block_of(text.end) + 1];
+        for symbol in elf.symbols().filter(|symbol| symbol.kind() == SymbolKind::Text) {
+            let start = symbol.address();
+            if let Some(block) = blocks.get_mut(block_of(start)) {
+                block.push((start..start + symbol.size(), symbol.index()));
+            }
+        }
+
+        let bytes = |name| elf.section_by_name(name).map(|it| it.data()).transpose().map_err(io::Error::other);
+        let sections = ExplicitModuleSectionInfo {
+            text_svma: Some(text.clone()),
+            eh_frame_svma: addresses(".eh_frame"),
+            eh_frame: bytes(".eh_frame")?,
+            eh_frame_hdr_svma: addresses(".eh_frame_hdr"),
+            eh_frame_hdr: bytes(".eh_frame_hdr")?,
+            ..ExplicitModuleSectionInfo::default()
+        };
+
+        // The module starts at 0, so that a call through a null pointer counts as a leaf and keeps its caller.
+        let mut tables = UnwinderNative::new();
+        tables.add_module(Module::new(String::new(), 0..text.end, 0, sections));
+
+        Ok(Self { elf, tables, blocks })
+    }
+
+    /// The functions on a stack, innermost first. `memory` begins at [`stack_start`].
+    pub(super) fn functions(&self, registers: Registers, memory: &[u8]) -> Vec<String> {
+        let word_at = |address: u64| {
+            let offset = usize::try_from(address.checked_sub(stack_start(registers.sp))?).ok()?;
+            memory.get(offset..)?.first_chunk().copied().map(u64::from_ne_bytes)
+        };
+        let mut read = |address| word_at(address).ok_or(());
+        let mut cache: CacheNative = CacheNative::new();
+        let mut frames = self.tables.iter_frames(registers.pc, native(registers), &mut cache, &mut read);
+
+        // An error means that the snapshot ends here or is corrupt. The frames before it are still valid.
+        let frames = std::iter::from_fn(|| frames.next().ok().flatten()).take(FRAMES_MAX);
+        // Never print an unknown address: on a corrupt stack it may be customer data.
+        frames.map(|frame| self.name(frame.address_for_lookup()).unwrap_or_else(|| "<unknown>".to_owned())).collect()
+    }
+
+    fn name(&self, address: u64) -> Option<String> {
+        // A function that started earlier is in the nearest block that has any.
+        let candidates = self.blocks.get(..=block_of(address))?.iter().rev().filter(|block| !block.is_empty()).take(2);
+        let (_, index) = candidates.flatten().find(|(addresses, _)| addresses.contains(&address))?;
+
+        let mangled = self.elf.symbol_by_index(*index).ok()?.name().ok()?;
+        Some(module_name::for_users(&format!("{:#}", rustc_demangle::demangle(mangled))))
+    }
+}
+
+fn block_of(address: u64) -> usize {
+    usize::try_from(address / BLOCK_BYTES).unwrap_or(usize::MAX)
+}
+
+#[cfg(target_arch = "x86_64")]
+fn native(registers: Registers) -> UnwindRegsNative {
+    UnwindRegsNative::new(registers.pc, registers.sp, registers.fp)
+}
+
+#[cfg(target_arch = "aarch64")]
+fn native(registers: Registers) -> UnwindRegsNative {
+    // The C library may sign return addresses in their upper bits. All of the binary lies below 4 GiB.
+    let mask = framehop::aarch64::PtrAuthMask::from_max_known_address(u32::MAX.into());
+    UnwindRegsNative::new_with_ptr_auth_mask(mask, registers.lr, registers.sp, registers.fp)
+}
