@@ -47,9 +47,26 @@ fn under(prefix: &str, to: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::try_from(format!("{prefix}{to}")).ok()
 }
 
-/// Templates escape quotes, so these are attributes.
+/// Prefixes the addresses in tags. Text and the values of fields are the user's data, which a form would save altered.
 fn in_text(prefix: &str, data: &Bytes) -> Bytes {
-    String::from_utf8_lossy(data).replace("=\"/", &format!("=\"{prefix}/")).into()
+    let mut html = String::with_capacity(data.len());
+    let mut is_in_tag = false;
+
+    for piece in String::from_utf8_lossy(data).split_inclusive("=\"/") {
+        html.push_str(piece);
+        // Templates escape angle brackets everywhere else.
+        if let Some(bracket) = piece.rmatches(['<', '>']).next() {
+            is_in_tag = bracket == "<";
+        }
+
+        let Some(before) = piece.strip_suffix("=\"/") else { break };
+        let is_data = [" value", " placeholder"].iter().any(|name| before.ends_with(name));
+        let is_return_address = before.ends_with("name=\"next\" value");
+        if is_in_tag && (!is_data || is_return_address) {
+            html.insert_str(html.len() - 1, prefix);
+        }
+    }
+    html.into()
 }
 
 #[cfg(test)]
