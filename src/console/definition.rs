@@ -41,12 +41,22 @@ impl Names {
     }
 
     pub fn typed(&self, form: &Form) -> Fields {
-        self.fields(|field| form.text(field).trim().to_owned())
+        self.fields(|field| form.text(field).to_owned())
     }
 
     /// Empty fields are left out.
     pub fn document<T: DeserializeOwned>(&self, form: &Form) -> Result<T, NodeError> {
-        let fields = self.typed(form);
+        self.edited(form, &Fields::default())
+    }
+
+    /// Like [`Self::document`], but an untouched field keeps its stored text. The name of a sheet or a column may end in
+    /// a space, or contain a line end, which an input drops.
+    pub fn edited<T: DeserializeOwned>(&self, form: &Form, stored: &Fields) -> Result<T, NodeError> {
+        let fields = self.fields(|field| {
+            let is_untouched = form.text(field) == stored.get(field).replace(['\r', '\n'], "");
+            if is_untouched { stored.get(field) } else { form.text(field).trim() }.to_owned()
+        });
+
         let mut json = Map::new();
         let is_given = |field: &&&str| !fields.get(field).is_empty();
         json.extend(self.texts.iter().filter(is_given).map(|field| ((*field).to_owned(), fields.get(field).into())));

@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 
 use crate::fleets::devices::{Choice, Devices};
-use crate::form::Form;
+use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::size;
@@ -97,6 +97,25 @@ impl Fleets {
         }
     }
 
+    /// The definition that the form asks for. Untouched fields keep their stored values, because the form rounds the
+    /// volume and trims the patterns.
+    fn edited(&self, form: &Form) -> Result<Document, NodeError> {
+        let mut document = document(form)?;
+        let Some(fleet) = &self.fleet else { return Ok(document) };
+        let is_untouched = |field| is_same_text(form.text(field), &self.value(field));
+
+        if is_untouched("volume") {
+            document.volume = None;
+        }
+        if is_untouched("read") {
+            document.read.clone_from(&fleet.read);
+        }
+        if is_untouched("write") {
+            document.write.clone_from(&fleet.write);
+        }
+        Ok(document)
+    }
+
     /// Shows the form again with what was typed.
     fn refuse(self, form: Form, error: NodeError) -> Answer {
         let problem = Problem::from(error);
@@ -156,7 +175,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     let name = FLEET_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let before = Fleets::of(&node, &visit, Some(&name), "").await?;
-    let changed = async { node.fleets.put(&visit.caller, &name, &document(&form)?).await };
+    let changed = async { node.fleets.put(&visit.caller, &name, &before.edited(&form)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => before.refuse(form, error),

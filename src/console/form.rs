@@ -72,6 +72,13 @@ impl Form {
     }
 }
 
+/// Whether a text area came back as it was shown. A browser sends each kind of line end as CR LF.
+#[must_use]
+pub fn is_same_text(sent: &str, shown: &str) -> bool {
+    let with_lf = |text: &str| text.replace("\r\n", "\n").replace('\r', "\n");
+    with_lf(sent) == with_lf(shown)
+}
+
 /// What a `parts::time_field` holds; none if it is empty. A time without an offset is in UTC, as the field says.
 pub fn period(label: &str, text: &str) -> Result<Option<Period>, NodeError> {
     if text.trim().is_empty() {

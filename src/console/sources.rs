@@ -61,8 +61,8 @@ impl Rights {
     }
 }
 
-fn document(form: &Form) -> Result<Document, NodeError> {
-    let document: Document = FIELDS.document(form)?;
+fn document(form: &Form, stored: &Fields) -> Result<Document, NodeError> {
+    let document: Document = FIELDS.edited(form, stored)?;
     let secret =
         Some(form.text("secret").trim()).filter(|secret| !secret.is_empty() || !form.text("no_secret").is_empty());
     Ok(Document { secret: secret.map(|secret| Secret::new(secret.to_owned())), ..document })
@@ -144,7 +144,7 @@ pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, 
         if node.control.state().source(name).is_ok() {
             return Err(Reason::Conflict.because(format!("there is a source `{name}` already")).into());
         }
-        node.sources.put(&visit.caller, name, document(&form)?).await
+        node.sources.put(&visit.caller, name, document(&form, &Fields::default())?).await
     };
     match made.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=create"))),
@@ -156,7 +156,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     let name = SOURCE_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
     let frame = Frame::of(&node, &visit, Some(&name)).await?;
-    let changed = async { node.sources.put(&visit.caller, &name, document(&form)?).await };
+    let changed = async { node.sources.put(&visit.caller, &name, document(&form, &frame.fields)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => frame.refuse(&form, error),

@@ -175,7 +175,7 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     let name = TASK_PARAM.extract(&uri)?;
     let form = Form::read(&node, &headers, body, SMALL_BYTES_MAX).await?;
     let frame = Frame::of_task(&node, &visit, &name, None).await?;
-    let changed = async { node.tasks.put(&visit.caller, &name, &FIELDS.document(&form)?).await };
+    let changed = async { node.tasks.put(&visit.caller, &name, &FIELDS.edited(&form, &frame.fields)?).await };
     match changed.await {
         Ok(_) => Ok(page::see_other(&format!("{LIST}/{name}?done=change"))),
         Err(error) => frame.refuse(&form, error),

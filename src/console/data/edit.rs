@@ -13,7 +13,7 @@ use crate::data::flow::Flow;
 use crate::data::preview::{Verbatim, View};
 use crate::data::value::{Base, KeyQuery, Notice};
 use crate::data::{fields, preview, register, value};
-use crate::form::Form;
+use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{data, page, show};
 use ringfort_base::codec::Blob;
@@ -52,6 +52,8 @@ pub struct Editor {
     pub content_type: String,
     /// Lifetime from the saving on, as typed; empty for what the bucket says.
     pub ttl: String,
+    /// The rounded lifetime that the form began with. If it comes back, the value keeps its expiry.
+    pub ttl_shown: String,
     /// Whether an empty content type means: JSON or text, as the value is.
     pub infers: bool,
     /// Whether its lines end as on Windows, which a browser does not keep by itself.
@@ -99,6 +101,7 @@ impl Editor {
             text: String::new(),
             content_type: String::new(),
             ttl: String::new(),
+            ttl_shown: String::new(),
             infers: true,
             crlf: false,
             merges: several,
@@ -109,12 +112,13 @@ impl Editor {
         };
         let Some((content_type, body, left)) = live else { return empty };
         let ttl = left.map(rounded).unwrap_or_default();
+        let empty = Self { ttl_shown: ttl.clone(), ttl, ..empty };
         match editable(&body.0, EDIT_BYTES_MAX.min(data::body_bytes(bucket, key) / 3)) {
             Ok((text, crlf)) => {
                 let fields = if several { Vec::new() } else { fields::of(&text) };
-                Self { text, fields, crlf, ttl, content_type: content_type.to_owned(), infers: false, ..empty }
+                Self { text, fields, crlf, content_type: content_type.to_owned(), infers: false, ..empty }
             }
-            Err(hint) => Self { hint: Some(hint), ttl, ..empty },
+            Err(hint) => Self { hint: Some(hint), ..empty },
         }
     }
 
@@ -126,6 +130,7 @@ impl Editor {
             text: form.text("value").to_owned(),
             content_type: form.text("content_type").trim().to_owned(),
             ttl: form.text("ttl").trim().to_owned(),
+            ttl_shown: form.text("ttl_shown").to_owned(),
             infers: form.text("infers") == "yes",
             crlf: form.text("lines") == "crlf",
             merges: false,
@@ -134,6 +139,29 @@ impl Editor {
             base: Base { state: form.text("state").to_owned(), context: form.text("context").to_owned() },
             fields: fields::sent(form),
         }
+    }
+
+    /// The write that this form asks for, or `None` if it is untouched. A form cannot show every value and expiry
+    /// exactly, so what the user left alone comes from the stored value.
+    fn change(&self, subject: &Subject, value: Option<&Value>) -> Result<Option<(Action, Option<u64>)>, String> {
+        let shown = Self::of(&subject.bucket, &subject.key, value, 0);
+        // A merge always writes, and a stale form must reach the check for conflicts.
+        let edited = value.filter(|_| !shown.merges && shown.base.state == self.base.state);
+        let Some((stored, left_ms)) = edited.and_then(|value| rewrite(value, 0)) else {
+            return self.action().map(Some);
+        };
+
+        let keeps_body =
+            if self.fields.is_empty() { is_same_text(&self.text, &shown.text) } else { self.fields == shown.fields };
+        let keeps_content = keeps_body && self.content_type == shown.content_type.trim();
+        let keeps_expiry = self.ttl == self.ttl_shown && self.ttl.is_empty() == left_ms.is_none();
+        if keeps_content && keeps_expiry {
+            return Ok(None);
+        }
+
+        let action = if keeps_content { stored } else { self.action()?.0 };
+        let ttl_ms = if keeps_expiry { left_ms } else { data::ttl_ms(&self.ttl)? };
+        Ok(Some((action, ttl_ms)))
     }
 
     /// What is to be stored, and for how long.
@@ -166,6 +194,14 @@ impl Editor {
     }
 }
 
+/// The write that stores one of a key's live values again, with the rest of its lifetime.
+fn rewrite(value: &Value, number: usize) -> Option<(Action, Option<u64>)> {
+    let sibling = value.object.live(value.now_ms).nth(number)?;
+    let Content::Value { content_type, body } = &sibling.content else { return None };
+    let ttl_ms = sibling.expires_ms.map(|at| at.saturating_sub(value.now_ms).max(1));
+    Some((Action::Put { content_type: content_type.clone(), body: body.clone(), ttl_ms: None }, ttl_ms))
+}
+
 /// The text of a value that comes back from a browser as it went, and whether its lines end with CR LF.
 fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static str> {
     if bytes.len() > bytes_max {
@@ -185,10 +221,10 @@ fn editable(bytes: &[u8], bytes_max: usize) -> Result<(String, bool), &'static s
     Ok((text.to_owned(), ends > 0))
 }
 
-const TOO_LONG: &str = "The stored value is too long to edit here. If you save, your text replaces all of it. To change a part, \
-    download it, edit the file, and write it with one of the programs below.";
+const TOO_LONG: &str = "The stored value is too long to edit here. If you type and save, your text replaces all of it. \
+    To change a part, download it, edit the file, and write it with one of the programs below.";
 
-const NO_TEXT: &str = "The stored value cannot be edited as text. If you save, your text replaces all of it.";
+const NO_TEXT: &str = "The stored value cannot be edited as text. If you type and save, your text replaces all of it.";
 
 #[derive(Template)]
 #[template(path = "data/new_key.html")]
@@ -257,10 +293,12 @@ pub async fn save(State(node): State<Node>, visit: Visit, request: Request) -> A
     let form = Form::read(&node, &parts.headers, body, FORM_BYTES_MAX).await?;
     let url = data::key_url(&subject.bucket, "key", subject.key.as_bytes());
     let editor = Editor::typed(&form, url.clone(), url);
-    match editor.action() {
-        Ok(change) => write(&node, &visit, &parts, subject, change, editor).await,
+    let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
+
+    match editor.change(&subject, value.as_ref()) {
+        Ok(None) => Ok(subject.seen("same")),
+        Ok(Some(change)) => write(&node, &visit, &parts, subject, change, editor).await,
         Err(wrong) => {
-            let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
             let editor = Editor { wrong: Some(wrong), ..editor };
             let asked = subject.asked(&node, &visit, &parts, None, Some(editor));
             value::draw(&node, StatusCode::UNPROCESSABLE_ENTITY, asked, value.as_ref())
@@ -279,12 +317,7 @@ pub async fn keep(State(node): State<Node>, visit: Visit, request: Request) -> A
     };
     let value = node.keys.get(&subject.bucket, &subject.key, ReadOptions::default()).await?;
     let now = Base::of(value.as_ref());
-    let kept = value.as_ref().and_then(|value| Some((value.object.live(value.now_ms).nth(number)?, value.now_ms)));
-    let chosen = kept.and_then(|(sibling, now_ms)| {
-        let Content::Value { content_type, body } = &sibling.content else { return None };
-        let ttl_ms = sibling.expires_ms.map(|at| at.saturating_sub(now_ms).max(1));
-        Some((Action::Put { content_type: content_type.clone(), body: body.clone(), ttl_ms: None }, ttl_ms))
-    });
+    let chosen = value.as_ref().and_then(|value| rewrite(value, number));
     // Numbers count only within what the person saw.
     let (Some((action, ttl_ms)), true) = (chosen, base.state == now.state) else {
         return conflict(&node, &visit, &parts, &subject, None).await;

@@ -29,7 +29,7 @@ use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
 
 /// Bytes of markup around one value on that page, without its addresses.
-const VALUE_MARKUP_BYTES: usize = 1200;
+const VALUE_MARKUP_BYTES: usize = 1800;
 /// Bytes of text that the console shows of the values of one key, all siblings together and as they are sent: a person
 /// reads the beginning, and downloads the rest.
 const PREVIEW_BYTES_MAX: usize = 16 * 1024;
@@ -178,6 +178,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
 fn done(what: &str) -> Option<Notice> {
     let text = match what {
         "saved" => "Saved.",
+        "same" => "Nothing was changed.",
         "kept" => "Kept. The other values are gone.",
         _ => return None,
     };

@@ -149,6 +149,8 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Requ
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let user = one(&node, &parts.uri)?;
     let changed = match settings::scopes(&form) {
+        // The form has its own order of scopes, which would count as a change.
+        Ok(scopes) if Scope::ALL.iter().all(|it| scopes.contains(it) == user.scopes.contains(it)) => Ok(false),
         Ok(scopes) => node.access.set_scopes(&visit.caller, &user.name, scopes).await.map_err(Problem::from),
         Err(problem) => Err(problem),
     };
