@@ -105,6 +105,21 @@ impl Editor {
         Self { name: name.to_owned(), text, content_type, from, has_crlf, wrong: String::new() }
     }
 
+    /// Takes the stored bytes of version `shown` if its text is untouched. A browser does not keep mixed line ends.
+    async fn restore_line_ends(&mut self, node: &Node, visit: &Visit, shown: u64) -> Result<(), NodeError> {
+        let Some(content) = node.documents.version(&visit.caller, &self.name, shown).await?.content else {
+            return Ok(());
+        };
+
+        let body = node.documents.body(&content).await?;
+        if let Ok(stored) = std::str::from_utf8(&body.0)
+            && form::is_same_text(&self.text, stored)
+        {
+            stored.clone_into(&mut self.text);
+        }
+        Ok(())
+    }
+
     /// Returns the address of the saved version.
     async fn save(&self, node: &Node, visit: &Visit, based_on: Option<u64>) -> Result<String, NodeError> {
         let from_ms = form::period("Holds from", &self.from)?.map(|from| from.first_ms);
@@ -181,6 +196,11 @@ impl One {
         self.may_change && self.chosen.as_ref().is_none_or(|chosen| chosen.state == "current")
     }
 
+    /// Saving a past or cancelled version puts its text in force, so the page calls that a restore.
+    fn shows_old_version(&self) -> bool {
+        self.chosen.as_ref().is_some_and(|chosen| !["current", "staged"].contains(&chosen.state.as_str()))
+    }
+
     async fn read(&mut self, node: &Node, visit: &Visit, name: &str, chosen: Option<u64>) -> Result<(), NodeError> {
         let documents = &node.documents;
         let caller = &visit.caller;
@@ -215,7 +235,11 @@ impl One {
                 self.rules.missing = documents.missing_buckets(&table);
                 self.rules.all = table.rules;
             }
+
+            // Without its time, saving a staged version would put it in force at once.
+            let staged = self.chosen.as_ref().filter(|chosen| chosen.state == "staged");
             self.editor = Editor {
+                from: staged.map(|staged| staged.from.clone()).unwrap_or_default(),
                 has_crlf: text.contains("\r\n"),
                 text,
                 content_type: content.content_type,
@@ -285,7 +309,11 @@ pub async fn change(State(node): State<Node>, visit: Visit, uri: Uri, headers: H
     if name == routes::NAME && !form.text("rule").is_empty() {
         return Box::pin(change_rule(&node, &visit, &form)).await;
     }
-    let editor = Editor::of(&form, &name);
+
+    let mut editor = Editor::of(&form, &name);
+    if let Ok(shown) = form.text("shown").parse() {
+        editor.restore_line_ends(&node, &visit, shown).await?;
+    }
     match editor.save(&node, &visit, based_on).await.map_err(Problem::from) {
         Ok(url) => Ok(page::see_other(&url)),
         // The text stays, beside the version that is in force now.

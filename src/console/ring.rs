@@ -43,6 +43,9 @@ pub const PAUSE: &str = "/ring/pause";
 /// It goes on.
 pub const RESUME: &str = "/ring/resume";
 
+/// A longer list would make the page heavy, so with more buckets the name is typed.
+const BUCKETS_OFFERED: usize = 100;
+
 /// How long handoff may be paused, in words of the form; the first is the choice unless another is made.
 pub const PAUSES: [(&str, &str); 4] = [("1h", "An hour"), ("15m", "15 minutes"), ("8h", "8 hours"), ("3d", "3 days")];
 
@@ -261,11 +264,14 @@ fn blank(node: &Node, visit: &Visit, choice: Choice, query: &Query) -> Result<Ri
     let page = Page { live: choice.live(), ..Page::new(node, visit, Section::Machines, "Ring") };
     let view = view(node, choice, visit.caller.may(Need::Operate));
     // Names of buckets are for those who may see them.
-    let buckets = if visit.caller.may(Need::ReadData) {
-        node.control.state().user_buckets().take(MEMBERS_ROWS_MAX).map(|(name, _)| name.clone()).collect()
+    let mut buckets: Vec<String> = if visit.caller.may(Need::ReadData) {
+        node.control.state().user_buckets().take(BUCKETS_OFFERED + 1).map(|(name, _)| name.clone()).collect()
     } else {
         Vec::new()
     };
+    if buckets.len() > BUCKETS_OFFERED {
+        buckets.clear();
+    }
     let asked = KeyLookup { buckets, ..KeyLookup::default() };
     let what_if = WhatIf::of(node, query)?;
     Ok(Ring { page, view, asked, what_if, wrong: String::new(), done: "" })

@@ -118,6 +118,8 @@ struct Frame {
     /// The buckets that a sink can send.
     buckets: Vec<String>,
     wrong: String,
+    /// The form to show open: `define`, or the name of an action.
+    refused: String,
 }
 
 /// The parts of one sink's page that are too costly to keep live.
@@ -209,7 +211,20 @@ impl Frame {
         let wrong = String::new();
         let buckets = node.control.buckets().into_iter().filter(|(_, bucket)| can_send(bucket.definition.kind));
         let buckets = buckets.map(|(name, _)| name).collect();
-        Ok(Self { page, done, gone: 0, secret: None, live, rights, detail, name, fields, buckets, wrong })
+        Ok(Self {
+            page,
+            done,
+            gone: 0,
+            secret: None,
+            live,
+            rights,
+            detail,
+            name,
+            fields,
+            buckets,
+            wrong,
+            refused: String::new(),
+        })
     }
 
     /// The chosen buckets are always among them, so that saving drops none.
@@ -217,8 +232,11 @@ impl Frame {
         self.buckets.iter().take(BUCKETS_OFFERED).chain(&self.fields.buckets).collect()
     }
 
-    fn refuse(self, problem: &Problem) -> Answer {
-        page::render_refused(problem, &Self { wrong: show::sentence(&problem.detail), ..self })
+    fn refuse(self, form: &str, problem: &Problem) -> Answer {
+        page::render_refused(
+            problem,
+            &Self { wrong: show::sentence(&problem.detail), refused: form.to_owned(), ..self },
+        )
     }
 }
 
@@ -268,7 +286,7 @@ async fn define(node: &Node, mut visit: Visit, existing: Option<&str>, form: &Fo
         }
         Err(error) => {
             let frame = Frame::of(node, &visit, existing, &no_query).await?;
-            Frame { name: name.to_owned(), fields: document(form), ..frame }.refuse(&error.into())
+            Frame { name: name.to_owned(), fields: document(form), ..frame }.refuse("define", &error.into())
         }
     }
 }
@@ -285,7 +303,7 @@ pub async fn act(State(node): State<Node>, mut visit: Visit, uri: Uri, headers: 
         }
         Err(problem) => {
             visit.here = format!("{LIST}/{name}");
-            Frame::of(&node, &visit, Some(&name), &Query::default()).await?.refuse(&problem)
+            Frame::of(&node, &visit, Some(&name), &Query::default()).await?.refuse(&action, &problem)
         }
     }
 }

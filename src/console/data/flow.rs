@@ -11,6 +11,8 @@ pub struct Flow {
     pub sources: Vec<String>,
     pub sinks: Vec<String>,
     pub goes_to_second_site: bool,
+    /// The app stores objects here, which only their methods should change.
+    pub holds_objects: bool,
 }
 
 impl Flow {
@@ -25,7 +27,15 @@ impl Flow {
         let sinks = state.sections.sinks.by_name.iter().filter(|(_, sink)| sink.feeds.contains_key(bucket));
         let (site, sinks): (Vec<_>, Vec<_>) = sinks.map(|(name, _)| name.clone()).partition(|name| name == SITE);
         let mirror = sources(Mode::Mirror).next();
-        Self { mirror, sources: sources(Mode::Add).collect(), sinks, goes_to_second_site: !site.is_empty() }
+        let holds_objects = node.app.package().is_some_and(|app| app.manifest.object_buckets().any(|it| it == bucket));
+
+        Self {
+            mirror,
+            sources: sources(Mode::Add).collect(),
+            sinks,
+            goes_to_second_site: !site.is_empty(),
+            holds_objects,
+        }
     }
 
     #[must_use]

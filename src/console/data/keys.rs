@@ -26,7 +26,7 @@ use ringfort_proto::kv::pointer;
 const TABLE_BYTES_MAX: usize = 64 * 1024;
 /// Of the columns that one list of the form offers, and the markup of each.
 const CHOICES_BYTES_MAX: usize = 5 * 1024;
-const CHOICE_BYTES: usize = 26;
+const CHOICE_BYTES: usize = 29;
 
 const PARAMETERS: [&str; 10] =
     ["prefix", "after", "before", "done", "column", "scan", "order", "written", "select", "deleted"];
@@ -62,7 +62,7 @@ struct Keys {
 
 impl Keys {
     fn may_write(&self) -> bool {
-        self.page.writes_data() && self.flow.mirror.is_none()
+        self.page.writes_data() && self.flow.mirror.is_none() && !self.flow.holds_objects
     }
 
     fn has_conditions(&self) -> bool {

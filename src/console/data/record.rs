@@ -32,7 +32,7 @@ pub const PATH: &str = "/data/{bucket}/fields";
 const FORM_BYTES_MAX: usize = 64 * 1024;
 /// Of the rows of one page. The last form reaches any other field by its name.
 const ROWS_BYTES_MAX: usize = 48 * 1024;
-const ROW_BYTES: usize = 700;
+const ROW_BYTES: usize = 1000;
 /// A longer value is shown in part, and can only be replaced.
 const VALUE_BYTES_MAX: usize = 500;
 
@@ -133,7 +133,7 @@ impl Record {
         let mut bytes = 0;
         rows.retain(|row| {
             bytes += ROW_BYTES + bytes_in_html(&[&row.pointer, &row.shown, &row.editable].map(String::as_str).concat());
-            bytes += 5 * bytes_in_html(&row.name);
+            bytes += 5 * bytes_in_html(&row.name) + bytes_in_html(&row.editable);
             bytes <= ROWS_BYTES_MAX
         });
         Ok(Self {
@@ -161,8 +161,9 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         return Ok(page::see_other(&data::key_url(&bucket, "key", key.as_bytes())));
     }
     let mut record = Record::of(&node, &visit, bucket, &key).await?;
-    if query.bytes("done").is_some() {
-        record.notice.get_or_insert(Notice { kind: "ok", text: "Saved.".to_owned() });
+    if let Some(done) = query.text("done")? {
+        let text = if done == "same" { "Nothing was changed." } else { "Saved." };
+        record.notice.get_or_insert(Notice { kind: "ok", text: text.to_owned() });
     }
     page::render(&record)
 }
@@ -201,6 +202,12 @@ pub async fn change(State(node): State<Node>, visit: Visit, request: Request) ->
             ..Record::of(&node, &visit, bucket, &key).await?
         });
     }
+
+    // The input of a long or multi-line value is empty, so writing it back would erase the value.
+    if form.all("shown").any(|shown| shown == form.text("value")) {
+        return Ok(page::see_other(&format!("{}&done=same", data::key_url(&bucket, "fields", key.as_bytes()))));
+    }
+
     let once = ["visit", "field", "do", "value"].map(|name| form.text(name)).join("\0").into_bytes();
     let options =
         WriteOptions { idempotency: Some(once).filter(|_| !form.text("visit").is_empty()), ..WriteOptions::default() };

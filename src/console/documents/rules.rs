@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use askama::filters::{Html, Safe, escape};
-
 use crate::form::Form;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::documents::routes::{Rule, Table};
@@ -58,8 +56,10 @@ impl Rules {
 
 impl RuleForm {
     pub fn of(form: &Form) -> Self {
-        let [path, to] = ["path", "to"].map(|field| form.text(field).trim().to_owned());
-        Self { was: form.text("was").to_owned(), path, to, wrong: String::new() }
+        let [was, path, to] = ["was", "path", "to"].map(|field| form.text(field));
+        // A stored path may end in a space.
+        let path = if path == was { path } else { path.trim() };
+        Self { was: was.to_owned(), path: path.to_owned(), to: to.trim().to_owned(), wrong: String::new() }
     }
 
     /// The text of the table with this rule. It is checked when it is saved.
@@ -85,10 +85,4 @@ impl RuleForm {
         let gone = || Reason::Conflict.because(format!("there is no rule for `{}` any more", self.was));
         Ok(table.rules.iter().position(|rule| rule.path == self.was).ok_or_else(gone)?)
     }
-}
-
-/// A device's path as the value of a field. With a plain slash, `under_path` would take it for an address of the console.
-pub fn field_value(path: &str) -> Safe<String> {
-    let Ok(escaped) = escape(path, Html);
-    Safe(escaped.to_string().replace('/', "&#47;"))
 }

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, Uri};
 
 use super::backups;
 use super::labels::{self, GroupLabel};
-use crate::form::Form;
+use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_config::shared::{self, GUARDS};
@@ -91,6 +91,10 @@ impl Forms {
         }
     }
 
+    fn is_refused(&self, group: &GroupLabel) -> bool {
+        self.outcome.typed.as_ref().is_some_and(|(refused, _)| *refused == group.name)
+    }
+
     /// A value that every machine overrides would change nothing.
     fn is_locked(&self, setting: &SettingView) -> bool {
         setting.locked.len() >= self.machines
@@ -144,8 +148,8 @@ async fn save(node: &Node, visit: &Visit, group: &str, form: &Form) -> Result<()
             _ if shared::is_password(key) => !typed.is_empty() || !form.text("no_password").is_empty(),
             // The form showed the value without its secrets. If it comes back so, it stays as it is.
             _ => {
-                stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default()
-                    != typed.trim().replace("\r\n", "\n")
+                let shown = stored.get(key).and_then(|value| shared::public(key, value.reveal())).unwrap_or_default();
+                !is_same_text(typed.trim(), shown.trim())
             }
         };
         changes.extend(is_changed.then_some((key, typed)));

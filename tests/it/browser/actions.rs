@@ -77,6 +77,7 @@ async fn a_bucket_and_its_values_live_and_die_by_clicks() {
 
     // The bucket goes when its name is typed, not before.
     house.go("/data/meters/about").await;
+    browser.open_form("remove").await;
     browser.fill("#remove-name", "metres").await;
     browser.click("button.danger:text(Remove this bucket)").await;
     browser.shows("This is not the bucket's name").await;
@@ -106,7 +107,8 @@ async fn several_values_are_kept_or_merged_by_clicks() {
     }
     house.go("/data/shared/key?k=kept").await;
     browser.shows("2 values, written at the same time").await;
-    browser.click("button:text(Keep this)").await;
+    browser.click("summary:text(Keep this)").await;
+    browser.click("button:text(Keep only this value)").await;
     browser.until("one value", "return !document.body.innerText.includes('2 values')").await;
     assert!(["by the first", "by the second"].contains(&house.value("shared/kept").await.as_str()));
 
@@ -127,6 +129,7 @@ async fn a_file_is_imported_by_clicks() {
     let file = std::env::temp_dir().join(format!("ringfort-import-{}.csv", std::process::id()));
     std::fs::write(&file, "id,name\na,Anna\nb,Bert\n").unwrap();
     house.go("/data/things/about").await;
+    browser.open_form("importing").await;
     browser.upload("#file", &file).await;
     browser.click("#import button:text(Import)").await;
     browser.shows("2 rows read, 2 written").await;
@@ -260,4 +263,24 @@ async fn everything_works_without_script() {
     // Nothing is offered that only script could do.
     assert!(!browser.has("[data-copies], [data-opens], #live").await);
     browser.shot("without-script").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_ring_lists_buckets_and_shows_only_the_fields_that_apply() {
+    let house = house().await;
+    let browser = &house.browser;
+    house.bucket("first", "lww").await;
+    house.bucket("second", "lww").await;
+    browser.script(false).await;
+
+    house.go("/ring?bucket=second&key=k").await;
+    assert_eq!(browser.run("return document.querySelector('select#bucket').value", &[]).await, "second");
+
+    for (event, expected) in
+        [("lost", [true, false, false]), ("added", [false, true, true]), ("share", [true, false, true])]
+    {
+        house.go(&format!("/ring?if={event}")).await;
+        let shown = [browser.has("#machine").await, browser.has("#zone").await, browser.has("#share").await];
+        assert_eq!(shown, expected, "{event}");
+    }
 }

@@ -112,6 +112,7 @@ async fn press_every_button(inspector: &mut Inspector, browser: &Browser, url: &
     browser.click("#machine-2").await;
     browser.click("button:text(Let devices use it again)").await;
     browser.shows("It takes devices again.").await;
+    browser.open_form("drain").await;
     browser.fill("#reason", "from the console").await;
     browser.click("button:text(Drain)").await;
     browser.shows("Drained until").await;

@@ -15,10 +15,12 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
     let is_first = "const top = (css) => document.querySelector(css).offsetTop; return top('.verdict') < top('#steps')";
     assert_eq!(browser.run(is_first, &[]).await, true, "the verdict stands above the first steps");
     house.go("/documents").await;
+    browser.open_form("editor").await;
     browser.fill("#name", "tariff").await;
     browser.fill("#text", "day 31\nnight 20").await;
     browser.click("main button.primary").await;
     browser.shows("It is the first version").await;
+    browser.open_form("editor").await;
     browser.fill("#text", "day 34\nnight 20").await;
     browser.cdp("Emulation.setTimezoneOverride", json!({ "timezoneId": "Europe/Stockholm" })).await;
     let pick = "const picker = document.querySelector('[type=datetime-local]'); picker.value = '2099-07-04T02:00'; \
@@ -31,6 +33,7 @@ async fn a_person_makes_stages_and_cancels_a_version_and_keeps_a_refused_table()
     let later =
         async || call(&owner, "GET", "/v1/documents/tariff?at=2100-01-01T00:00:00Z", &[], "").await.text().to_owned();
     assert_eq!(later().await, "day 34\nnight 20");
+    browser.open_form("cancellation").await;
     browser.click("button[name=cancel]").await;
     browser.shows("cancelled").await;
     assert_eq!(later().await, "day 31\nnight 20");

@@ -56,6 +56,7 @@ async fn a_column_is_searched_and_indexed_and_a_record_is_edited_by_field() {
     browser.click("#confirm").await;
     browser.shows("Saved.").await;
     assert_eq!(get(&owner, "kv/visitors/ann").await.get("tags"), None);
+    browser.open_form("adding").await;
     browser.fill("#field", "/name/first").await;
     browser.click("#another button").await;
     browser.shows("holds no map").await;

@@ -20,6 +20,7 @@ async fn a_file_is_uploaded_listed_downloaded_and_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let image = dir.path().join("zähler 1.img");
     std::fs::write(&image, "x".repeat(3_000_000)).unwrap();
+    browser.open_form("upload").await;
     browser.fill("#key", "1/").await;
     for (digest, said) in [("0".repeat(64), "not the digest that it named"), (String::new(), "The file is stored.")] {
         browser.fill("#sha256", &digest).await;

@@ -140,6 +140,9 @@ const OUTSIDE: &[(&str, &str)] = &[
     ("manual-page", "/manual/operation/cluster"),
 ];
 
+/// Opens all forms, because axe-core skips what is hidden. Returns their number.
+const OPEN_FORMS: &str = "return [...document.querySelectorAll('details.action')].map((it) => it.open = true).length";
+
 /// Pages that are refusals.
 const REFUSALS: &[(&str, &str, u16)] =
     &[("no-such-page", "/no-such-page", 404), ("no-such-bucket", "/data/no-such-bucket", 404)];
@@ -187,6 +190,9 @@ async fn every_page_is_quiet_closed_narrow_light_and_accessible() {
     house.sign_in().await;
     for (name, path) in PAGES {
         inspector.page(&house.browser, name, &house.at(path)).await;
+        if house.browser.run(OPEN_FORMS, &[]).await != 0 {
+            inspector.state(&house.browser, &format!("{name}-forms")).await;
+        }
     }
     for (name, path, status) in REFUSALS {
         inspector.refusal(&house.browser, name, &house.at(path), *status).await;

@@ -92,6 +92,7 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.size(1440, 900).await;
     house.go("/").await;
     browser.click("header a:text(Access)").await;
+    browser.open_form("add").await;
     browser.fill("#name", "bob").await;
     browser.click("label:text(data)").await;
     browser.fill("#password", PASSWORD).await;
@@ -99,9 +100,11 @@ async fn an_admin_adds_changes_and_removes_people() {
     browser.click("button:text(Add user)").await;
     browser.until("the user's page", "return location.pathname === '/settings/users/bob'").await;
 
+    browser.open_form("rights").await;
     browser.click("label:text(support)").await;
     browser.click("button:text(Save)").await;
     browser.until("it is said", "return location.search.includes('done=scopes')").await;
+    browser.open_form("new-password").await;
     browser.fill("#password", "another fine morning").await;
     browser.fill("#again", "another fine morning").await;
     browser.click("button:text(Change password)").await;
@@ -146,6 +149,7 @@ async fn a_token_is_shown_once_works_and_is_removed() {
     browser.size(1440, 900).await;
     house.go("/settings/users").await;
     browser.click("main a:text(Tokens)").await;
+    browser.open_form("make").await;
     browser.fill("#name", "meters").await;
     browser.click("label:text(data)").await;
     browser.click("button:text(Make token)").await;

@@ -18,6 +18,7 @@ async fn a_job_is_put_dies_with_its_error_and_is_retried() {
     browser.click("input[value=queue]").await;
     browser.click("main button.primary").await;
     browser.shows("No job is dead").await;
+    browser.open_form("put").await;
     browser.fill("#value", "<b>open</b>").await;
     browser.fill("#group", "tür 7").await;
     for (ttl, said) in [("60", "has no unit"), ("1h", "The job is in the queue.")] {

@@ -48,6 +48,7 @@ async fn a_refused_state_is_compared_restored_and_discarded() {
     browser.click("form.find button").await;
     browser.until("one id", "return document.querySelectorAll('main tbody tr').length === 1").await;
     browser.click("main a:text(dev-4711)").await;
+    browser.open_form("freeing").await;
     browser.click("#free").await;
     browser.shows("The id is free.").await;
     assert!(call(&owner, "GET", "/v1/register/devices/dev-4711", &[], "").await.json()["holder"].is_null());

@@ -10,7 +10,7 @@ use crate::support::mail::Site;
 use crate::support::members::{cluster, get, settled, start};
 
 async fn passes_on(browser: &Browser, group: &str, machines: usize) {
-    browser.click(&format!("#test-{group}")).await;
+    browser.click(&format!("#test-{group}, #try-{group}")).await;
     browser
         .until(
             "a good result of each machine",
@@ -26,6 +26,7 @@ async fn look(inspector: &mut Inspector, browser: &Browser, name: &str) {
 
 async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, site: &Site) {
     browser.click("a:text(Set up automatic backups)").await;
+    browser.open_form("edit-backups").await;
     browser.fill("#backup_dir", "nowhere").await;
     browser.click("#save-backups").await;
     browser.shows("Directory: must be a path").await;
@@ -47,10 +48,12 @@ async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, s
 
 async fn create_a_task_and_change_a_bucket(browser: &Browser, inspector: &mut Inspector) {
     browser.click("nav a:text(Jobs)").await;
+    browser.open_form("definition").await;
     browser.fill("#name", "nightly").await;
     browser.fill("#cron", "0 2 * * *").await;
     browser.click("#save").await;
     browser.shows("The task is created.").await;
+    browser.open_form("definition").await;
     browser.fill("#zone", "Europe/Stockholm").await;
     browser.click("#save").await;
     browser.shows("The task is changed.").await;
@@ -85,6 +88,7 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
 
     browser.click("nav a:text(Settings)").await;
     browser.click("nav a:text(Vendor)").await;
+    browser.open_form("edit-support").await;
     browser.fill("#support_mail", "support@vendor.example").await;
     passes_on(&browser, "support", 3).await;
     browser.click("nav a:text(Activity)").await;
@@ -97,6 +101,7 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     assert_eq!(workers().await, before);
 
     browser.click("nav a:text(Machines)").await;
+    browser.open_form("inviting").await;
     browser.click("button:text(Make the commands)").await;
     let line = browser.until("the command", "return document.getElementById('line-1')?.textContent").await;
     let token = line.as_str().unwrap().split(' ').skip_while(|word| *word != "--join").nth(1).unwrap();

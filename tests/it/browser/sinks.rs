@@ -29,6 +29,7 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     });
     browser.size(1440, 900).await;
     house.go("/sinks").await;
+    browser.open_form("definition").await;
     for (field, text) in [("#name", "erp"), ("#to", &receiver.url)] {
         browser.fill(field, text).await;
     }
@@ -43,16 +44,21 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     inspector.state(browser, "sink-parked").await;
     browser.size(1440, 900).await;
     receiver.answer_with(200);
+    browser.open_form("drop-1").await;
     browser.click("tbody button.danger").await;
     browser.shows("Parked events dropped: 1.").await;
     browser.click("#retry-all").await;
     browser.shows("Parked events to send again: 1.").await;
     browser.shows("Up to date").await;
+    browser.open_form("resending").await;
     browser.fill("#resend-from", "2020-01-01").await;
     browser.click("#resend").await;
     browser.shows("Delivered events to send again: 2.").await;
+    browser.open_form("copying").await;
     browser.click("#copy").await;
+    browser.shows("sends all values of its buckets again").await;
     receiver.has(5).await;
+    browser.open_form("definition").await;
     browser.click("#more summary").await;
     browser.fill("#keep", "2d").await;
     browser.click("#save").await;

@@ -63,9 +63,9 @@ async fn rules_are_added_changed_and_removed_one_at_a_time() {
     let rows = ["A redirect to <code>https://a.example", "<code>/&#60;b&#62;", "href=\"/data/b\""];
     assert_says(&ann.page("/routes").await, &rows);
     assert!(!ann.page("/routes?find=bucket").await.contains("A redirect"));
-    assert!(!ann.page("/routes?v=1").await.contains("Save rule"));
+    assert!(!ann.page("/routes?v=1").await.contains("name=\"rule\""));
     let proxied = call(&node.owner(), "GET", "/routes?rule=/a/*", &[("x-forwarded-prefix", "/store")], "").await;
-    assert_says(proxied.text(), &["name=\"path\" value=\"&#47;a&#47;*\""]);
+    assert_says(proxied.text(), &["name=\"path\" value=\"/a/*\""]);
     assert_eq!(ann.post("/routes", &[("remove", "yes")]).await.status, 303);
     assert_eq!(ann.post("/routes", &[("rule", "save"), ("path", "/a"), ("to", "bucket:a")]).await.status, 303);
 }
@@ -85,6 +85,7 @@ async fn pages_lead_to_buckets_settings_and_the_report() {
     assert!(!sink.contains("value=\"work\""));
     assert_says(&ann.page("/data/new?writers=queue&name=q").await, &["value=\"queue\" checked"]);
     assert_says(&ann.page("/tasks").await, &["href=\"/queues\""]);
+    assert!(!ann.page("/tasks").await.contains("ringfort task create"));
     assert_says(&ann.page("/queues").await, &["href=\"/data/work\""]);
     assert_says(&ann.page("/members").await, &["who m1", &node.url().await]);
     support::eventually("the change", async || ann.page("/logs").await.contains("<bdi>ann: ").then_some(())).await;
@@ -99,4 +100,20 @@ async fn pages_lead_to_buckets_settings_and_the_report() {
     assert_says(report.header("content-security-policy").unwrap(), &["sandbox allow-scripts;", "default-src 'none'"]);
     let other = ann.get(&path.replace("report.html", "manifest.json")).await;
     assert_eq!(other.header("content-type"), Some("text/plain; charset=utf-8"));
+}
+
+#[tokio::test]
+async fn a_bucket_of_objects_leads_to_their_methods() {
+    let (_vendor, node, owner) = support::objects::start("").await;
+    support::objects::run(&owner, "a", "add", ()).await;
+    let ann = Browser::signed_in(&node, "ann", &["admin"]).await;
+
+    let keys = ann.page("/data/counters").await;
+    assert_says(&keys, &["holds the app’s objects", "href=\"/application/objects\""]);
+    assert!(!keys.contains("New key") && !keys.contains("delete-keys"));
+
+    let key = ann.page("/data/counters/key?k=a").await;
+    assert_says(&key, &["holds the app’s objects", "Repair by hand"]);
+    assert!(!key.contains(">Edit<"));
+    assert_says(&ann.page("/data/out").await, &["New key"]);
 }

@@ -277,6 +277,11 @@ impl Browser {
         self.act_on(css, "click", json!({})).await;
     }
 
+    /// Opens the form in the `details` with this id. It waits for a closed one, so it never acts on the page before.
+    pub async fn open_form(&self, id: &str) {
+        self.click(&format!("#{id}:not([open]) > summary")).await;
+    }
+
     async fn act_on(&self, css: &str, action: &str, body: Value) {
         loop {
             let element = self.element(css).await;
