@@ -134,6 +134,7 @@ mod console {
     mod manual;
     mod pages;
     mod tables;
+    mod unchanged;
 }
 
 /// How failures are detected, explained and reported.

@@ -23,6 +23,7 @@ pub mod faults;
 pub mod files;
 pub mod fixtures;
 pub mod fleets;
+pub mod html_forms;
 pub mod http;
 pub mod indexes;
 pub mod line;
