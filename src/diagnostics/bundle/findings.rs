@@ -361,13 +361,11 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
         };
     }
 
-    // Skip the frames of the panic machinery.
-    let frames =
-        frames.skip_while(|frame| !frame.contains("core::panicking::")).skip_while(|frame| frame.contains(": core::"));
-    let frames: Vec<String> = frames.take(FRAMES_MAX).map(|frame| cut(frame.to_owned(), FRAME_BYTES_MAX)).collect();
+    let frames = telling_frames(crash);
     let mut evidence = Vec::new();
     if !frames.is_empty() {
         evidence.push(format!("Stack: {}", frames.join(" < ")));
+        evidence.extend(crash.get("thread").and_then(Value::as_str).map(|thread| format!("Thread: {thread}")));
     }
     evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
     evidence.extend(describe_memory(crash, "/memory/resident", "/memory/machine_free"));
@@ -382,12 +380,15 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
             "Who sent the signal: Linux tells that only to its audit log.",
             "Read that machine's system journal for that time.",
         ),
-        "signal" => (
-            "Where in the program it was: a signal leaves no stack. A bug, faulty memory and a signal sent by \
-             hand look alike.",
+        "signal" if frames.is_empty() => (
+            "Where in the program it was: this report has no stack.",
             "Look for a core dump on that machine (`coredumpctl list ringfort`).",
         ),
-        "watchdog" => ("Where in the program it stood. What each thread waited for is under Crashes.", ""),
+        "signal" => ("A bug and faulty memory look alike.", "Send this bundle to the vendor."),
+        "watchdog" if frames.is_empty() => {
+            ("Where in the program it stood. What each thread waited for is under Crashes.", "")
+        }
+        "watchdog" => ("", "Send this bundle to the vendor. The stacks of all threads are under Crashes."),
         _ => ("", ""),
     };
 
@@ -399,6 +400,21 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
         to_do: to_do.to_owned(),
         ..Finding::default()
     }
+}
+
+/// The first frames of the crashed thread, without those of the panic machinery, a lock or the C library.
+fn telling_frames(crash: &Value) -> Vec<String> {
+    let lines = Vec::from_iter(items(crash, "/backtrace").iter().filter_map(Value::as_str));
+    let frames: Vec<_> = if matches!(text(crash, "/kind").as_str(), "signal" | "watchdog") {
+        // Frames are numbered, and the heading of the next thread is not.
+        let thread = lines.iter().take_while(|line| line.starts_with(|first: char| first.is_ascii_digit()));
+        let first_own = thread.clone().position(|frame| frame.contains("ringfort::")).unwrap_or(0);
+        thread.skip(first_own).collect()
+    } else {
+        let from_panic = lines.iter().skip_while(|frame| !frame.contains("core::panicking::"));
+        from_panic.skip_while(|frame| frame.contains(": core::")).collect()
+    };
+    frames.into_iter().take(FRAMES_MAX).map(|frame| cut((*frame).to_owned(), FRAME_BYTES_MAX)).collect()
 }
 
 fn describe_memory(document: &Value, used: &str, free: &str) -> Option<String> {

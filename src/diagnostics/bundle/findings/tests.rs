@@ -70,7 +70,7 @@ fn what_raises_no_alarm_is_found_too() {
         "n1 found damage",
         "somebody drained it: a new disk",
         "n3 went down, 2 times: SIGSEGV",
-        "a signal leaves no stack",
+        "this report has no stack",
     ] {
         assert!(found.to_string().contains(part), "no {part} in {found}");
     }
@@ -96,4 +96,12 @@ fn a_few_late_pings_among_busy_machines_blame_no_cable() {
         [("machines", json!({ "machines": [machine(2), machine(3)] })), ("members", json!({ "members": members }))];
     let found = Findings::of(&documents.into()).to_string();
     assert!(found.contains("are fully used") && !found.contains("cable"), "{found}");
+}
+
+#[test]
+fn a_hang_shows_our_frames_of_the_stuck_thread() {
+    let backtrace = ["0: syscall", "1: ringfort::store::flush", "thread pulse:", "0: ringfort::base::pulse"];
+    let crashes = json!({ "crashes": [{ "kind": "watchdog", "thread": "worker", "backtrace": backtrace }] });
+    let found = Findings::of(&[("crashes", crashes)].into());
+    assert_eq!(found.earlier[0].evidence, ["Stack: 1: ringfort::store::flush", "Thread: worker"]);
 }
