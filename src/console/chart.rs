@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 
 use crate::chart::axis::Tick;
-use ringfort_base::{sort, units};
+use ringfort_base::units;
 
 pub mod axis;
 
@@ -137,20 +137,6 @@ pub struct Row {
 }
 
 impl Chart {
-    /// A chart of one line, through pairs of wall milliseconds and a figure. `id` must be unique in its page.
-    #[must_use]
-    pub fn of_line(id: &'static str, title: &'static str, unit: Unit, points: &[(u64, f64)]) -> Self {
-        let mut points = points.to_vec();
-        // The wall clock may have been set back.
-        sort::by_key(&mut points, |(at_ms, _)| *at_ms);
-        let instants: Vec<u64> = points.iter().map(|(at_ms, _)| *at_ms).collect();
-        let end_ms = instants.last().copied().unwrap_or_default();
-        let span_ms = instants.first().map_or(0, |first| end_ms - first).max(SPAN_MS_MIN);
-        let values = points.iter().map(|(_, value)| value.is_finite().then_some(*value)).collect();
-        let lines = vec![Line { name: title.to_owned(), class: "c1", values }];
-        draw(&Plot { id, title, unit, instants, end_ms, span_ms, lines, marks: Vec::new() })
-    }
-
     /// Whether there is nothing to be seen.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -249,7 +235,7 @@ fn rows(plot: &Plot, figure: impl Fn(Option<f64>) -> String) -> Vec<Row> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Chart, Line, Mark, Plot, Unit, draw};
+    use super::{Line, Mark, Plot, Unit, draw};
 
     fn plot(values: Vec<Option<f64>>) -> Plot {
         let instants: Vec<u64> = (1..=values.len() as u64).map(|step| step * 5000).collect();
@@ -289,12 +275,5 @@ mod tests {
         assert!(path.matches(['M', 'L']).count() <= 180 && path.contains(" 0.0L"), "{path}");
         // Thirteen lines of it leave a page light.
         assert!(path.len() * 13 < 32 * 1024, "{} bytes", path.len());
-    }
-
-    #[test]
-    fn one_line_takes_its_points_in_any_order() {
-        let chart = |points| Chart::of_line("x", "Backlog", Unit::Count, points);
-        assert_eq!(chart(&[(180_000, 4.0), (60_000, 0.0)]).paths[0].path, "M0.0 120.0h0L900.0 0.0");
-        assert!(chart(&[]).is_empty());
     }
 }

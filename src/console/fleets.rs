@@ -5,10 +5,11 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 
-use crate::fleets::devices::{Choice, Devices};
+use crate::fleets::devices::{Choice, Devices, Place};
 use crate::form::{Form, is_same_text};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
+use ringfort_apps::devices::{DeviceList, DeviceQuery};
 use ringfort_base::size;
 use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_http::path::Param;
@@ -30,6 +31,7 @@ pub const DEVICE: &str = "/fleets/{name}/device";
 pub const REMOVE: &str = "/fleets/{name}/remove";
 /// The longest keys and patterns, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
+const DEVICES_SHOWN: usize = 10;
 const BLOCKED_SHOWN: usize = 100;
 const DONE: &[(&str, &str)] = &[
     ("create", "The fleet is created. Its devices can connect now."),
@@ -49,8 +51,10 @@ struct Fleets {
     /// A page of its blocked ids, and whether more follow.
     blocked: (Vec<String>, bool),
     choice: Choice,
-    /// None beside a refused form. An error leaves the rest of the page usable.
+    /// None beside a refused form, and without presence. An error leaves the rest of the page usable.
     devices: Option<Result<Devices, NodeError>>,
+    /// The first of its devices.
+    contacts: Option<DeviceList>,
     /// What was typed, and refused.
     typed: Option<Form>,
     done: &'static str,
@@ -76,6 +80,7 @@ impl Fleets {
             blocked,
             choice: Choice::default(),
             devices: None,
+            contacts: None,
             typed: None,
             done: "",
             wrong: String::new(),
@@ -152,8 +157,15 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["after", "done", "prefix", "only", "from"])?;
     let shown = Fleets::of(&node, &visit, Some(&name), query.text("after")?.unwrap_or_default()).await?;
     let choice = Choice::of(&query)?;
-    let devices = Some(Box::pin(Devices::of(&node, &name, &choice)).await);
-    page::render(&Fleets { done: page::done_of(&query, DONE)?, choice, devices, ..shown })
+
+    let buckets = node.presence.bucket_names();
+    let places = Place::all_of(&node.control.state().fleet(&name).map_err(NodeError::from)?.definition);
+    let uses_presence = places.iter().any(|place| buckets.contains(&place.bucket));
+    let devices = if uses_presence { Some(Box::pin(Devices::of(&node, &name, &choice)).await) } else { None };
+
+    let first = DeviceQuery { fleet: Some(name), limit: DEVICES_SHOWN, ..DeviceQuery::default() };
+    let contacts = Some(Box::pin(node.devices.list(&first)).await?);
+    page::render(&Fleets { done: page::done_of(&query, DONE)?, choice, devices, contacts, ..shown })
 }
 
 pub async fn create(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {

@@ -33,6 +33,7 @@ pub mod inside;
 pub mod live;
 pub mod login;
 pub mod logs;
+mod machine_charts;
 pub mod manual;
 pub mod members;
 mod monitoring;

@@ -10,8 +10,8 @@ use ringfort_diagnostics::availability::AvailabilityView;
 
 use crate::alarms::AlarmView;
 use crate::curves::{Charts, Curves};
+use crate::machine_charts::{self, Slots};
 use crate::members::Light;
-use crate::overview::charts::Slots;
 use crate::overview::workload::Workload;
 use crate::page::{Answer, Page, Refused, Section, Visit};
 use crate::{alarms, members, page, show};
@@ -29,14 +29,8 @@ use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
-use ringfort_runtime::telemetry::OPERATIONS;
 
-pub mod charts;
 mod workload;
-
-/// Names and colours of the operations, in the order of [`OPERATIONS`].
-const NAMES: [(&str, &str); OPERATIONS.len()] =
-    [("Reads", "c1"), ("Writes", "c2"), ("Deletes", "c3"), ("Lists", "c4"), ("Batches", "c5"), ("App and other", "c6")];
 
 /// Machines with a tile; those that need a look come first.
 const TILES_MAX: usize = 12;
@@ -184,7 +178,7 @@ async fn view(node: &Node, range: Range) -> View {
     }
 
     let mut curves = Curves::new(snapshot, range);
-    curves.marks = charts::marks(&activity);
+    curves.marks = machine_charts::marks(&activity);
     let mut machine_charts = Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
     // The curves of outcomes show the same rate, and tell the app's calls apart.
     machine_charts.retain(|chart| chart.id != "chart-rate");

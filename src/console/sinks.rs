@@ -7,12 +7,13 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri};
 
-use crate::chart::{Chart, Unit};
+use crate::curves::{Charts, Curves};
 use crate::form::Form;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{page, show};
 use ringfort_base::time::WallTime;
 use ringfort_base::units;
+use ringfort_diagnostics::series::Range;
 use ringfort_features::sinks::view::{Affected, HourView, ParkedView, SinkView};
 use ringfort_features::sinks::{Listing, Order, Selection, SinkAction, check_name, may_define};
 use ringfort_http::path::Param;
@@ -20,7 +21,6 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_http::sinks::{check_data, name, span};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
@@ -38,7 +38,6 @@ pub const ACTION: &str = "/sinks/{name}/{action}";
 
 /// The longest URL and list of buckets, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
-const BACKLOG_SPAN_S: u64 = 6 * 3600;
 
 const PARKED_PAGE: usize = 20;
 /// Buckets with a box in the form. More would make the page heavy, so their names are typed.
@@ -147,14 +146,13 @@ struct List {
 struct One<'a> {
     sink: &'a SinkView,
     rights: Rights,
-    backlog: Chart,
+    charts: Charts,
 }
 
 impl<'a> One<'a> {
     async fn of(node: &Node, sink: &'a SinkView, rights: Rights) -> Self {
-        let series = Series::new("changes", ("sink", &sink.name), WAITING, Measure::Level);
-        let points = node.trends.curve(&series, BACKLOG_SPAN_S).await;
-        Self { sink, rights, backlog: Chart::of_line("chart-backlog", "Waiting changes", Unit::Count, &points) }
+        let charts = Curves::new(node.trends.snapshot().await, Range::Day).sink_charts(&sink.name);
+        Self { sink, rights, charts }
     }
 }
 

@@ -5,9 +5,11 @@ use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
 
+use crate::curves::{Charts, Curves};
 use crate::form::{Form, SMALL_BYTES_MAX};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{data, page, show};
+use ringfort_diagnostics::series::Range;
 use ringfort_features::queues::orders::{JobSelection, JobsChanged};
 use ringfort_features::queues::view::{JobView, QueueView, guess_content_type};
 use ringfort_http::problem::Problem;
@@ -44,6 +46,7 @@ pub(crate) struct QueuePage {
     bucket: String,
     url: String,
     counts: QueueView,
+    charts: Charts,
     /// The group whose jobs are listed, or empty if the page lists dead jobs.
     group: String,
     jobs: Vec<JobView>,
@@ -95,8 +98,9 @@ impl QueuePage {
         };
 
         Ok(Self {
-            page: Page::new(node, visit, Section::Data, &bucket),
+            page: Page::new(node, visit, Section::App, &bucket),
             counts: node.queues.view(&queue).await?,
+            charts: Curves::new(node.trends.snapshot().await, Range::Hour).queue_charts(&bucket),
             group: group.to_owned(),
             jobs: found.jobs,
             first: after.map(|_| url.clone()),

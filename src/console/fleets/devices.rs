@@ -1,5 +1,5 @@
-//! The devices of a fleet. The cluster keeps no list of them, so these are the ids that presence knows within the
-//! fleet's patterns.
+//! The ids that presence knows within a fleet's patterns. A gateway may report them, so they need not be in the list
+//! of devices.
 
 use std::collections::BTreeMap;
 

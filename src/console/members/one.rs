@@ -7,7 +7,9 @@ use axum::extract::{Request, State};
 use axum::http::Uri;
 use axum::http::request::Parts;
 
+use crate::curves::Charts;
 use crate::form::Form;
+use crate::machine_charts;
 use crate::members::{Light, Lines};
 use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, members, page, show};
@@ -62,6 +64,7 @@ const DONE: [(&str, &str); 6] = [
 struct One {
     page: Page,
     view: View,
+    charts: Charts,
     may: bool,
     may_invite: bool,
     /// Machines that own nothing yet.
@@ -224,6 +227,7 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
         page: Page { live, ..Page::new(node, visit, Section::Machines, title) },
         newcomers: newcomers.map(|other| (other.id.0, other.name)).collect(),
         view: view(node, member),
+        charts: Charts::default(),
         may: visit.caller.may(Need::Operate),
         may_invite: visit.caller.may(Need::Admin),
         invite: None,
@@ -237,7 +241,8 @@ fn draw(node: &Node, visit: &Visit, member: MemberView) -> One {
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, &DONE)?;
     let member = find(&node, &MEMBER_PARAM.extract(&uri)?)?;
-    std::future::ready(page::render(&One { done, ..draw(&node, &visit, member) })).await
+    let charts = machine_charts::of_machine(&node, member.id).await;
+    page::render(&One { done, charts, ..draw(&node, &visit, member) })
 }
 
 /// What was asked for, of which machine.

@@ -5,11 +5,9 @@ use std::borrow::Borrow;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Trends;
-use ringfort_base::time::{self, WallTime};
-use ringfort_base::{schema, sort};
+use ringfort_base::{schema, sort, time};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::outcomes::history::{Merged, Point, mean};
+use ringfort_observe::outcomes::history::{Point, mean};
 use ringfort_observe::outcomes::traffic::Traffic;
 use ringfort_observe::outcomes::{APP_CALLS, EXPORT, Measure, SERVER, Series};
 use ringfort_proto::resource::Resource;
@@ -128,18 +126,6 @@ impl OutcomesView {
         }
         sort::by_key(&mut errors, |error| std::cmp::Reverse(error.count));
         Self { changes: Vec::new(), caveat: caveat.to_owned(), series, errors, unanswered }
-    }
-}
-
-impl Trends {
-    /// The last `span_s` of a series for a chart, oldest first, with wall times. Machines that do not respond are left
-    /// out, so the page with the chart must name them.
-    pub async fn curve(&self, wanted: &Series, span_s: u64) -> Vec<(u64, f64)> {
-        let (histories, _unanswered) = self.gather(wanted.part()..wanted.part() + 1).await;
-        let now_ms = WallTime::now().as_millis();
-        let curve = Merged::of(&histories).curve_of(wanted);
-        let points = curve.iter().rev().filter(|it| it.age_s < span_s);
-        points.map(|it| (now_ms.saturating_sub(it.age_s * 1000), it.value)).collect()
     }
 }
 

@@ -91,6 +91,8 @@ impl Fixture {
         self.send("PUT", "files/firmware/image", json!(1)).await;
         register::furnish(owner, "meter").await;
         objects::furnish(owner).await;
+        let server = json!({ "url": "http://127.0.0.1:9/api", "header": "X-Api-Key", "secret": "a b" });
+        self.send("PUT", "app/servers/erp", server).await;
     }
 
     async fn add_jobs(&self) {
@@ -202,6 +204,7 @@ impl Fixture {
         }
 
         // Their other fields change with time.
+        all.insert("servers".to_owned(), get(&self.owner, "app").await["servers"].clone());
         for (path, secret) in
             [("sinks/erp", "has_authorization"), ("sinks/pulled", "has_authorization"), ("sources/feed", "has_secret")]
         {

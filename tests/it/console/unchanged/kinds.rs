@@ -14,6 +14,7 @@ pub enum Kind {
 
 /// The kind, the route, and the labels of the buttons. A final `*` stands for any text.
 pub const FORMS: &[(Kind, &str, &[&str])] = &[
+    (Kind::Edit, "/application/server", &["Save"]),
     (Kind::Edit, "/data/{bucket}/about", &["*"]),
     (Kind::Edit, "/data/{bucket}/fields", &["Save"]),
     (Kind::Edit, "/data/{bucket}/key", &["Save"]),
@@ -79,10 +80,12 @@ pub const FORMS: &[(Kind, &str, &[&str])] = &[
     (Kind::GuardedAction, "/site/remove", &["*"]),
     (Kind::GuardedAction, "/sources/{name}/{action}", &["Approve *", "Remove *"]),
     (Kind::GuardedAction, "/tasks/{name}/{action}", &["Remove *"]),
+    (Kind::GuardedAction, "/application", &["Roll back *", "Remove *"]),
+    (Kind::GuardedAction, "/application/server", &["Remove *"]),
     (Kind::Action, "/application", &["*"]),
     (Kind::Action, "/application/objects", &["*"]),
     (Kind::Action, "/application/plan", &["*"]),
-    (Kind::Action, "/application/server", &["*"]),
+    (Kind::Action, "/application/server", &["Test"]),
     (Kind::Action, "/claim", &["*"]),
     (Kind::Action, "/data/{bucket}/delete-keys", &["*"]),
     (Kind::Action, "/data/{bucket}/fields", &["Add", "Put in", "Remove *", "Set", "Take out"]),

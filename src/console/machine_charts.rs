@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crate::alarms::Names;
 use crate::chart::{Chart, Line, Mark, Plot, SPAN_MS_MIN, Unit};
 use crate::curves::Charts;
-use crate::overview::NAMES;
 use crate::{chart, show};
 use ringfort_base::id::NodeId;
 use ringfort_base::time;
@@ -13,6 +12,11 @@ use ringfort_diagnostics::activity::{Activity, MachineActivity};
 use ringfort_diagnostics::series::{OperationSample, Range, Sample};
 use ringfort_node::Node;
 use ringfort_observe::logline::text;
+use ringfort_runtime::telemetry::OPERATIONS;
+
+/// Names and colours of the operations, in the order of [`OPERATIONS`].
+const NAMES: [(&str, &str); OPERATIONS.len()] =
+    [("Reads", "c1"), ("Writes", "c2"), ("Deletes", "c3"), ("Lists", "c4"), ("Batches", "c5"), ("App and other", "c6")];
 
 /// Reads and writes: what devices do, and whose latency people watch.
 const WATCHED: [usize; 2] = [0, 1];
