@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Strong;
+use super::{CHECK_EVERY, Strong};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::step::Step;
@@ -13,7 +13,7 @@ use ringfort_runtime::worker;
 /// How long a release waits for a majority. After that, only the end of the lease frees the job.
 const RETRY_FOR: Duration = Duration::from_secs(600);
 /// Short, because the release must come before any other step finds the lease expired.
-const RETRY_EVERY: Duration = Duration::from_millis(50);
+const MAJORITY_POLL: Duration = Duration::from_millis(50);
 
 /// If the take has had no effect, the release changes nothing, and keeps it from having one later.
 pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
@@ -22,10 +22,11 @@ pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
     worker::spawn("orphaned job", async move {
         let began = SteadyTime::now();
         while began.elapsed() < RETRY_FOR {
-            if strong.reaches_majority(&key, &[]) && strong.step(&key, step.clone()).await.is_ok() {
+            let has_majority = strong.reaches_majority(&key, &[]);
+            if has_majority && strong.step(&key, step.clone()).await.is_ok() {
                 return;
             }
-            tokio::time::sleep(RETRY_EVERY).await;
+            tokio::time::sleep(if has_majority { CHECK_EVERY } else { MAJORITY_POLL }).await;
         }
     });
 }

@@ -228,7 +228,7 @@ async fn the_command_extends_its_lease_kills_a_lost_job_and_finishes_one_at_sigt
 async fn distant_worker(node: &Node, round_trip: Duration, lease: &str) -> (Line, std::process::Child) {
     let line = Line::to(&[node.url().await]).await;
     line.set_round_trip(round_trip);
-    let words = ["--url", &line.urls[0], "queue", "work", "q", "--lease", lease, "--", "sh"];
+    let words = ["--url", &line.urls[0], "queue", "work", "q", "--group", "a", "--lease", lease, "--", "sh"];
     let mut worker = command(node.data.parent().unwrap(), &words);
     let worker = worker.env("RINGFORT_TOKEN", node.token("worker", &["data"]).await).spawn().unwrap();
     (line, worker)
@@ -237,7 +237,7 @@ async fn distant_worker(node: &Node, round_trip: Duration, lease: &str) -> (Line
 #[tokio::test]
 async fn the_command_ends_with_its_lease_after_a_slow_take() {
     let (dir, node, admin) = start().await;
-    put(&admin, "", "touch begun; sleep 6.5; touch overran").await;
+    put(&admin, "group=a", "touch begun; sleep 6.5; touch overran").await;
     let (line, mut worker) = distant_worker(&node, Duration::from_secs(6), "9s").await;
     eventually("the start", async || dir.path().join("begun").exists().then_some(())).await;
 
@@ -254,7 +254,7 @@ async fn a_worker_that_is_stopped_during_a_take_gives_the_job_back() {
     let (_line, mut worker) = distant_worker(&node, Duration::from_millis(400), "1h").await;
     eventually("the wait", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
 
-    put(&admin, "tries=1", "true").await;
+    put(&admin, "group=a&tries=1", "true").await;
     while metric(&admin, "ringfort_long_polls").await == 1 && counts(&admin).await[0] == 1 {}
     kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
     eventually("the worker's end", async || worker.try_wait().unwrap()).await;
