@@ -37,7 +37,7 @@ use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
-use ringfort_proto::resource::ResourceKind;
+use ringfort_proto::resource::{Resource, ResourceKind};
 use ringfort_runtime::admission::share::WRITE_WEIGHT;
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::{outcomes, worker};
@@ -452,8 +452,11 @@ impl Version {
 
         let identity = failure.grouping_key();
         let mut record = self.record.lock();
-        let export = if let Failure::Call(_, thrown) = &failure { thrown.export.as_deref() } else { None };
-        record.errors.record(ResourceKind::Export.named(export.unwrap_or(HANDLER)), identity.clone());
+        let component = match &failure {
+            Failure::Call(_, thrown) => ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER)),
+            Failure::Process(_) | Failure::Killed(_) => Resource::APP,
+        };
+        record.errors.record(component, identity.clone());
 
         let failures = &mut record.failures;
         if let Some((count, _)) = failures.get_mut(&identity) {

@@ -20,7 +20,7 @@ use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, state_for_people};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
-use ringfort_diagnostics::verdict::Verdict;
+use ringfort_diagnostics::verdict::{State, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -48,11 +48,13 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
     let name = |node| members.iter().find(|it| it.id == node).map_or(format!("machine {node}"), |it| it.name.clone());
 
     match client.get::<Verdict>("/v1/verdict").await {
+        // Another machine's new alarm has not reached this one by gossip yet.
+        Ok(verdict) if verdict.state == State::Ok && !alarms.is_empty() => {}
         Ok(verdict) => show_verdict(&verdict),
         // Releases before 0.5.0 have no verdict.
         Err(failure) if failure.has_code("no_such_path") && alarms.is_empty() => output::line("No alarm is raised."),
         Err(failure) if failure.has_code("no_such_path") => {}
-        Err(failure) => return Err(failure),
+        Err(failure) => output::line(format_args!("Whether requests succeed is unknown: {}", failure.message)),
     }
     for alarm in alarms.iter().filter(|alarm| verbose || alarm.follows_from.is_none()) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);

@@ -18,6 +18,8 @@ const MINUTE_S: u64 = 60;
 /// This many failures in the latest step decide the verdict before their cause is known, if they are a tenth of all
 /// requests.
 const SUDDEN_FAILURES_MIN: f64 = 10.0;
+/// This many in a minute are mentioned, if they are a hundredth of all requests and have not stopped.
+const NOTABLE_FAILURES_MIN: f64 = 5.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -30,9 +32,10 @@ pub enum State {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteVerdict")]
 pub struct Verdict {
     /// `failing`: requests fail, or an alarm is critical. `degraded`: requests are slow, background work fails, or
-    /// there is another alarm. `notice`: traffic has changed, or is unknown.
+    /// there is another alarm. `notice`: a few requests fail, or traffic has changed or is unknown.
     pub state: State,
     pub text: String,
     /// What fails, is slow or has changed, with failures first.
@@ -75,6 +78,7 @@ fn judge_requests(Snapshot { view, traffic, .. }: &Snapshot) -> (State, String) 
     let minute = traffic.total(&Series::is_request, MINUTE_S);
     let step = traffic.total(&Series::is_request, STEP_S);
     let is_sudden = step.failures >= SUDDEN_FAILURES_MIN && step.failed_share() >= 0.1;
+    let is_notable = step.failures > 0.0 && minute.failures >= NOTABLE_FAILURES_MIN && minute.failed_share() >= 0.01;
     let share =
         format!("{:.0} of {:.0} in the last minute ({})", minute.failures, minute.calls, minute.failed_percent());
 
@@ -86,6 +90,7 @@ fn judge_requests(Snapshot { view, traffic, .. }: &Snapshot) -> (State, String) 
         Some(Impact::WorkFails) => (State::Degraded, "Background work fails."),
         Some(Impact::WorkSlow) => (State::Degraded, "Background work is slow."),
         Some(Impact::Changed) => (State::Notice, "Traffic has changed."),
+        None if is_notable => (State::Notice, &*format!("Some requests fail: {share}.")),
         None if minute.failures > 0.0 => (State::Ok, &*format!("Some requests failed: {share}.")),
         None if minute.calls > 0.0 => (State::Ok, "Requests succeed."),
         None => (State::Ok, "No request was counted in the last minute."),

@@ -196,7 +196,9 @@ impl Series {
     #[must_use]
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
-            "failed" | "rejected" => true,
+            "failed" => true,
+            // A source may reject some rows of every file.
+            "rejected" => self.kind == "sink",
             "status" if self.detail.starts_with('5') => true,
             "status" => self.kind == SERVER && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str()),
             BROKE_OFF => [APP_CALLS, OBJECT_CALLS, READS, WRITES].contains(&self.activity.as_str()),

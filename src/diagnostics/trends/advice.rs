@@ -55,6 +55,7 @@ fn for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
         (OK, _) => "",
+        ("bad_request", _) => "The app builds an invalid request, which is never sent. Its vendor corrects that.",
         ("status", "401" | "403") => "The server refuses the app's secret. Check it on the console's page App.",
         ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",
         ("status", "404" | "405" | "410") => "Check the path of the server's URL, and whether its API has changed.",

@@ -12,9 +12,9 @@ use ringfort_observe::outcomes::causes::Cause;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::history::STEP_S;
-use ringfort_observe::outcomes::traffic::Traffic;
+use ringfort_observe::outcomes::traffic::{Period, Traffic};
 use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{DELETES, EXPORT, OK, Series, WAITING, WRITES};
+use ringfort_observe::outcomes::{DELETES, EXPORT, HANDLER, OK, SERVER, Series, WAITING, WRITES};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
@@ -50,7 +50,10 @@ impl Site<'_> {
         let mut merged: Vec<(Cause, Suspects)> = Vec::new();
         for cause in causes.into_iter().take(FINDINGS_MAX) {
             let suspects = self.suspects(&cause, &changes);
-            match merged.iter_mut().find(|(_, known)| !known.changed.is_empty() && known.changed == suspects.changed) {
+            let is_same_change = |(other, known): &&mut (Cause, Suspects)| {
+                !known.changed.is_empty() && known.changed == suspects.changed && other.lead.began_with(&cause.lead)
+            };
+            match merged.iter_mut().find(is_same_change) {
                 Some((known, _)) => known.absorb(cause),
                 None => merged.push((cause, suspects)),
             }
@@ -81,6 +84,19 @@ impl Site<'_> {
         let mut suspects = Suspects::of(changes, &resources, code, (&began_ms, onset));
         if suspects.linked.is_empty() && code.is_none() {
             self.add_isolated_writes(cause, &resources, &mut suspects);
+        }
+
+        // An export or a server that fails from its first call on was set up by those changes, and not broken by them.
+        if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
+            let periods = self.traffic.periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
+            let has_worked = |it: &Period| it.began_s() > lead.age_s && it.calls > 0.0;
+            if !periods.iter().any(has_worked) {
+                suspects.shortly_before.clear();
+                suspects.changed.clear();
+                if periods.iter().sum::<Period>().failed_share() < 0.95 {
+                    suspects.linked.clear();
+                }
+            }
         }
         suspects
     }
@@ -132,7 +148,7 @@ impl Site<'_> {
         });
         let errors = errors.take(ERRORS_MAX).map(|error| error.reason.clone()).collect();
 
-        let to_do = match linked.is_empty() {
+        let to_do = match changed.is_empty() || lead.series.kind == SERVER {
             true => advice::for_trend(lead, &self.view.series),
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",
@@ -178,7 +194,9 @@ fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
 }
 
 fn impact(trend: &Trend) -> Impact {
-    match (trend.change, trend.series.is_request()) {
+    // With a token for each device, only the handler has enough calls to show a fault.
+    let is_handler = trend.series.kind == EXPORT && trend.series.object == HANDLER;
+    match (trend.change, trend.series.is_request() || is_handler) {
         (FAILS, true) => Impact::RequestsFail,
         (SLOWED, true) => Impact::RequestsSlow,
         (FAILS, false) => Impact::WorkFails,

@@ -155,7 +155,9 @@ impl Cause {
     pub fn suspects(&self, dependencies: &Dependencies) -> Vec<Resource> {
         let series = &self.lead.series;
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
-        if series.kind == SERVER && series.is_failure() && !series.detail.starts_with('5') {
+        let is_of_setup =
+            series.result == "server_unavailable" || ["401", "403", "407"].contains(&series.detail.as_str());
+        if series.kind == SERVER && is_of_setup {
             // The app's code sees neither the address nor the secret.
             suspects.remove(&Resource::APP);
         } else if self.lead.is_bad() && !self.lead.is_about_access() {
@@ -211,7 +213,8 @@ impl Trend {
     }
 
     /// Whether the periods in which the two may have begun are close together.
-    fn began_with(&self, other: &Self) -> bool {
+    #[must_use]
+    pub fn began_with(&self, other: &Self) -> bool {
         let earliest_s = |it: &Self| it.age_s + it.uncertainty_s.max(TOGETHER_S);
         self.age_s <= earliest_s(other) && other.age_s <= earliest_s(self)
     }

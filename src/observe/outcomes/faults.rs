@@ -17,6 +17,10 @@ const FAILURES_MIN: f64 = 5.0;
 const EXPECTED_FAILURES: f64 = 4.0;
 /// A fault is over when calls pause for this long, and for three times their usual interval.
 const PAUSE_S_MAX: u64 = 60;
+/// Requests no longer fail after this pause, however rare they are.
+const REQUEST_PAUSE_S_MAX: u64 = 300;
+/// Without an earlier success, nothing says when a fault began. Older changes are then no evidence.
+const UNKNOWN_ONSET_S: u64 = 60;
 
 const SLOWDOWN_FACTOR_MIN: f64 = 4.0;
 /// A smaller rise of the mean duration is within what load on the machine causes.
@@ -78,10 +82,16 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(first), is_bad);
     periods.retain(|period| period.calls > 0.0);
 
-    let run = failing_run(&periods)?;
+    // A wrong path or name never succeeds, so occasional typos would otherwise add up to one long run.
+    if first.is_request() && siblings.iter().all(|series| is_bad(series)) {
+        let burst = periods.chunk_by(|newer, older| older.age_s <= newer.began_s() + REQUEST_PAUSE_S_MAX).next()?;
+        periods.truncate(burst.len());
+    }
+
+    let run = failing_run(&periods).filter(|run| !first.is_request() || run.total.age_s <= REQUEST_PAUSE_S_MAX)?;
     let Period { calls, failures, .. } = run.total;
     let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
-    let is_constant = run.steps >= 3 && run.total.failed_share() > 0.7;
+    let is_constant = !first.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;
     if !is_frequent && !is_constant {
         return None;
     }
@@ -117,7 +127,7 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
     // Walk back until the failures fall short of that share: the start of the run is where their surplus peaks.
     let mut surplus = 0.0;
     let mut peak = (0.0, None);
-    let mut worked_s = DAY_S;
+    let mut worked_s = periods.last()?.began_s() + UNKNOWN_ONSET_S;
     for (at, period) in periods.iter().enumerate() {
         surplus += period.failures - period.calls * share / 4.0;
         if surplus > peak.0 {
@@ -155,7 +165,7 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let age_s = slow.last()?.began_s();
     // The step before the run may hold its first calls, and a call counts only when it has ended.
     let earlier = earlier.get(1..).filter(|rest| !rest.is_empty()).unwrap_or(earlier);
-    let worked_s = earlier.first().map_or(DAY_S, Period::began_s);
+    let worked_s = earlier.first().map_or(age_s + UNKNOWN_ONSET_S, Period::began_s);
     let run = Run { total: slow.iter().sum(), steps, age_s, uncertainty_s: worked_s.saturating_sub(age_s) };
     if steps < 2 || !run.is_ongoing() {
         return None;

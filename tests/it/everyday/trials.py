@@ -54,10 +54,10 @@ def judge(problem, text):
         if found := re.search(phrase, text, re.MULTILINE):
             yield f"the first section wrongly says: {found[0]}"
     # Alarms are not judged, because a busy host raises true ones.
-    for headline in re.findall(r"^# (.* (?:now|rose from|fell from|stopped\.) .*)", text, re.MULTILINE):
+    for headline in re.findall(r"^# (.*(?: (?:now|rose from|fell from|stopped\.|are slow:) |\d of \d+ \().*)", text, re.MULTILINE):
         if not re.search(problem.about, headline):
             yield f"a finding has nothing to do with the problem: {headline}"
-    causes = re.findall(r".* a change of the same .*", text)
+    causes = re.findall(r".*(?: a change of the same |It began with ).*", text)
     if problem.blames and not causes:
         yield f"the first section does not give /{problem.blames}/ as the cause"
     for cause in causes:

@@ -5,6 +5,7 @@ use serde_json::Value;
 use super::{Finding, parse_at};
 use crate::bundle::documents::{Documents, items, list, number, text};
 use crate::trends::view::Impact;
+use ringfort_base::time;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
@@ -13,12 +14,15 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 /// An error without an alarm is a current problem if it has occurred this often, and this recently.
 const ERROR_COUNT_MIN: u64 = 3;
 const ERROR_AGE_S_MAX: u64 = 120;
+/// The onset of an older cause is known only to five minutes.
+const ONSET_SLACK_MS: u64 = 5 * 60_000;
 
 /// A lasting change, as the bundle has it.
 struct Cause {
     finding: Finding,
     series: Series,
     change: String,
+    impact: Impact,
     is_fault: bool,
     affected: Vec<Resource>,
 }
@@ -34,10 +38,10 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
         }
 
         for alarm in Vec::from_iter(now.extract_if(.., |alarm| cause.explains(alarm))) {
-            // Only the vendor knows what an alarm of the app depends on.
-            let is_certain = alarm.code != Some(Code::AppAlarm);
-            let lines = if is_certain { &mut cause.finding.follow } else { &mut cause.finding.beside };
-            lines.extend([alarm.cause].into_iter().chain(alarm.follow));
+            // Dead and parked work needs an action even after its cause is fixed.
+            let outlasts = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
+            let line = if outlasts { format!("{} {}", alarm.cause, alarm.to_do) } else { alarm.cause };
+            cause.finding.follow.extend([line].into_iter().chain(alarm.follow));
             cause.is_fault = true;
         }
 
@@ -66,14 +70,21 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
         }
 
         let resources: Vec<Resource> = parse_at(error, "/resources").unwrap_or_default();
-        let is_about_it = |finding: &&mut Finding| {
-            finding.code != Some(Code::AppAlarm)
-                && finding.resources.iter().any(|it| *it != Resource::APP && resources.contains(it))
-        };
+        // Every finding about the app names it, so match the app only for an error of its process.
+        let is_shared =
+            |it: &Resource| resources.first() == Some(it) || (*it != Resource::APP && resources.contains(it));
+        let is_about_it =
+            |finding: &&mut Finding| finding.code != Some(Code::AppAlarm) && finding.resources.iter().any(is_shared);
+
+        // Any busy server drops a connection now and then.
+        let is_of_app = resources.first().is_some_and(|it| it.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
         if let Some(finding) = now.iter_mut().find(is_about_it) {
             finding.errors.push(reason);
-        } else if count >= ERROR_COUNT_MIN && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX) {
+        } else if is_of_app
+            && count >= ERROR_COUNT_MIN
+            && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
+        {
             let component = resources.first().cloned().unwrap_or(Resource::APP);
             now.push(Finding {
                 cause: format!(
@@ -92,7 +103,8 @@ impl Cause {
     fn read(documents: &Documents, value: &Value) -> Self {
         let texts = |at| items(value, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
         let change = text(value, "/change");
-        let is_fault = parse_at::<Impact>(value, "/impact").is_some_and(|impact| impact != Impact::Changed);
+        let impact: Impact = parse_at(value, "/impact").unwrap_or_default();
+        let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change != "floods";
 
         let mut evidence = Vec::from_iter(hot_key(documents, value));
@@ -116,7 +128,7 @@ impl Cause {
             shortly_before: texts("/shortly_before"),
         };
         let affected = parse_at(value, "/affected").unwrap_or_default();
-        Self { finding, series: parse_at(value, "").unwrap_or_default(), change, is_fault, affected }
+        Self { finding, series: parse_at(value, "").unwrap_or_default(), change, impact, is_fault, affected }
     }
 
     /// Whether the alarm lies deeper than this cause's lead, or says the same more exactly.
@@ -128,7 +140,8 @@ impl Cause {
         if matches!(code, Code::AccessRefused | Code::RequestsRefused) {
             // The last resource is the caller.
             let names_caller = self.finding.resources.last().is_some_and(|it| alarm.resources.contains(it));
-            return self.series.is_refusal() && self.series.is_request() && names_caller;
+            let is_its_kind = (code == Code::AccessRefused) == ["unauthorized", "forbidden"].contains(&result);
+            return is_its_kind && self.series.is_refusal() && self.series.is_request() && names_caller;
         }
         if matches!(code, Code::AppFailing | Code::AppBehind) {
             return result == "app_unavailable" && alarm.resources == [Resource::APP];
@@ -144,7 +157,7 @@ impl Cause {
             matches!(code, Code::Starved | Code::MemoryShort | Code::SlowDisk | Code::IndexSlow | Code::LinkSlow);
         let is_down = matches!(code, Code::MemberDown | Code::MemberVanished | Code::CrashLoop | Code::LinkBroken);
         match result {
-            _ if self.change == SLOWED => slows && self.finding.linked.is_empty(),
+            _ if self.change == SLOWED => slows && self.finding.linked.is_empty() && !self.is_much_older(alarm),
             "busy" | "too_slow" => slows || code == Code::IndexBehind,
             "no_quorum" | "no_contact" | "outcome_unknown" | "app_unavailable" | "object_unavailable" => {
                 is_down || code == Code::NoQuorum
@@ -159,15 +172,17 @@ impl Cause {
         let of_kind = |kind| alarm.resources.iter().filter(move |it| it.kind == kind);
         let covers = |kind| of_kind(kind).next().is_some() && of_kind(kind).all(|it| self.affected.contains(it));
 
-        if code == Code::AppAlarm {
-            let devices_are_cut_off = self.is_fault && self.affected.contains(&Resource::APP);
-            return devices_are_cut_off && alarm.since >= self.finding.since;
+        // These can stay raised for long, and a mere slowdown causes none of them.
+        let needs_failure = matches!(code, Code::JobsDead | Code::SinkParked | Code::RequestsRefused);
+        if needs_failure && (self.impact == Impact::WorkSlow || self.is_much_older(alarm)) {
+            return false;
         }
         if code == Code::RequestsRefused {
             let is_of_app = alarm.resources.iter().all(|it| it.kind != ResourceKind::Bucket);
             let is_deeper = [EXPORT, SERVER].contains(&self.series.kind.as_str()) || !self.finding.follow.is_empty();
             return is_deeper
-                && (covers(ResourceKind::Bucket) || (is_of_app && self.affected.contains(&Resource::APP)));
+                && (covers(ResourceKind::Bucket)
+                    || (is_of_app && self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP)));
         }
 
         let kinds = [
@@ -181,6 +196,11 @@ impl Cause {
         ];
         (self.is_fault || !self.finding.follow.is_empty())
             && kinds.into_iter().any(|(it, kind)| it == code && covers(kind))
+    }
+
+    fn is_much_older(&self, alarm: &Finding) -> bool {
+        let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
+        times.is_some_and(|(raised_ms, began_ms)| raised_ms + ONSET_SLACK_MS < began_ms)
     }
 
     fn attach_to(self, alarm: &mut Finding) {

@@ -138,3 +138,9 @@ fn workers_that_have_left_lead_their_backlog() {
     });
     assert_eq!((found.len(), found[0].lead.change, found[0].effects.len()), (1, "stopped", 1));
 }
+
+#[test]
+fn occasional_typos_are_no_lasting_failure() {
+    let typo = |step| (series("requests", ("", ""), "admin", "no_such_path"), u64::from(step % 360 == 0), 0);
+    assert_eq!(leads(&causes(6 * 360 + 2, |step| vec![vec![typo(step)]])), [""; 0]);
+}
