@@ -11,7 +11,7 @@ use crate::support::api::{ask, get};
 use crate::support::apps::{SETUP, start_app};
 use crate::support::fleets::{definition, device, factory, set_up, write};
 use crate::support::manual::run_manual;
-use crate::support::members::cluster;
+use crate::support::members::{self, cluster};
 use crate::support::{Node, call, client, eventually};
 
 /// Each listed device as `id state`.
@@ -24,7 +24,7 @@ async fn listed(client: &Client, query: &str) -> Vec<String> {
 async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
     node.stop();
     write_contacts(&node.data, numbers.clone());
-    *node = Node::start(&node.data.clone()).await;
+    *node = members::start(node.data.parent().unwrap(), node.data.file_name().unwrap().to_str().unwrap(), None).await;
 
     let loaded = format!("ringfort_fleet_devices {}\n", numbers.len());
     let has_loaded = async || call(&node.owner(), "GET", "/metrics", &[], "").await.text().contains(&loaded);

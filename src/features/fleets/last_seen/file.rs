@@ -47,7 +47,7 @@ mod tests {
         let mut bytes = Vec::new();
         write_page(&mut bytes, &page).unwrap();
 
-        assert_eq!(codec::hex(&bytes), "GOLDEN");
+        assert_eq!(codec::hex(&bytes), "1900000001066d657465727301036d2d3180a4a7da0601020313fe4356");
         assert_eq!(read_page(&mut bytes.as_slice()).unwrap(), Some(page));
         assert!(read_page(&mut &bytes[..bytes.len() - 1]).is_err());
     }
