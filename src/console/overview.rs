@@ -34,8 +34,8 @@ mod workload;
 
 /// Machines with a tile; those that need a look come first.
 const TILES_MAX: usize = 12;
-/// The causes below the verdict. A link leads to all.
-const CAUSES_SHOWN: usize = 2;
+/// More causes would push the machines out of the first screen. A link leads to all.
+const CAUSES_SHOWN: usize = 1;
 /// Short, so that a frozen machine does not hold up the page that reports it.
 const DEVICE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -76,7 +76,7 @@ async fn use_objects_and_servers(house: &House, inspector: &mut Inspector) {
     browser.fill("#server-erp-url", "http://127.0.0.1:9/api").await;
     browser.fill("#server-erp-secret", "hush").await;
     browser.click("#server-erp-save").await;
-    browser.shows("http://127.0.0.1:9, with a secret").await;
+    browser.shows("http://127.0.0.1:9/…, with a secret").await;
     browser.shows("Counter.add").await;
     inspector.state(browser, "app-work").await;
     browser.size(1440, 900).await;

@@ -91,7 +91,8 @@ async fn an_admin_adds_changes_and_removes_people() {
     let browser = &house.browser;
     browser.size(1440, 900).await;
     house.go("/").await;
-    browser.click("header a:text(Access)").await;
+    browser.click("header a:text(Settings)").await;
+    browser.click("nav a:text(Users)").await;
     browser.open_form("add").await;
     browser.fill("#name", "bob").await;
     browser.click("label:text(data)").await;

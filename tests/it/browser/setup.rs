@@ -47,7 +47,9 @@ async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, s
 }
 
 async fn create_a_task_and_change_a_bucket(browser: &Browser, inspector: &mut Inspector) {
-    browser.click("nav a:text(Jobs)").await;
+    browser.click("nav a:text(App)").await;
+    browser.click("#unused summary").await;
+    browser.click("nav a:text(Tasks)").await;
     browser.open_form("definition").await;
     browser.fill("#name", "nightly").await;
     browser.fill("#cron", "0 2 * * *").await;
@@ -87,11 +89,11 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     create_a_task_and_change_a_bucket(&browser, &mut inspector).await;
 
     browser.click("nav a:text(Settings)").await;
-    browser.click("nav a:text(Vendor)").await;
+    browser.click("a[href='/settings/vendor#support']").await;
     browser.open_form("edit-support").await;
     browser.fill("#support_mail", "support@vendor.example").await;
     passes_on(&browser, "support", 3).await;
-    browser.click("nav a:text(Activity)").await;
+    browser.click("nav a:text(Diagnostics)").await;
     browser.click("nav a:text(Support)").await;
     browser.click("button:text(Make the file)").await;
     browser.shows("It goes to support@vendor.example").await;
@@ -108,9 +110,9 @@ async fn a_site_is_set_up_without_a_shell_or_a_restart() {
     nodes.push(start(dir.path(), "n4", Some(token)).await);
     eventually("n4 is up", async || (get(&nodes[1], "/v1/members").await["members"][3]["state"] == "up").then_some(()))
         .await;
-    for (tab, group) in [("Mail", "mail"), ("Backups", "backups")] {
+    for group in ["mail", "backups"] {
         browser.click("nav a:text(Settings)").await;
-        browser.click(&format!("nav a:text({tab})")).await;
+        browser.click(&format!("a.tile[href='/settings/{group}']")).await;
         passes_on(&browser, group, 4).await;
     }
     assert_eq!(get(&nodes[3], "/v1/tasks/nightly").await["definition"]["zone"], "Europe/Stockholm");

@@ -423,7 +423,7 @@ async fn an_open_page_lives_beats_and_ends_with_its_session() {
     until_it_says(&mut stream, &mut text, "event: beat").await;
     assert!(text.starts_with("retry: ") && text.contains("\nid: "), "{text}");
     assert!(text.contains("event: frame") && text.contains("Cannot lose a machine now"), "{text}");
-    assert!(text.contains("event: overview") && text.contains("Requests per second"), "{text}");
+    assert!(text.contains("event: overview") && text.contains("Mean latency"), "{text}");
     // The next heartbeat comes by itself.
     let begun = std::time::Instant::now();
     text.clear();
