@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use crate::manifest::Manifest;
-use crate::servers;
+use crate::messages::SERVER_PATH_PREFIX;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::outcomes::HANDLER;
 use ringfort_observe::outcomes::dependencies::RecentError;
@@ -34,7 +34,7 @@ impl Uses {
     /// Records a nested request. It allocates only for the first use of a resource.
     pub(crate) fn record(&mut self, manifest: &Manifest, export: &str, path: &str) {
         let mut segments = path.split(['/', '?']).skip(2);
-        let server = path.strip_prefix(servers::PATH_PREFIX).and_then(|target| target.split(' ').next());
+        let server = path.strip_prefix(SERVER_PATH_PREFIX).and_then(|target| target.split(' ').next());
         let (kind, name) = match (server, segments.next(), segments.next()) {
             (Some(name), ..) if manifest.servers.contains_key(name) => (Server, name),
             (None, Some("app"), _) => (Class, ""),

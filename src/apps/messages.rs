@@ -8,6 +8,8 @@ use ringfort_engine::wire::Content;
 
 /// Marks a response from an external server, to distinguish it from an error that the node generated.
 pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringfort-server");
+/// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
+pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
 /// Marks an error response that the external server caused, rather than this site's configuration.
 #[derive(Clone)]

@@ -34,8 +34,6 @@ use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::{Outcome, Outcomes};
 use ringfort_runtime::settings::Configuration;
 
-/// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
-pub(crate) const PATH_PREFIX: &str = "server:";
 const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// Timeouts of outgoing requests. They are below the time limits of a handler and of a sink consumer, so that the app
 /// can still catch the error.

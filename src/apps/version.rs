@@ -23,11 +23,11 @@ use tokio::time::timeout;
 use crate::call::{Call, CallError, DEVICE_BAN_DURATION, Outcome, QUEUE_TIMEOUT, Role, Work};
 use crate::dependencies::{RecentErrors, Uses};
 use crate::failure::Failure;
+use crate::messages;
 use crate::package::Package;
 use crate::version::process::Process;
 use crate::version::shared::{HostServices, NestedCaller};
 use crate::view::HandlerStats;
-use crate::{messages, servers};
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
@@ -308,7 +308,7 @@ impl Version {
         content: Content<'_>,
     ) -> BoxFuture<'static, Response<Bytes>> {
         let invalid = || Box::pin(future::ready(messages::invalid_request()));
-        let server_target = path.strip_prefix(servers::PATH_PREFIX);
+        let server_target = path.strip_prefix(messages::SERVER_PATH_PREFIX);
         // Methods may only read, because a run that loses a write conflict must have no side effects.
         if work.role() == Role::Methods && (method != "GET" || server_target.is_some()) {
             return invalid();

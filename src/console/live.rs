@@ -37,8 +37,8 @@ const RETRY_MS: u32 = 2000;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum View {
     Frame,
-    /// `/`.
-    Overview(Range),
+    /// `/`; with links to data for visitors who may read it.
+    Overview(Range, bool),
     /// `/members`.
     Members(members::Choice),
     /// `/members/{id}`.
@@ -77,7 +77,7 @@ impl View {
         let named = Query::parse(uri, &[&all[..], &logs::parameter_names()].concat())?;
         let (view, known): (_, &[&str]) = match named.text("view")? {
             None => (Self::Frame, &["range"]),
-            Some("overview") => (Self::Overview(overview::range(&named)?), &["view", "range"]),
+            Some("overview") => (Self::Overview(overview::range(&named)?, may(Need::ReadData)), &["view", "range"]),
             Some("members") => (Self::Members(members::Choice::of(&named)?), &["view", "show", "find", "after"]),
             Some("member") => (Self::Member(named.text("id")?.unwrap_or_default().to_owned()), &["view", "id"]),
             Some("ring") => (Self::Ring(ring::Choice::of(&named)?, may(Need::Operate)), &["view", "p", "node"]),
@@ -123,8 +123,8 @@ impl View {
 
     /// What takes time to be asked for; none where it is drawn at once.
     async fn ask(&self, node: &Node) -> Option<(&'static str, Arc<str>)> {
-        if let Self::Overview(range) = self {
-            return Some(("overview", overview::live(node, *range).await.render().ok()?.into()));
+        if let Self::Overview(range, reads_data) = self {
+            return Some(("overview", overview::live(node, *range, *reads_data).await.render().ok()?.into()));
         }
         if matches!(self, Self::Site) {
             return Some(("site", Box::pin(crate::site::live(node)).await?.into()));

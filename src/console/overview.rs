@@ -62,6 +62,7 @@ struct View {
     alarms: Vec<AlarmView>,
     workload: Workload,
     devices: DeviceCounts,
+    reads_data: bool,
     availability: AvailabilityView,
     /// An update that has begun and is not finished.
     update: Option<RolloutView>,
@@ -144,12 +145,12 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let live = format!("/live?view=overview&range={}", range.name());
     let page = Page { live, ..Page::new(&node, &visit, Section::Overview, "Overview") };
     let steps = if may { first_steps(&node).await } else { None };
-    page::render(&Overview { page, range, steps, view: view(&node, range).await })
+    page::render(&Overview { page, range, steps, view: view(&node, range, visit.caller.may(Need::ReadData)).await })
 }
 
 /// What changes while somebody watches, as it is now.
-pub async fn live(node: &Node, range: Range) -> Live {
-    Live { view: view(node, range).await }
+pub async fn live(node: &Node, range: Range, reads_data: bool) -> Live {
+    Live { view: view(node, range, reads_data).await }
 }
 
 /// How far back to look, by one of the names of [`Range`].
@@ -162,7 +163,7 @@ pub fn range(query: &Query) -> Result<Range, Refused> {
     })
 }
 
-async fn view(node: &Node, range: Range) -> View {
+async fn view(node: &Node, range: Range, reads_data: bool) -> View {
     let (activity, availability, alarms, snapshot, devices) = tokio::join!(
         node.activities.recent(range),
         node.availability.recent_view(),
@@ -194,6 +195,7 @@ async fn view(node: &Node, range: Range) -> View {
         verdict,
         workload: Workload::of(node, &curves),
         devices,
+        reads_data,
         alarms: alarms::of(&alarms, &names),
         availability,
         update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),

@@ -6,10 +6,12 @@
 use askama::Template;
 use askama::filters::{HtmlSafe, Safe};
 
+use crate::curves;
 use crate::page::Page;
 use crate::show::Prose;
 use ringfort_diagnostics::series::Range;
 use ringfort_diagnostics::trends::view::{Impact, LastingChange};
+use ringfort_proto::resource::Resource;
 
 #[derive(Template)]
 #[template(path = "parts/head.html")]
@@ -71,6 +73,15 @@ pub struct Cause<'a> {
 impl HtmlSafe for Cause<'_> {}
 
 impl Cause<'_> {
+    /// A page that everyone who sees the cause may open.
+    fn link(&self) -> Option<String> {
+        let series = &self.change.series;
+        if self.change.resources.contains(&Resource::APP) {
+            return Some("/application".to_owned());
+        }
+        (!series.object.is_empty()).then(|| curves::url(&series.kind, &series.object))
+    }
+
     fn kind(&self) -> &'static str {
         match self.change.impact {
             Impact::Changed => "info",

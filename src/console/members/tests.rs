@@ -81,6 +81,7 @@ fn page(rows: Vec<Row>, choice: Choice) -> String {
     let survives =
         Survives { machines: 1, reason: "because".to_owned(), next: "do".to_owned(), page: "/members".to_owned() };
     let page = Page {
+        unused: Vec::new(),
         title: "Members".to_owned(),
         section: Section::Machines,
         node: "n1".to_owned(),

@@ -9,7 +9,7 @@ use ringfort_base::{schema, sort, time};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::outcomes::history::{Point, mean};
 use ringfort_observe::outcomes::traffic::Traffic;
-use ringfort_observe::outcomes::{APP_CALLS, EXPORT, Measure, SERVER, Series};
+use ringfort_observe::outcomes::{Measure, Series};
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::cluster::questions::Unanswered;
 
@@ -130,20 +130,6 @@ impl OutcomesView {
 }
 
 impl LastingChange {
-    /// The path of the console page for the object that this change is about.
-    #[must_use]
-    pub fn path(&self) -> Option<String> {
-        match (self.series.kind.as_str(), self.series.object.as_str()) {
-            _ if self.series.activity == APP_CALLS => Some("/application".to_owned()),
-            (_, "") => None,
-            (EXPORT | SERVER, _) => Some("/application".to_owned()),
-            ("document", "routes") => Some("/routes".to_owned()),
-            ("sink", name) if name == ringfort_proto::log::sink::SITE => Some("/site".to_owned()),
-            (kind @ ("document" | "sink" | "source" | "task"), name) => Some(format!("/{kind}s/{name}")),
-            (_, name) => Some(format!("/data/{name}")),
-        }
-    }
-
     /// The text, and what was changed when it began.
     #[must_use]
     pub fn headline(&self) -> String {
