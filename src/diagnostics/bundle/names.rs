@@ -83,16 +83,12 @@ impl Names {
             known.extend(quoted.map(|(name, _)| name.to_owned()));
 
             // The servers of sinks, sources, tasks and the app.
-            let is_of_host = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-');
-            known.extend(
-                entry
-                    .what
-                    .split("://")
-                    .skip(1)
-                    .filter_map(|rest| rest.split(|c| !is_of_host(c)).next())
-                    .map(str::to_owned),
-            );
+            known.extend(hosts_of_urls(&entry.what));
         }
+
+        // A server's errors name its host, long after the audit has dropped the entry that set it.
+        known.extend(state.sections.app.servers.values().flat_map(|server| hosts_of_urls(&server.url)));
+
         known.retain(|name| name.len() >= NAME_LETTERS_MIN && name != "default" && name.parse::<IpAddr>().is_err());
         known.sort_unstable();
         known.dedup();
@@ -125,6 +121,11 @@ impl Names {
     pub fn table(&self) -> BTreeMap<String, String> {
         if let Self::Hidden(hidden) = self { hidden.table.clone() } else { BTreeMap::new() }
     }
+}
+
+fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
+    let ends_host = |c: char| !c.is_alphanumeric() && !matches!(c, '.' | '-');
+    text.split("://").skip(1).filter_map(move |rest| rest.split(ends_host).next()).map(str::to_owned)
 }
 
 /// Finds the resources of alarms and events, and the buckets of refused requests. They need not exist in the cluster.
@@ -239,6 +240,7 @@ impl Hidden {
 mod tests {
     use super::Names;
     use ringfort_base::id::{ClusterId, NodeId};
+    use ringfort_proto::app::Server;
     use ringfort_proto::control::{ClusterIdentity, Command, NO_PASSWORD, State, User};
 
     #[test]
@@ -246,6 +248,19 @@ mod tests {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
         let mut names = Names::hidden(&State::default(), [alarms].iter());
         assert_eq!(names.show("raedings is unknown"), format!("{} is unknown", names.replace("raedings")));
+    }
+
+    #[test]
+    fn the_host_of_an_apps_server_is_hidden_without_its_audit_entry() {
+        let mut state = State::default();
+        let server = Server { url: "https://erp.example:8443/api".to_owned(), header: String::new(), secret: None };
+        state.sections.app.servers.insert("erp".to_owned(), server);
+
+        let mut names = Names::hidden(&state, [].iter());
+        assert_eq!(
+            names.show("resolving erp.example:8443"),
+            format!("resolving {}:8443", names.replace("erp.example"))
+        );
     }
 
     #[test]
