@@ -69,7 +69,7 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
             continue;
         }
 
-        let resources: Vec<Resource> = parse_at(error, "/resources").unwrap_or_default();
+        let resources = known_resources(error, "/resources");
         // Every finding about the app names it, so match the app only for an error of its process.
         let is_shared =
             |it: &Resource| resources.first() == Some(it) || (*it != Resource::APP && resources.contains(it));
@@ -103,7 +103,9 @@ impl Cause {
     fn read(documents: &Documents, value: &Value) -> Self {
         let texts = |at| items(value, at).iter().map(|it| text(it, "")).collect::<Vec<_>>();
         let change = text(value, "/change");
-        let impact: Impact = parse_at(value, "/impact").unwrap_or_default();
+
+        // Older bundles have no impact. One that only a newer release knows must not pass for harmless.
+        let impact = value.get("impact").map_or(Impact::Changed, |it| parse_at(it, "").unwrap_or(Impact::WorkFails));
         let is_fault = impact != Impact::Changed;
         let needs_caveat = !is_fault && change != "floods";
 
@@ -112,7 +114,7 @@ impl Cause {
         let finding = Finding {
             cause: format!("{} {}", text(value, "/text"), text(value, "/trigger")).trim_end().to_owned(),
             code: None,
-            resources: parse_at(value, "/resources").unwrap_or_default(),
+            resources: known_resources(value, "/resources"),
             since: text(value, "/since"),
             linked: texts("/linked"),
             errors: texts("/errors"),
@@ -127,7 +129,7 @@ impl Cause {
             beside: texts("/beside"),
             shortly_before: texts("/shortly_before"),
         };
-        let affected = parse_at(value, "/affected").unwrap_or_default();
+        let affected = known_resources(value, "/affected");
         Self { finding, series: parse_at(value, "").unwrap_or_default(), change, impact, is_fault, affected }
     }
 
@@ -217,6 +219,11 @@ impl Cause {
         alarm.follow.extend(self.finding.follow);
         alarm.errors.extend(self.finding.errors);
     }
+}
+
+/// Skips the kinds of resources that only a newer release knows.
+fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
+    items(value, pointer).iter().filter_map(|it| parse_at(it, "")).collect()
 }
 
 /// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.

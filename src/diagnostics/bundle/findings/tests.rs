@@ -105,3 +105,16 @@ fn a_hang_shows_our_frames_of_the_stuck_thread() {
     let found = Findings::of(&[("crashes", crashes)].into());
     assert_eq!(found.earlier[0].evidence, ["Stack: 1: ringfort::store::flush", "Thread: worker"]);
 }
+
+#[test]
+fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
+    let of_change = |change| Findings::of(&[("outcomes", json!({ "changes": [change] }))].into());
+    let resources = json!([{ "kind": "later", "object": "a" }, { "kind": "bucket", "object": "b" }]);
+
+    let newer = of_change(json!({ "impact": "later", "resources": resources }));
+    assert_eq!((newer.now.len(), newer.trends.len()), (1, 0));
+    assert_eq!(Vec::from_iter(newer.now[0].resources.iter().map(|it| &it.name)), ["b"]);
+
+    let older = of_change(json!({ "change": "rose" }));
+    assert_eq!((older.now.len(), older.trends.len()), (0, 1));
+}
