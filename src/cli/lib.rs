@@ -180,13 +180,13 @@ const GROUPS: [(&str, &[&str]); 9] = [
 impl Arguments {
     /// Reads the command line.
     pub fn read() -> Result<Self, clap::Error> {
-        Self::from_words(std::env::args_os().collect())
+        Self::from_argv(std::env::args_os().collect())
     }
 
-    fn from_words(words: Vec<OsString>) -> Result<Self, clap::Error> {
+    fn from_argv(argv: Vec<OsString>) -> Result<Self, clap::Error> {
         let command = Self::grouped();
-        let words = plural::expand(&command, words);
-        Self::from_arg_matches(&command.try_get_matches_from(words)?)
+        let argv = plural::expand(&command, argv);
+        Self::from_arg_matches(&command.try_get_matches_from(argv)?)
     }
 
     /// The same for completions and the manual: `help` names each command again, which would double them.

@@ -7,43 +7,43 @@ use std::ffi::OsString;
 use clap::Command;
 
 /// Rewrites a command line whose command is a plural. Returns any other unchanged.
-pub(crate) fn expand(root: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
-    if let Some((index, replacement)) = replacement(root, &words) {
-        words.splice(index..=index, replacement.into_iter().map(|command| command.get_name().into()));
+pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
+    if let Some((index, replacement)) = replacement(root, &argv) {
+        argv.splice(index..=index, replacement.into_iter().map(|command| command.get_name().into()));
     }
-    words
+    argv
 }
 
 /// The index of the plural, and the commands that it stands for.
-fn replacement<'a>(root: &'a Command, words: &[OsString]) -> Option<(usize, Vec<&'a Command>)> {
-    let (index, word) = next_operand(root, words, 1)?;
-    if root.find_subcommand(word).is_some() {
+fn replacement<'a>(root: &'a Command, argv: &[OsString]) -> Option<(usize, Vec<&'a Command>)> {
+    let (index, argument) = next_operand(root, argv, 1)?;
+    if root.find_subcommand(argument).is_some() {
         return None;
     }
 
-    let noun = ["s", "es"].into_iter().find_map(|ending| root.find_subcommand(word.strip_suffix(ending)?))?;
+    let noun = ["s", "es"].into_iter().find_map(|ending| root.find_subcommand(argument.strip_suffix(ending)?))?;
     let default_verb = noun.find_subcommand("ls").or_else(|| noun.find_subcommand("show"))?;
 
-    match next_operand(root, words, index + 1) {
+    match next_operand(root, argv, index + 1) {
         Some((_, verb)) if noun.find_subcommand(verb).is_some() => Some((index, vec![noun])),
         _ => Some((index, vec![noun, default_verb])),
     }
 }
 
-/// Skips the general options and their values from `index` on. Returns the next word with its index.
-fn next_operand<'a>(root: &Command, words: &'a [OsString], mut index: usize) -> Option<(usize, &'a str)> {
+/// Skips the general options and their values from `index` on. Returns the next argument with its index.
+fn next_operand<'a>(root: &Command, argv: &'a [OsString], mut index: usize) -> Option<(usize, &'a str)> {
     loop {
-        let word = words.get(index)?.to_str()?;
-        let name = word.split_once('=').map_or(word, |(name, _)| name);
+        let argument = argv.get(index)?.to_str()?;
+        let name = argument.split_once('=').map_or(argument, |(name, _)| name);
         let option = root.get_arguments().find(|option| {
             option.get_long().is_some_and(|long| name == format!("--{long}"))
                 || option.get_short().is_some_and(|short| name == format!("-{short}"))
         });
 
         match option {
-            Some(option) if option.get_action().takes_values() && name == word => index += 2,
+            Some(option) if option.get_action().takes_values() && name == argument => index += 2,
             Some(_) => index += 1,
-            None => return Some((index, word)),
+            None => return Some((index, argument)),
         }
     }
 }

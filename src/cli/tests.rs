@@ -37,7 +37,7 @@ const NOUNS: &[(&str, &str)] = &[
 ];
 
 /// Splits a line as a shell does, if it has only single quotes and a redirection at its end.
-fn words(line: &str) -> Vec<&str> {
+fn argv(line: &str) -> Vec<&str> {
     let command = line.split(" > ").next().unwrap();
     let parts = command.split('\'').enumerate();
     parts
@@ -46,7 +46,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn parse(line: &str) -> Result<Arguments, clap::Error> {
-    Arguments::from_words(words(line).into_iter().map(Into::into).collect())
+    Arguments::from_argv(argv(line).into_iter().map(Into::into).collect())
 }
 
 fn help_page(path: &str) -> String {
@@ -92,7 +92,7 @@ fn every_page_has_examples_that_parse_as_its_command() {
         assert!(!examples.is_empty(), "examples.txt has no line for `{path}`");
 
         for example in examples.lines().map(str::trim) {
-            let parsed = Arguments::grouped().try_get_matches_from(words(example));
+            let parsed = Arguments::grouped().try_get_matches_from(argv(example));
             let mut matches = &parsed.unwrap_or_else(|error| panic!("{example}: {error}"));
             for name in path.split(' ').skip(1) {
                 matches = matches.subcommand_matches(name).unwrap_or_else(|| panic!("`{example}` is not `{path}`"));
