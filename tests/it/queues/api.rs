@@ -228,8 +228,8 @@ async fn the_command_extends_its_lease_kills_a_lost_job_and_finishes_one_at_sigt
 async fn distant_worker(node: &Node, round_trip: Duration, lease: &str) -> (Line, std::process::Child) {
     let line = Line::to(&[node.url().await]).await;
     line.set_round_trip(round_trip);
-    let words = ["--url", &line.urls[0], "queue", "work", "q", "--group", "a", "--lease", lease, "--", "sh"];
-    let mut worker = command(node.data.parent().unwrap(), &words);
+    let argv = ["--url", &line.urls[0], "queue", "work", "q", "--group", "a", "--lease", lease, "--", "sh"];
+    let mut worker = command(node.data.parent().unwrap(), &argv);
     let worker = worker.env("RINGFORT_TOKEN", node.token("worker", &["data"]).await).spawn().unwrap();
     (line, worker)
 }
@@ -255,7 +255,9 @@ async fn a_worker_that_is_stopped_during_a_take_gives_the_job_back() {
     eventually("the wait", async || (metric(&admin, "ringfort_long_polls").await == 1).then_some(())).await;
 
     put(&admin, "group=a&tries=1", "true").await;
-    while metric(&admin, "ringfort_long_polls").await == 1 && counts(&admin).await[0] == 1 {}
+    // Poll without a pause, so that the signal arrives before the take's response.
+    let taken = async { while metric(&admin, "ringfort_long_polls").await == 1 && counts(&admin).await[0] == 1 {} };
+    tokio::time::timeout(Duration::from_secs(60), taken).await.expect("the worker takes the job");
     kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
     eventually("the worker's end", async || worker.try_wait().unwrap()).await;
     assert_eq!(counts(&admin).await[1], 0, "the job is still leased");
