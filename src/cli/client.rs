@@ -248,7 +248,12 @@ impl Client {
         response.json().await
     }
 
-    async fn send_json(&self, method: Method, path: &str, document: &impl Serialize) -> Result<Answer, Failure> {
+    pub(crate) async fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        document: &impl Serialize,
+    ) -> Result<Answer, Failure> {
         let headers = [("content-type", "application/json")];
         self.send(method, path, &headers, full_body(json!(document).to_string())).await
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use ringfort_base::exit::Exit;
 use ringfort_observe::logline::text::one_line;
 use ringfort_proto::control::schemas;
@@ -83,8 +83,14 @@ pub async fn run(client: &Client, command: &IndexCommand, as_json: bool) -> Done
                 (false, false) => Type::Text,
             };
             let definition = Definition { field: field.clone(), of_type };
-            let warning = format!("index `{name}` already existed, and now has the given definition");
-            let mut index: IndexView = read(&client.create(&path, &definition, warning).await?)?;
+
+            // Repeating `create` is how an index is changed, so that deserves no warning.
+            let response = client.send_json(Method::PUT, &path, &definition).await?;
+            if response.head.status == StatusCode::OK {
+                output::note(format_args!("index `{name}` already existed, and now has the given definition"));
+            }
+
+            let mut index: IndexView = read(&response.json().await?)?;
             output::warnings(&index.warnings);
             let mut told = 0;
             while !no_wait && index.state != "ready" {
