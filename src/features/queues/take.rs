@@ -131,10 +131,11 @@ impl Queues {
         // Release 0.4.0 cannot decode the combined step.
         let is_one_step =
             matches!(&found, Ok(Some(key)) if *key == receipt.id.key) && self.control.state().level() >= Level::THREE;
+        let proposed = time::mono();
         let reply = self.apply_report(queue, receipt, report, is_one_step.then(|| options.terms())).await?;
 
         let leased = match found {
-            Ok(Some(key)) if is_one_step => self.leased_jobs(queue, options, &[key], vec![Ok(reply)]),
+            Ok(Some(key)) if is_one_step => self.leased_jobs(queue, options, proposed, &[key], vec![Ok(reply)]),
             Ok(Some(key)) => self.lease(queue, options, &[key]).await,
             Ok(None) => return Ok(None),
             Err(error) => Err(error),
@@ -366,15 +367,17 @@ impl Queues {
         keys: &[String],
     ) -> Result<Vec<JobView>, NodeError> {
         let take = |key| async move { self.apply_step(&queue.key(key)?, options.terms().into()).await };
+        let proposed = time::mono();
         let replies = join_all(keys.iter().map(String::as_str).map(take)).await;
-        self.leased_jobs(queue, options, keys, replies)
+        self.leased_jobs(queue, options, proposed, keys, replies)
     }
 
-    /// Converts the replies of takes from these rows into jobs for the worker.
+    /// Converts the replies of takes from these rows into jobs for the worker. No lease began before `proposed`.
     fn leased_jobs(
         self: &Arc<Self>,
         queue: &Queue,
         options: &TakeOptions,
+        proposed: Instant,
         keys: &[String],
         replies: Vec<Result<Reply, NodeError>>,
     ) -> Result<Vec<JobView>, NodeError> {
@@ -396,8 +399,10 @@ impl Queues {
                 self.fail_expired_job(queue, &receipt)?;
             } else {
                 self.record_outcome(queue, "starts of jobs", if taken.nth_try > 1 { "repeated" } else { "first" }, 1);
-                let good_ms = taken.expires_ms.map_or(u64::MAX, |at_ms| at_ms - now_ms).min(options.lease_ms);
-                let start_within_ms = Some(time::millis(options.began.elapsed()) + good_ms);
+                // The lease runs while the take commits, which can take seconds.
+                let lease_end_ms = time::millis(proposed.saturating_duration_since(options.began)) + options.lease_ms;
+                let ttl_end_ms = taken.expires_ms.map(|at_ms| time::millis(options.began.elapsed()) + (at_ms - now_ms));
+                let start_within_ms = Some(lease_end_ms.min(ttl_end_ms.unwrap_or(u64::MAX)));
                 jobs.push(JobView {
                     receipt: Some(receipt.to_string()),
                     start_within_ms,

@@ -12,8 +12,6 @@ use ringfort_runtime::worker;
 
 /// How long a release waits for a majority. After that, only the end of the lease frees the job.
 const RETRY_FOR: Duration = Duration::from_secs(600);
-/// Short, because the release must come before any other step finds the lease expired.
-const MAJORITY_POLL: Duration = Duration::from_millis(50);
 
 /// If the take has had no effect, the release changes nothing, and keeps it from having one later.
 pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
@@ -22,11 +20,15 @@ pub(super) fn release(strong: &Arc<Strong>, key: &IndexKey, step: Step) {
     worker::spawn("orphaned job", async move {
         let began = SteadyTime::now();
         while began.elapsed() < RETRY_FOR {
-            let has_majority = strong.reaches_majority(&key, &[]);
-            if has_majority && strong.step(&key, step.clone()).await.is_ok() {
+            // Wait in the key's queue even without a majority. The first proposal that succeeds then has this step,
+            // and no other step can find the lease expired before it.
+            let tried = SteadyTime::now();
+            if strong.step(&key, step.clone()).await.is_ok() {
                 return;
             }
-            tokio::time::sleep(if has_majority { CHECK_EVERY } else { MAJORITY_POLL }).await;
+            if tried.elapsed() < CHECK_EVERY {
+                tokio::time::sleep(CHECK_EVERY).await;
+            }
         }
     });
 }

@@ -1,5 +1,8 @@
 //! A queue on several nodes: a node that owns nothing, a split, and clocks that jump together.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -108,6 +111,59 @@ async fn a_job_whose_take_timed_out_is_released_with_its_try() {
         call(&node, "POST", &format!("/v1/queue/q/take?{group}"), &[], "").await.json()["jobs"][0]["try"].as_u64()
     });
     assert_eq!(nth_try.await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_that_outlasts_the_lease_of_a_timed_out_take_kills_no_job() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = &cluster.client(2);
+    let groups = Vec::from_iter((0..18).map(|group| format!("group={group}")));
+    for group in &groups {
+        put(node, &format!("{group}&tries=1"), "1").await;
+    }
+
+    let signal_others = |signal| [0, 1].map(|other| cluster.signal(other, signal));
+    signal_others(Signal::STOP);
+    let take = async |group| call(node, "POST", &format!("/v1/queue/q/take?{group}&lease=1s"), &[], "").await.status;
+    assert!(join_all(groups.iter().map(take)).await.iter().all(|status| [503, 504].contains(status)));
+    // The length of the outage: the node must find the leases expired before it ends.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    signal_others(Signal::CONT);
+
+    for group in &groups {
+        let nth_try = eventually(group, async || {
+            let taken = call(node, "POST", &format!("/v1/queue/q/take?{group}&lease=1h"), &[], "").await;
+            taken.json()["jobs"][0]["try"].as_u64()
+        });
+        assert_eq!(nth_try.await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_commit_does_not_extend_the_promised_lease() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = &cluster.client(2);
+    let signal_others = |signal| [0, 1].map(|other| cluster.signal(other, signal));
+    let stall = Duration::from_millis(900);
+
+    // On a busy machine, the take itself may start late or time out.
+    eventually("a lease that counts from before the stall", async || {
+        let group = format!("group={}", WallTime::now().as_millis());
+        if call(node, "POST", &format!("/v1/queue/q?{group}"), &[], "1").await.status != 200 {
+            return None;
+        }
+        signal_others(Signal::STOP);
+        let resume = async {
+            tokio::time::sleep(stall).await;
+            signal_others(Signal::CONT);
+        };
+        let path = format!("/v1/queue/q/take?{group}&lease=10s");
+        let (taken, ()) = tokio::join!(call(node, "POST", &path, &[], ""), resume);
+        taken.json()["jobs"][0]["start_within_ms"].as_u64().filter(|within_ms| *within_ms < 10_400)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -116,6 +116,12 @@ impl Request {
     }
 }
 
+impl Operation {
+    pub(super) fn undoes_a_take(&self) -> bool {
+        matches!(self, Self::Queue(step) if matches!(**step, Step::UndoTake { .. }))
+    }
+}
+
 /// The ETag of a value, as every other kind of bucket makes it.
 #[must_use]
 pub fn etag(dot: Dot) -> String {

@@ -263,7 +263,10 @@ impl<T> Proposer<T> {
         let mut batch: Vec<_> = (0..BATCH_MAX).zip(ready).collect();
         // None has been answered, so every order is linearizable. In the order of arrival the nearest client would win every
         // compare-and-set. Reads come last, so that their clients get the newest value.
-        batch.sort_by_cached_key(|(nth, it)| (it.request.operation == Operation::Read, draw(ballot, *nth)));
+        // An undone take comes first, before any other step can judge its lease.
+        batch.sort_by_cached_key(|(nth, Waiting { request: Request { operation, .. }, .. })| {
+            (*operation == Operation::Read, !operation.undoes_a_take(), draw(ballot, *nth))
+        });
         let mut around = start.around;
         around.time.now_ms += now_ms.saturating_sub(*began_ms);
 
