@@ -151,9 +151,6 @@ impl Objects {
             step = match step {
                 Step::End => return Ok(()),
                 Step::Read if began.elapsed() > CALL_TIMEOUT => return Err(unavailable("the call timed out")),
-                Step::Run { .. } if self.may_be_overtaken(call, began) => {
-                    return Err(unavailable("its machine was frozen"));
-                }
                 Step::Read | Step::Confirm => {
                     let value = match just_read.take() {
                         Some(value) => value,
@@ -166,6 +163,11 @@ impl Objects {
                         step = Step::Read;
                         continue;
                     };
+                    // The method has had no effect yet. Its write would pass if the later calls had changed nothing.
+                    if self.may_be_overtaken(call, began) {
+                        return Err(unavailable("its machine was frozen"));
+                    }
+
                     put_bytes = match (&outcome, &call.trigger, call.sender) {
                         (Ok(change), Trigger::Call { .. } | Trigger::Wake, Some(_)) => {
                             self.total_put_quota_bytes(&change.out).await
@@ -191,7 +193,7 @@ impl Objects {
     }
 
     /// Whether this process has stood still since the call arrived. Its caller may have given up, and made later calls on
-    /// another node, after which this one must not run.
+    /// another node, after which this one must not commit.
     fn may_be_overtaken(&self, call: &ObjectCall, began: Instant) -> bool {
         call.trigger != Trigger::Timer
             && !pulse::stood_still_within(began.elapsed()).is_zero()

@@ -307,6 +307,15 @@ async fn a_call_that_timed_out_takes_no_effect_after_a_later_call() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_froze_during_a_call_does_not_repeat_it_after_a_later_call() {
+    freeze_an_owner_during_calls("add").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_owner_that_froze_during_a_call_does_not_commit_it_after_a_call_that_changed_nothing() {
+    freeze_an_owner_during_calls("read").await;
+}
+
+async fn freeze_an_owner_during_calls(later_method: &str) {
     let cluster = Cluster::start(3).await;
     let caller = &cluster.owner(0);
     furnish(caller).await;
@@ -323,7 +332,7 @@ async fn an_owner_that_froze_during_a_call_does_not_repeat_it_after_a_later_call
         cluster.signal(2, Signal::STOP);
     };
     tokio::join!(join_all(ids.iter().map(|id| run(caller, id, "addSlowly", ()))), freeze);
-    let counts = call_all("add").await;
+    let counts = call_all(later_method).await;
 
     // Long enough for the method to end and to run again.
     cluster.signal(2, Signal::CONT);
