@@ -219,10 +219,10 @@ impl Strong {
         let view = self.control.view();
         let assignment = view.assignment(key.partition());
 
-        // Only an owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
+        // Only a serving owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
         let is_owner =
             view.bucket(key.bucket()).is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
-        if is_owner && view.state.level() >= Level::THREE {
+        if is_owner && self.cluster.is_serving() && view.state.level() >= Level::THREE {
             let basis = (assignment.epoch, self.store.floor(key.partition()));
             self.promises.insert(key, CachedPromise { promise: Promise::of_unused_key(basis), cell: None });
         }
