@@ -2,6 +2,7 @@
 //! failure of one does not affect the others.
 
 use std::fmt;
+use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -23,6 +24,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::limits::VALUE_BYTES_MAX;
 use ringfort_base::{codec, schema};
 use ringfort_features::fleets;
+use ringfort_features::queues::nested::JobRun;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
@@ -34,7 +36,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Sibling, check_content_type, coding};
-use ringfort_runtime::admission::share::{Part, Pool};
+use ringfort_runtime::admission::share::{Part, Pool, WRITE_WEIGHT};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::outcomes::Outcome;
@@ -246,6 +248,11 @@ pub async fn batch(
     let ops = batch.ops.check_count()?;
     fleets::admit_batch(&caller, ops.len()).map_err(|why| gate::device_refusal(&node, why))?;
 
+    if let Some(run) = parts.extensions.get::<Arc<JobRun>>() {
+        let writes = ops.iter().filter(|op| !matches!(op.op, OpKind::Get));
+        run.add_written_bytes(writes.map(|op| WRITE_WEIGHT + written_bytes(op)).sum::<usize>() as u64);
+    }
+
     let share_usage = caller.share.as_ref().map(|share| share.overdraw(Pool::Answers, 0));
     let limit = if caller.is_app() { ringfort_apps::host::REPLY_BYTES_MAX } else { RESPONSE_BYTES_MAX };
     let budget = Mutex::new(ResponseBudget { limit, left: limit, share_usage });
@@ -375,13 +382,19 @@ impl ResponseBudget {
     }
 }
 
+/// The size of a write's key and value.
+fn written_bytes(op: &Op<'_>) -> usize {
+    let decoded_bytes = |base64: &Option<String>| base64.as_ref().map_or(0, |text| text.len() / 4 * 3);
+    let key_bytes = op.key.as_ref().map_or(decoded_bytes(&op.key_b64), |key| key.len());
+    key_bytes + op.value.map_or(decoded_bytes(&op.value_b64), |json| json.get().len())
+}
+
 async fn write(node: &Node, caller: &Caller, op: &Op<'_>) -> Result<OpResult, Problem> {
     let key = authorized_key(node, caller, Need::WriteValues, op)?;
     let action = parse_action(op)?;
     caller.check_bounds(&action, &op.bucket, &key)?;
     if let Some(share) = &caller.share {
-        let decoded_bytes = op.value_b64.as_ref().map_or(0, |text| text.len() / 4 * 3);
-        share.admit_write(key.as_bytes().len() + op.value.map_or(decoded_bytes, |json| json.get().len()))?;
+        share.admit_write(written_bytes(op))?;
     }
 
     let ttl_ms = op.ttl.as_deref().map(|ttl| query::ttl_ms("ttl", ttl)).transpose()?;

@@ -328,7 +328,8 @@ impl Version {
         let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
         request.extensions_mut().insert(NestedCaller(Caller { share, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
-            if method != "GET" {
+            // A batch may only read, so its handler counts the writes.
+            if method != "GET" && request.uri().path() != "/v1/batch" {
                 attempt.run.add_written_bytes((WRITE_WEIGHT + path.len() + request.body().len()) as u64);
             }
             request.extensions_mut().insert(Arc::clone(&attempt.run));

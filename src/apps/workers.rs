@@ -202,6 +202,12 @@ impl Workers {
         let receipt = job.receipt.take().and_then(|it| Receipt::parse(&it)).ok_or(NodeError::Unknown)?;
         let latest_start = asked + Duration::from_millis(job.start_within_ms.take().unwrap_or(0));
 
+        if let Some(wait) = job.device.and_then(|device| self.queues.hold_for_debt(&receipt.id, device)) {
+            let reason = "its device has used up its volume".to_owned();
+            let report = Report::Defer { reason, delay_ms: time::millis(wait) };
+            return self.report(queue, &receipt, report, Instant::now() + LEASE_DURATION).await.map(|()| None);
+        }
+
         let run = attempt::new_job_run(name, &job)?;
         let call = async {
             // Check again, because the node's state may have changed during the long poll.
@@ -220,7 +226,7 @@ impl Workers {
             }
         };
 
-        if let Some(device) = job.device {
+        if let Some(device) = job.device.filter(|_| attempt::is_charged(&outcome)) {
             self.queues.charge_run(queue, &run, device);
         }
         if outcome.is_err()

@@ -4,6 +4,7 @@
 //! feeds the console and the alarms, and `orders` has the operators' commands.
 
 mod archive;
+mod charges;
 mod counts;
 pub mod nested;
 mod offers;
@@ -79,6 +80,7 @@ pub struct Queues {
     latest_counts: Mutex<BTreeMap<String, Counts>>,
     /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job alarm.
     dead_handled_by_app: Mutex<BTreeSet<String>>,
+    debtors: charges::Debtors,
     puts: AtomicU64,
     takes: AtomicU64,
     failures: AtomicU64,
@@ -151,6 +153,7 @@ impl Queues {
             by_id: Mutex::default(),
             latest_counts: Mutex::default(),
             dead_handled_by_app: Mutex::default(),
+            debtors: charges::Debtors::default(),
             puts: AtomicU64::new(0),
             takes: AtomicU64::new(0),
             failures: AtomicU64::new(0),
@@ -421,12 +424,7 @@ impl Queues {
         let response = match request {
             QueueRequest::Offer { now_ms, limit } => self.offer(&queue, now_ms, limit).await.map(QueueResponse::Offer),
             QueueRequest::Wait { now_ms } => self.wait_for_offer(&queue, now_ms).await.map(|()| QueueResponse::Waited),
-            QueueRequest::Charge { device, bytes } => {
-                if let Some(share) = self.permits.shares.of_active_device(device.0) {
-                    share.overdraw_volume(bytes);
-                }
-                Ok(QueueResponse::Charged)
-            }
+            QueueRequest::Charge { device, bytes } => Ok(self.handle_charge(device, bytes)),
             QueueRequest::Count { partitions, is_wanted_now } => {
                 // Respond before the requester times out, or this node would appear unresponsive. A slower scan
                 // continues in the background, and its result serves the next request.

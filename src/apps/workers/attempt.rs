@@ -41,6 +41,12 @@ impl From<CallError> for AttemptError {
     }
 }
 
+/// Whether a run counts for its device's volume. One that the site has refused or interrupted is repeated for as long as
+/// the site's fault lasts, which must lock no device out.
+pub(super) fn is_charged(outcome: &Result<(), AttemptError>) -> bool {
+    matches!(outcome, Ok(()) | Err(AttemptError::Failed(_)))
+}
+
 pub(super) fn new_job_run(queue: &str, job: &JobView) -> Result<Arc<JobRun>, NodeError> {
     let id = JobId::parse(&job.id).ok_or(NodeError::Unknown)?;
     Ok(Arc::new(JobRun::new(RunningJob { queue: Some(queue.to_owned()), id }, job.progress.clone())))

@@ -163,13 +163,17 @@ impl Workers {
 
     async fn handle_dead_job(&self, name: &str, job: JobView) -> Result<(), NodeError> {
         // An operator may have retried or dropped the job since it was listed.
-        if !self.queues.is_dead(&*self.queues.by_name(name).await?, &job.id).await? {
+        let queue = self.queues.by_name(name).await?;
+        if !self.queues.is_dead(&queue, &job.id).await? {
             return Ok(());
         }
 
         let run = super::attempt::new_job_run(name, &job)?;
         let called =
             self.run_attempt(name, Self::dead_job_settings, &job, &run, time::mono() + SLOW_POLL_INTERVAL).await;
+        if let Some(device) = job.device.filter(|_| super::attempt::is_charged(&called)) {
+            self.queues.charge_run(&queue, &run, device);
+        }
         called.map_err(|_already_logged| NodeError::Busy)?;
 
         // Drop the job as the app, so that it gets no audit entry.

@@ -2,7 +2,6 @@
 //! its own running job, and the job must not be retried for ever, repeating its earlier puts each time.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,26 +11,20 @@ use tokio::sync::Semaphore;
 
 use super::orders::decode_stored_row;
 use super::{Queue, Queues, corrupt_row_error};
-use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::{checksum, time};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::queue::UNGROUPED_PREFIX;
 use ringfort_proto::queue::id::{RunningJob, Tag};
 use ringfort_proto::queue::progress::Progress;
-use ringfort_proto::queue::request::QueueRequest;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::queue::step::{NewJob, Reply, Reserve, Step};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::join::join_all;
-use ringfort_runtime::worker;
 
 /// How long a put waits for room in a full group whose [`Reserve`] (extra room for puts by jobs) is used up too.
 const GROUP_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 const CONCURRENT_CALLS_MAX: usize = 32;
-/// A run may write this much without a charge to its device, so that ordinary jobs cost no extra messages.
-const UNCHARGED_BYTES: u64 = 2048;
 
 /// One run of a job of the app.
 pub struct JobRun {
@@ -70,6 +63,10 @@ impl JobRun {
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
     /// Records that this run has cancelled jobs. A cancel frees their idempotency keys, so later puts of this run must
     /// go to the group instead of returning a saved result.
     pub fn record_cancel(&self) {
@@ -102,22 +99,6 @@ fn hash_of(request: &impl Serialize) -> Tag {
 }
 
 impl Queues {
-    /// Charges the writes of a finished run to the write quota of the job's device, at each node that the device uses.
-    /// Only the device's later requests are refused: a refused job would hold up the other devices of its group.
-    pub fn charge_run(self: &Arc<Self>, queue: &Queue, run: &JobRun, device: Tag) {
-        let bytes = run.written_bytes.load(Ordering::Relaxed).saturating_sub(UNCHARGED_BYTES);
-        if bytes == 0 {
-            return;
-        }
-
-        let queues = Arc::clone(self);
-        let queue = queue.id;
-        worker::spawn_for_request("charging a job", async move {
-            let send = |node| queues.request_from(node, queue, QueueRequest::Charge { device, bytes }, ANSWER_BUDGET);
-            join_all(queues.cluster.serving().into_iter().map(send)).await;
-        });
-    }
-
     /// Whether this job's group is so full that a put may be waiting for the job to end. For a worker outside the app
     /// the queue is unknown, so this is true of every job that has a group.
     pub async fn may_block_puts(&self, job: &RunningJob) -> Result<bool, NodeError> {

@@ -180,6 +180,7 @@ impl JobView {
             died_at: job.death.map(|death| time::rfc3339(death.at)),
             cause: cause.map(str::to_owned),
             error: job.error,
+            device: job.device,
             ..Self::new(&JobId { job: job.id, key: key.to_owned() }, job.content_type, job.body)
         }
     }

@@ -38,7 +38,10 @@ pub enum QueueResponse {
     Offer(Offer),
     Waited,
     Counted(Counts),
-    Charged,
+    Charged {
+        /// The time until the device may write again at that node.
+        wait_s: u64,
+    },
 }
 
 /// Keys of rows that are ready in one node's replica.

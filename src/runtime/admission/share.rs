@@ -373,16 +373,21 @@ impl Share {
     }
 
     /// Counts bytes that are written already, even beyond the volume. Later writes are refused until they are paid for.
-    pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) {
+    /// Returns the seconds until then.
+    pub fn overdraw_volume(self: &Arc<Self>, bytes: u64) -> u64 {
         let mut rates = self.rates.lock();
         let per_hour = rates.bytes_per_hour;
         if per_hour == 0 {
-            return;
+            return 0;
         }
-        rates.volume.overdraw(bytes, per_hour, SteadyTime::now().as_millis());
+
+        let now_ms = SteadyTime::now().as_millis();
+        rates.volume.overdraw(bytes, per_hour, now_ms);
+        let wait_s = rates.volume.admit(0, per_hour, now_ms).err().unwrap_or(0);
         drop(rates);
 
         self.remember_if_heavy_writer();
+        wait_s
     }
 
     fn remember_if_heavy_writer(self: &Arc<Self>) {

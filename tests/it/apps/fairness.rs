@@ -140,6 +140,42 @@ async fn the_writes_of_a_job_count_for_its_device_and_the_job_still_runs() {
 }
 
 #[tokio::test]
+async fn jobs_that_a_device_has_stocked_up_wait_once_it_is_deep_in_debt() {
+    let code = r#"export async function work(job, ctx) {
+        if (job.value === "reads") {
+          const ops = Array.from({ length: 100 }, () => ({ op: "get", bucket: "readings", key: "k".repeat(500) }));
+          for (let n = 0; n < 30; n++) await ctx.request("POST", "/v1/batch", { ops });
+        }
+        await ctx.put("readings", job.value, job.value === "large" ? "x".repeat(200_000) : "done");
+      }
+      export default { async fetch(request, ctx) {
+        const what = await request.text();
+        for (let n = 0; n < (what === "large" ? 40 : 1); n++) await ctx.enqueue("work", what, { delay: "3s" });
+        return new Response();
+      } };"#;
+    let (vendor, node, owner) = start_app(&format!("{}\nqueues.work.to = 'app:work'", setup()), code).await;
+    let url = node.url().await;
+    let exists = async |key| call(&owner, "GET", &format!("/v1/kv/readings/{key}"), &[], "").await.status == 200;
+
+    // Reads cost no volume, although a batch is a POST.
+    let reader = vendor.device(&url, "reader");
+    assert_eq!(call(&reader, "POST", "/app/", &[], "reads").await.status, 200);
+    until("the job that reads", async || exists("reads").await).await;
+
+    assert_eq!(call(&vendor.device(&url, "greedy"), "POST", "/app/", &[], "large").await.status, 200);
+    assert_eq!(call(&reader, "POST", "/app/", &[], "later").await.status, 200);
+    until("the later job of another device", async || exists("later").await).await;
+
+    // The later job has run, so the first delay of all others is over.
+    until("the held jobs", async || {
+        let queue = call(&owner, "GET", "/v1/queue/work", &[], "").await.json();
+        queue["ready"] == 0 && queue["running"] == 0 && queue["delayed"].as_u64() >= Some(10)
+    })
+    .await;
+    assert_eq!(call(&reader, "POST", "/app/", &[], "last").await.status, 200);
+}
+
+#[tokio::test]
 async fn remembered_once_keys_do_not_count_for_the_volume() {
     let code = r#"export const Meter = { count(me) { me.state = { at: me.now }; } };
       export default { async fetch(request, ctx) {
