@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
+use ringfort_apps::devices::DeviceRow;
 use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
 use ringfort_http::body;
 use ringfort_http::path::Param;
@@ -22,6 +23,7 @@ use ringfort_proto::access::fleet::ID_BYTES_MAX;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::fleets::IDS_AT_ONCE;
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::Unanswered;
 
 const FLEET_PARAM: Param = Param::from_pattern(FLEET_PATH);
 const DEVICE_PARAM: Param = Param::from_pattern("/v1/fleets/{name}/devices/{id}");
@@ -31,6 +33,18 @@ const AFTER_PARAMETER: Parameter =
     parameter::query("after", "`next` from the previous page", ParameterType::TextUpTo(ID_BYTES_MAX), "meter-7");
 const EXAMPLE_KEY: &str = "-----BEGIN PUBLIC KEY-----\n\
     MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----\n";
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "FleetDevice")]
+pub struct DeviceDetails {
+    #[serde(flatten)]
+    pub device: DeviceView,
+    /// Its row in `/v1/devices`. Releases before 0.5.0 have none.
+    pub contact: Option<DeviceRow>,
+    /// Machines whose contacts are missing.
+    #[serde(default)]
+    pub unanswered: Vec<Unanswered>,
+}
 
 pub(crate) fn routes() -> Routes {
     Routes {
@@ -56,7 +70,7 @@ pub(crate) fn routes() -> Routes {
             ),
             Route::get("/v1/fleets/{name}/devices/{id}", Need::Admin, "Get a device's keys and status", show_device)
                 .described(|| {
-                    describe_read::<DeviceView>("The device, and whether it is present or blocked; any valid id works")
+                    describe_read::<DeviceDetails>("The device's state, alarms and keys; any valid id works")
                         .with_responses(&[(422, "The device id is invalid", Content::Problem)])
                 }),
         ],
@@ -137,8 +151,11 @@ async fn list_blocked(State(node): State<Node>, uri: Uri) -> Result<Json<Blocked
     Ok(Json(BlockedDevices { ids, next }))
 }
 
-async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceView>, Problem> {
-    Ok(Json(node.fleets.device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?))
+async fn show_device(State(node): State<Node>, uri: Uri) -> Result<Json<DeviceDetails>, Problem> {
+    let device = node.fleets.device(&fleet_name(&uri)?, &DEVICE_PARAM.extract(&uri)?).await?;
+    let (mut contact, unanswered) = node.devices.get(&device.fleet, &device.id).await;
+    node.devices.complete(std::slice::from_mut(&mut contact)).await;
+    Ok(Json(DeviceDetails { device, contact: Some(contact), unanswered }))
 }
 
 fn describe_read<T: JsonSchema>(meaning: &'static str) -> OperationSpec {

@@ -111,15 +111,20 @@ impl Devices {
         let (list, counts) = tokio::join!(self.search(query), self.last_seen.count(query.fleet.as_deref(), ASK_WITHIN));
         let mut list = DeviceList { counts, ..list? };
 
+        self.complete(&mut list.devices).await;
+        Ok(list)
+    }
+
+    /// Adds the alarms and the presence to each row, or the reason why they are unknown.
+    pub async fn complete(&self, rows: &mut [DeviceRow]) {
         let deadline = (time::mono() + PAGE_TIME).into();
-        for rows in list.devices.chunks_mut(CONCURRENT_READS) {
+        for rows in rows.chunks_mut(CONCURRENT_READS) {
             join_all(rows.iter_mut().map(|row| async move {
                 let read = tokio::time::timeout_at(deadline, self.add_details(row)).await;
                 row.error = read.map_or(Some("the read timed out".to_owned()), |it| it.err().map(|it| it.to_string()));
             }))
             .await;
         }
-        Ok(list)
     }
 
     /// One device without its alarms and presence, and the machines that did not respond.
@@ -227,6 +232,8 @@ impl Devices {
             None => "not_seen",
             Some(Contact { refusal: Some(Refusal::Token), .. }) => "token_refused",
             Some(Contact { at_s, .. }) if !table::is_active(at_s, self.last_seen.now_s()) => "quiet",
+            // It was unblocked since, and has not come back yet.
+            Some(Contact { refusal: Some(Refusal::Blocked), .. }) => "quiet",
             Some(Contact { refusal: Some(Refusal::RateLimit), .. }) => "rate_limited",
             Some(_) => "active",
         };

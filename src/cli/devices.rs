@@ -15,7 +15,7 @@ pub enum DeviceCommand {
     /// List devices with their state, last contact and alarms
     #[command(visible_alias = "list")]
     Ls(ListArguments),
-    /// Show a device's keys and presence, and whether it is blocked
+    /// Show a device's state, last contact, alarms, keys and presence
     Show {
         /// The fleet
         fleet: String,

@@ -13,13 +13,14 @@ use crate::definition::{given_or, replaced_warning};
 use crate::output::{Done, Failure};
 use crate::table::{cell, print_pairs, print_table};
 use crate::{output, prompt, secret};
-use ringfort_api::fleets::{BlockedDevices, DeviceIds, Fleets};
+use ringfort_api::fleets::{BlockedDevices, DeviceDetails, DeviceIds, Fleets};
+use ringfort_apps::devices::DeviceRow;
 use ringfort_base::exit::Exit;
 use ringfort_base::limits::PEM_BYTES_MAX;
 use ringfort_base::{size, units, user_file};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
-use ringfort_features::fleets::manage::{DeviceView, Document, FleetView};
+use ringfort_features::fleets::manage::{Document, FleetView};
 use ringfort_proto::access::fleet::check_id;
 
 /// The longest ids, each byte escaped, fit into one request.
@@ -78,7 +79,7 @@ pub enum FleetCommand {
     },
     /// Change the given options of a fleet, and keep the others
     Set(SetArguments),
-    /// Show a device: its keys, and whether it is present or blocked
+    /// Show a device's state, last contact, alarms, keys and presence
     Device {
         /// The fleet
         name: String,
@@ -343,13 +344,23 @@ fn print_fleet(fleet: FleetView) {
     output::warnings(&fleet.warnings);
 }
 
-fn print_device(device: DeviceView) {
+fn print_device(DeviceDetails { device, contact, unanswered }: DeviceDetails) {
     output::line(format_args!(
         "{} of fleet {} is {}",
         device.id,
         device.fleet,
         if device.blocked { "blocked" } else { "not blocked" }
     ));
+    if let Some(DeviceRow { state, last_contact, alarms, error, .. }) = contact {
+        output::line(format_args!("state: {state}; last contact: {}", last_contact.as_deref().unwrap_or("none")));
+        match error {
+            Some(error) => output::line(cell(&format!("alarms: unknown: {error}"))),
+            None if alarms.is_empty() => {}
+            None => output::line(cell(&format!("alarms: {}", alarms.join(", ")))),
+        }
+    }
+    output::warnings(&Vec::from_iter(unanswered.iter().map(|it| format!("{} is left out: {}", it.machine, it.why))));
+
     for part in device.parts {
         output::line(cell(&format!("{}/{} ({})", part.bucket, part.prefix, part.rights())));
         let present = part

@@ -50,7 +50,7 @@ pub struct LastSeen {
 pub struct DeviceCounts {
     /// Devices that have made a request with their own token.
     pub known: u64,
-    /// Those that have done so in the last 15 minutes.
+    /// Those that have done so in the last 15 minutes, and were neither blocked nor refused for their token.
     pub active: u64,
     /// False beyond 1,024 devices, whose counts are estimated from a sample.
     pub is_exact: bool,
@@ -80,7 +80,7 @@ impl LastSeen {
 
     pub(super) fn record(&self, device: &Device, refusal: Option<Refusal>) {
         let contact = Contact { at_s: self.now_s(), refusal, idle_days: 0 };
-        self.table.lock().insert(&device.fleet, &device.id, contact);
+        self.table.lock().insert(&device.fleet, &device.id, contact, contact.at_s);
         self.has_changed.store(true, Ordering::Relaxed);
     }
 
@@ -118,13 +118,13 @@ impl LastSeen {
 
         let request = Question::Devices(DevicesRequest::Sample(fleet.map(str::to_owned)));
         let (found, unanswered) = self.cluster.ask_all(request, timeout, async { self.sample_locally(fleet) }).await;
-        let (samples, are_full): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+        let (samples, recent, are_full): (Vec<_>, Vec<_>, Vec<_>) = found.into_iter().collect();
 
         let now_s = self.now_s();
         let sample = Sample::union(samples, now_s);
         DeviceCounts {
             known: sample.count(|_| true),
-            active: sample.count(|at_s| table::is_active(at_s, now_s)),
+            active: Sample::union(recent, now_s).count(|at_s| table::is_active(at_s, now_s)),
             is_exact: sample.is_exact(),
             is_full: are_full.contains(&true),
             unanswered,
@@ -188,10 +188,12 @@ impl LastSeen {
         found
     }
 
-    /// The sample, and whether the table is full.
-    fn sample_locally(&self, fleet: Option<&str>) -> (Sample, bool) {
-        let samples = self.fleets(fleet).iter().map(|fleet| self.table.lock().sample(fleet)).collect();
-        (Sample::union(samples, self.now_s()), self.table.lock().len() >= DEVICES_MAX)
+    /// The samples of all devices and of the recent ones, and whether the table is full.
+    fn sample_locally(&self, fleet: Option<&str>) -> (Sample, Sample, bool) {
+        let (fleets, now_s) = (self.fleets(fleet), self.now_s());
+        let all = fleets.iter().map(|fleet| self.table.lock().sample(fleet)).collect();
+        let recent = fleets.iter().map(|fleet| self.table.lock().recent_sample(fleet, now_s)).collect();
+        (Sample::union(all, now_s), Sample::union(recent, now_s), self.table.lock().len() >= DEVICES_MAX)
     }
 
     /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so errors are only logged.
@@ -201,16 +203,38 @@ impl LastSeen {
         let mut aged = time::mono();
         while !self.stopping.has_begun() {
             let interval = SAVE_INTERVAL_MIN.max(Duration::from_secs(self.local_count() / SAVED_ROWS_PER_S));
-            let _due_or_stopping = tokio::time::timeout(interval, self.stopping.begun()).await;
+            tokio::select! {
+                () = tokio::time::sleep(interval) => {}
+                () = self.stopping.begun() => {}
+                () = self.fleet_removed() => {}
+            }
 
             if aged.elapsed() >= DAY {
                 aged += DAY;
                 self.run_blocking("ageing the device contacts", Self::age).await;
             }
-            if self.has_changed.swap(false, Ordering::Relaxed) {
+            // Saving drops the rows of a removed fleet, from memory and from the disk.
+            if self.has_changed.swap(false, Ordering::Relaxed) || self.has_removed_fleet() {
                 self.run_blocking("saving the device contacts", Self::save).await;
             }
         }
+    }
+
+    /// Waits until a fleet is removed. A state that has not caught up after a start only lacks fleets, and removes none.
+    async fn fleet_removed(&self) {
+        let mut control_changes = self.control.watch_index();
+        loop {
+            let before = self.fleets(None);
+            let _sender_lives = control_changes.changed().await;
+            if before.iter().any(|fleet| self.fleets(Some(fleet)).is_empty()) {
+                return;
+            }
+        }
+    }
+
+    fn has_removed_fleet(&self) -> bool {
+        let fleets = self.table.lock().fleets();
+        fleets.iter().any(|fleet| self.fleets(Some(fleet)).is_empty())
     }
 
     async fn run_blocking(self: &Arc<Self>, doing: &'static str, work: fn(&Self) -> io::Result<()>) {
@@ -228,16 +252,27 @@ impl LastSeen {
             opened => BufReader::new(opened?),
         };
 
-        while let Some((fleet, rows)) = file::read_page(&mut reader)? {
+        let mut result = Ok(());
+        while let Some(page) = file::read_page(&mut reader)? {
+            // Each page has its own checksum, so a damaged one costs only its own devices.
+            let (fleet, rows) = match page {
+                Ok(page) => page,
+                Err(damage) => {
+                    result = Err(damage);
+                    continue;
+                }
+            };
+
+            let now_s = self.now_s();
             let mut table = self.table.lock();
             for (id, contact) in rows {
                 // The node already serves, so the device may have made a newer request.
                 if table.get(&fleet, &id).is_none() {
-                    table.insert(&fleet, &id, contact);
+                    table.insert(&fleet, &id, contact, now_s);
                 }
             }
         }
-        Ok(())
+        result
     }
 
     fn save(&self) -> io::Result<()> {
@@ -294,6 +329,10 @@ pub fn id_matches(search: &DeviceSearch, id: &str) -> bool {
 
 #[must_use]
 pub fn contact_matches(search: &DeviceSearch, contact: Contact, now_s: u32) -> bool {
-    search.is_active.is_none_or(|wanted| wanted == table::is_active(contact.at_s, now_s))
-        && (!search.only_refused || contact.refusal.is_some())
+    let has_activity = match search.is_active {
+        Some(true) => table::is_active(contact.admitted_at_s(), now_s),
+        Some(false) => !table::is_active(contact.at_s, now_s),
+        None => true,
+    };
+    has_activity && (!search.only_refused || contact.refusal.is_some())
 }

@@ -59,7 +59,6 @@ pub struct FleetView {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "FleetDevice")]
 pub struct DeviceView {
     pub fleet: String,
     pub id: String,

@@ -66,6 +66,8 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     assert_eq!(listed(&owner, "").await, ["Reader active", "here online", "old token_refused"]);
     assert_eq!(listed(&owner, "search=rEAD").await, ["Reader active"]);
     assert_eq!(listed(&owner, "only=refused").await, ["old token_refused"]);
+    assert_eq!(listed(&owner, "only=active").await, ["Reader active", "here online"]);
+    assert_eq!(get(&owner, "devices").await["counts"]["active"], 2);
     assert_eq!(listed(&owner, "only=blocked").await, ["stolen blocked"]);
     for (query, status) in [("only=gone", 400), ("limit=0", 400), ("fleet=other", 404)] {
         assert_eq!(ask(&owner, "GET", &format!("devices?{query}"), Value::Null).await.status, status, "{query}");
@@ -76,7 +78,15 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     let node = Node::start(dir.path()).await;
     eventually("the saved contacts", async || (listed(&node.owner(), "").await.len() == 3).then_some(())).await;
     let out = run_manual(include_str!("../../../docs/operation/devices.md"), &node).await;
-    assert!(out.contains("Reader"), "{out}");
+    assert!(out.contains("Reader") && out.contains("state: not_seen; last contact: none"), "{out}");
+
+    // A removed fleet takes its ids along, also from the disk.
+    let owner = node.owner();
+    assert_eq!(ask(&owner, "DELETE", "fleets/meters", Value::Null).await.status, 204);
+    let is_empty = || std::fs::read(node.data.join("blackbox/devices")).unwrap().is_empty();
+    eventually("the empty file", async || is_empty().then_some(())).await;
+    ask(&owner, "PUT", "fleets/meters", definition(&factory)).await;
+    assert_eq!(get(&owner, "devices").await["devices"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

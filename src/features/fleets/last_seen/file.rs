@@ -22,8 +22,8 @@ pub(super) fn write_page(file: &mut impl Write, page: &Page) -> io::Result<()> {
     file.write_all(&sealed)
 }
 
-/// Returns `None` at the end of the file.
-pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<Page>> {
+/// Returns `None` at the end of the file. After the inner error, the next page may still be readable.
+pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<io::Result<Page>>> {
     if file.fill_buf()?.is_empty() {
         return Ok(None);
     }
@@ -32,7 +32,7 @@ pub(super) fn read_page(file: &mut impl BufRead) -> io::Result<Option<Page>> {
     file.read_exact(&mut length)?;
     let mut sealed = vec![0; (u32::from_le_bytes(length) as usize).min(PAGE_BYTES_MAX)];
     file.read_exact(&mut sealed)?;
-    codec::unseal(VERSION, CONTEXT, &sealed).map(Some).map_err(io::Error::other)
+    Ok(Some(codec::unseal(VERSION, CONTEXT, &sealed).map_err(io::Error::other)))
 }
 
 #[cfg(test)]
@@ -48,7 +48,13 @@ mod tests {
         write_page(&mut bytes, &page).unwrap();
 
         assert_eq!(codec::hex(&bytes), "1900000001066d657465727301036d2d3180a4a7da0601020313fe4356");
-        assert_eq!(read_page(&mut bytes.as_slice()).unwrap(), Some(page));
+        assert_eq!(read_page(&mut bytes.as_slice()).unwrap().unwrap().unwrap(), page);
         assert!(read_page(&mut &bytes[..bytes.len() - 1]).is_err());
+
+        let mut damaged = bytes.repeat(2);
+        damaged[10] ^= 1;
+        let mut rest = damaged.as_slice();
+        assert!(read_page(&mut rest).unwrap().unwrap().is_err());
+        assert_eq!(read_page(&mut rest).unwrap().unwrap().unwrap(), page);
     }
 }

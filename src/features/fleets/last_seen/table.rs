@@ -32,6 +32,14 @@ pub struct Contact {
     pub(super) idle_days: u8,
 }
 
+impl Contact {
+    /// The time of the request, or 0 if the device was shut out. Such a device is never active.
+    #[must_use]
+    pub fn admitted_at_s(self) -> u32 {
+        if matches!(self.refusal, Some(Refusal::Blocked | Refusal::Token)) { 0 } else { self.at_s }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Table {
     fleets: BTreeMap<String, FleetTable>,
@@ -41,6 +49,9 @@ pub(super) struct Table {
 struct FleetTable {
     contacts: BTreeMap<Box<str>, Contact>,
     sample: Sample,
+    /// The devices of the current and the previous period of [`ACTIVE_S`], by period. A few active devices among a million
+    /// would not show in `sample`.
+    recent: BTreeMap<u32, Sample>,
 }
 
 /// All devices whose hash is at most `limit` (a theta sketch). Every node samples the same devices, so one that uses
@@ -80,16 +91,16 @@ impl Table {
         self.fleets.get(fleet)?.contacts.get(id).copied()
     }
 
-    pub(super) fn insert(&mut self, fleet: &str, id: &str, contact: Contact) {
+    pub(super) fn insert(&mut self, fleet: &str, id: &str, contact: Contact, now_s: u32) {
         if let Some(table) = self.fleets.get_mut(fleet)
             && let Some(known) = table.contacts.get_mut(id)
         {
             *known = contact;
-            table.sample.insert(hash(fleet, id), contact.at_s);
+            table.add_to_samples(hash(fleet, id), contact, now_s);
         } else if self.len() < DEVICES_MAX {
             let table = self.fleets.entry(fleet.to_owned()).or_default();
             table.contacts.insert(id.into(), contact);
-            table.sample.insert(hash(fleet, id), contact.at_s);
+            table.add_to_samples(hash(fleet, id), contact, now_s);
         }
     }
 
@@ -118,6 +129,25 @@ impl Table {
 
     pub(super) fn sample(&self, fleet: &str) -> Sample {
         self.fleets.get(fleet).map(|table| table.sample.clone()).unwrap_or_default()
+    }
+
+    /// A sample of the devices that may be active.
+    pub(super) fn recent_sample(&self, fleet: &str, now_s: u32) -> Sample {
+        let periods = self.fleets.get(fleet).into_iter().flat_map(|table| &table.recent);
+        let recent = periods.filter(|(period, _)| period.abs_diff(now_s / ACTIVE_S) <= 1);
+        Sample::union(recent.map(|(_, sample)| sample.clone()).collect(), now_s)
+    }
+}
+
+impl FleetTable {
+    fn add_to_samples(&mut self, hash: u64, contact: Contact, now_s: u32) {
+        self.sample.insert(hash, contact.at_s);
+
+        let at_s = contact.admitted_at_s();
+        if is_active(at_s, now_s) {
+            self.recent.retain(|period, _| period.abs_diff(now_s / ACTIVE_S) <= 1);
+            self.recent.entry(at_s / ACTIVE_S).or_default().insert(hash, at_s);
+        }
     }
 }
 
@@ -167,13 +197,19 @@ mod tests {
 
     fn table(ids: std::ops::Range<u32>, at_s: u32) -> Table {
         let mut table = Table::default();
-        ids.for_each(|id| table.insert("f", &id.to_string(), Contact { at_s, refusal: None, idle_days: 0 }));
+        ids.for_each(|id| table.insert("f", &id.to_string(), Contact { at_s, refusal: None, idle_days: 0 }, at_s));
         table
     }
 
     fn counts(tables: &[Table]) -> (u64, u64) {
         let union = Sample::union(tables.iter().map(|table| table.sample("f")).collect(), 5000);
-        (union.count(|_| true), union.count(|at_s| is_active(at_s, 5000)))
+        let recent = Sample::union(tables.iter().map(|table| table.recent_sample("f", 5000)).collect(), 5000);
+        (union.count(|_| true), recent.count(|at_s| is_active(at_s, 5000)))
+    }
+
+    #[test]
+    fn a_few_active_devices_among_many_are_counted_exactly() {
+        assert_eq!(counts(&[table(0..100_000, 1), table(0..10, 5000)]).1, 10);
     }
 
     #[test]
