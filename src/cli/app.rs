@@ -3,6 +3,7 @@
 mod objects;
 pub(crate) mod pack;
 mod scaffold;
+mod servers;
 mod testing;
 
 use std::io::Read;
@@ -13,20 +14,18 @@ use clap::Subcommand;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::Client;
 use crate::output::{self, Done, Failure, read};
+use crate::prompt;
 use crate::transfer::source::Source;
-use crate::{prompt, secret};
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::{Line, LogView};
 use ringfort_apps::package;
-use ringfort_apps::servers::Address;
-use ringfort_apps::view::{AppMachineStatus, AppServer, AppStatus, HandlerStats};
+use ringfort_apps::view::{AppMachineStatus, AppStatus, HandlerStats};
 use ringfort_base::exit::Exit;
 use ringfort_base::units;
 use ringfort_net::client::full_body;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
-use ringfort_proto::control::secret::Secret;
 
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -105,22 +104,12 @@ pub enum AppCommand {
         #[command(flatten)]
         object: Option<objects::ObjectArguments>,
     },
-    /// Give a server that the app calls its address at this site
-    Server {
-        /// The server's name in app.toml
-        name: String,
-        /// The base URL for the app's requests; changing it drops the stored secret
-        #[arg(value_name = "URL", required_unless_present = "remove")]
-        address: Option<String>,
-        /// A file with the secret that each request carries
-        #[arg(long, value_name = "FILE")]
-        secret_file: Option<PathBuf>,
-        /// The header of the secret [default: Authorization]
-        #[arg(long, requires = "secret_file")]
-        header: Option<String>,
-        /// Remove the server's address and secret
-        #[arg(long, conflicts_with_all = ["address", "secret_file"])]
-        remove: bool,
+    /// Give a server that the app calls its address at this site; `app servers` has the other verbs
+    Server(servers::ServerArguments),
+    /// List, change and test the servers that the app calls
+    Servers {
+        #[command(subcommand)]
+        command: Option<servers::ServersCommand>,
     },
     /// Stop the app; its data and set-up stay
     #[command(visible_alias = "remove")]
@@ -174,18 +163,8 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Call(call) => objects::call(&client()?, call.clone(), as_json).await,
         AppCommand::Wake(object) => objects::wake(&client()?, object.clone(), as_json).await,
         AppCommand::Show { object: Some(object) } => objects::show(&client()?, object, as_json).await,
-        AppCommand::Server { name, address, secret_file, header, .. } => {
-            let path = format!("/v1/app/servers/{}", escape(name.as_bytes()));
-            let Some(url) = address.clone() else { return client()?.ask(Method::DELETE, &path).await.map(drop) };
-            if let Some(file) = secret_file.as_deref() {
-                secret::warn_if_open(file);
-            }
-            let secret =
-                secret_file.as_deref().map(secret::read).transpose()?.map(|it| Secret::new(it.reveal().clone()));
-            client()?.tell(Method::PUT, &path, &Address { url, header: header.clone(), secret }).await?;
-            output::note(format_args!("server `{name}` is set"));
-            Ok(())
-        }
+        AppCommand::Server(arguments) => servers::set(&client()?, arguments).await,
+        AppCommand::Servers { command } => servers::run(&client()?, command.as_ref(), as_json).await,
         AppCommand::Rm => {
             prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
             client()?.ask(Method::DELETE, "/v1/app").await?;
@@ -298,12 +277,7 @@ fn print_handlers_timers_and_servers(status: &AppStatus) {
         print_list("Timers", &status.machines.iter().map(timers).collect::<Vec<_>>());
     }
 
-    let server = |it: &AppServer| {
-        let secret = if it.has_secret { ", with a secret" } else { "" };
-        let about = it.about.as_deref().unwrap_or("This version does not declare it");
-        format!("{}: {}{secret}. {about}", it.name, it.origin.as_deref().unwrap_or("no address"))
-    };
-    print_list("Servers", &status.servers.iter().map(server).collect::<Vec<_>>());
+    print_list("Servers", &status.servers.iter().map(servers::describe).collect::<Vec<_>>());
 }
 
 /// Formats a log entry. Continuation lines are indented, so that text from a device cannot forge an entry.

@@ -11,7 +11,21 @@ pub(crate) fn expand(root: &Command, mut argv: Vec<OsString>) -> Vec<OsString> {
     if let Some((index, replacement)) = replacement(root, &argv) {
         argv.splice(index..=index, replacement.into_iter().map(|command| command.get_name().into()));
     }
+    if let Some(index) = server_with_verb(root, &argv) {
+        argv.splice(index..=index, ["servers".into()]);
+    }
     argv
+}
+
+/// The index of `server` in `app server VERB`. In `app server NAME URL` and `app server NAME --remove`, a verb is a name.
+fn server_with_verb(root: &Command, argv: &[OsString]) -> Option<usize> {
+    let (index, _) = next_operand(root, argv, 1).filter(|(_, noun)| *noun == "app")?;
+    let (index, _) = next_operand(root, argv, index + 1).filter(|(_, noun)| *noun == "server")?;
+    let (verb_index, verb) = next_operand(root, argv, index + 1)?;
+    root.find_subcommand("app")?.find_subcommand("servers")?.find_subcommand(verb)?;
+
+    let next = next_operand(root, argv, verb_index + 1).map(|(_, next)| next);
+    next.is_none_or(|next| !next.contains("://") && (!next.starts_with('-') || next == "--help")).then_some(index)
 }
 
 /// The index of the plural, and the commands that it stands for.

@@ -50,8 +50,9 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
     let header = typed("header").or_else(|| old.as_ref().map(|it| it.header.clone()));
     let secret = typed("secret").or_else(|| typed("no_secret").map(|_| String::new()));
 
+    let has_same_header =
+        header.as_ref().zip(old.as_ref()).is_some_and(|(it, old)| it.eq_ignore_ascii_case(&old.header));
     if let Some(old) = old.filter(|_| secret.is_none()) {
-        let has_same_header = header.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&old.header));
         if url == old.url && has_same_header {
             return Ok(false);
         }
@@ -62,8 +63,8 @@ pub async fn save(node: &Node, caller: &Caller, form: &Form) -> Result<bool, Nod
         }
     }
 
-    // The API takes a header only together with a secret.
-    let header = header.filter(|it| secret.is_some() || !it.eq_ignore_ascii_case("authorization"));
+    // The API takes a header only together with a secret. It still refuses a newly typed one, whose secret is missing.
+    let header = header.filter(|it| secret.is_some() || !(has_same_header || it.eq_ignore_ascii_case("authorization")));
     let address = Address { url, header, secret: secret.map(Secret::new) };
     node.app_servers.set(caller, form.text("name"), Some(address)).await.map(|()| true)
 }

@@ -87,6 +87,44 @@ async fn a_refusing_server_and_a_broken_document_are_two_findings_with_their_eff
     assert!(problems[1].contains("<h3>Outgoing calls"), "{section}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_misconfigured_client_among_working_devices_is_only_a_notice() {
+    let (vendor, node, owner) =
+        start_app(SETUP, "export const invoice = () => {}; export default { fetch: () => new Response() };").await;
+    let device = vendor.device(&node.url().await, "m-1");
+    let program = node.client("program", &["data"]).await;
+
+    let verdict = eventually_within(Duration::from_secs(120), "the cause", async || {
+        for _ in 0..20 {
+            call(&device, "GET", "/app/", &[], "").await;
+        }
+        call(&program, "GET", "/v1/misspelt", &[], "").await;
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        Some(get(&owner, "verdict").await).filter(|it| it["causes"][0]["change"] == "fails")
+    })
+    .await;
+    assert_eq!(verdict["causes"][0]["impact"], "client_refused", "{verdict}");
+    assert_ne!(verdict["state"], "failing", "{verdict}");
+
+    let status = run_manual("```sh\nringfort status --json\n```\n", &node).await;
+    assert!(status.contains("client_refused"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sink_whose_receiver_has_moved_is_a_problem_with_its_error() {
+    let (_vendor, node, owner) = start_app(&format!("buckets.sales = {{}}\n{SETUP}"), CODE).await;
+    let receiver = Receiver::start().await;
+    receiver.answer_with(301);
+    let sink = json!({ "buckets": ["sales"], "to": receiver.url });
+    assert!(ask(&owner, "PUT", "sinks/warehouse", sink).await.status < 300);
+    assert_eq!(call(&owner, "PUT", "/v1/kv/sales/1", &[], "1").await.status, 200);
+
+    let is_degraded = async || (get(&owner, "verdict").await["causes"][0]["impact"] == "work_fails").then_some(());
+    eventually_within(Duration::from_secs(120), "the cause", is_degraded).await;
+    let (section, problems) = report(&node).await;
+    assert!(problems[0].contains("sink `warehouse`") && problems[0].contains("301"), "{section}");
+}
+
 #[tokio::test]
 async fn a_program_that_replaces_the_file_of_a_fleet_is_among_the_latest_changes() {
     let (_vendor, node, owner) = start_app(SETUP, CODE).await;
@@ -122,7 +160,7 @@ async fn the_share_of_refused_requests_counts_the_calls_of_the_app() {
 
 #[tokio::test]
 async fn the_form_of_a_server_keeps_what_is_left_empty() {
-    let (_vendor, _node, owner) = start_app(SETUP, CODE).await;
+    let (_vendor, node, owner) = start_app(SETUP, CODE).await;
     let server = Receiver::start().await;
     let address = json!({ "url": server.url, "header": "X-Api-Key", "secret": "first" });
     assert_eq!(ask(&owner, "PUT", "app/servers/erp", address).await.status, 204);
@@ -135,4 +173,17 @@ async fn the_form_of_a_server_keeps_what_is_left_empty() {
 
     assert!(submit("do=test").await.text().contains("responded to HEAD"));
     assert_eq!(server.requests().pop().unwrap().0["x-api-key"], "second");
+    let commands = "```sh\nringfort app server test erp\nringfort app server ls\nringfort app servers show erp\n```\n";
+    let out = run_manual(commands, &node).await;
+    assert!(["with the status 20", "SECRET", "with a secret"].iter().all(|text| out.contains(text)), "{out}");
+    // A server may have the name of a verb.
+    assert!(
+        run_manual("```sh\nringfort app server test http://127.0.0.1:9\nringfort app servers\n```\n", &node)
+            .await
+            .contains(":9")
+    );
+
+    // Without a secret, the header that the form still shows must not block a new URL.
+    assert_eq!(submit("url=&header=x-api-key&secret=&no_secret=on").await.status, 303);
+    assert_eq!(submit("url=http://127.0.0.1:9&header=x-api-key&secret=").await.status, 303);
 }

@@ -1,0 +1,118 @@
+//! `ringfort app servers`: the addresses and secrets of the servers that the app calls.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::json;
+
+use crate::client::{Client, escape};
+use crate::output::{self, Done, Failure};
+use crate::secret;
+use crate::table::{cell, print_table, text};
+use ringfort_apps::servers::{Address, TestResult};
+use ringfort_apps::view::{AppServer, AppStatus};
+use ringfort_base::exit::Exit;
+use ringfort_proto::control::secret::Secret;
+
+#[derive(Subcommand, Debug)]
+pub enum ServersCommand {
+    /// List the servers
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Show one server
+    Show {
+        /// The server's name in app.toml
+        name: String,
+    },
+    /// Give a server its address at this site
+    Set(ServerArguments),
+    /// Send HEAD to a server's address, and print the status of its response
+    Test {
+        /// The server's name in app.toml
+        name: String,
+    },
+    /// Remove a server's address and secret
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The server's name in app.toml
+        name: String,
+    },
+}
+
+#[derive(Args, Debug)]
+pub struct ServerArguments {
+    /// The server's name in app.toml
+    name: String,
+    /// The base URL for the app's requests; changing it drops the stored secret
+    #[arg(value_name = "URL", required_unless_present = "remove")]
+    address: Option<String>,
+    /// A file with the secret that each request carries
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// The header of the secret [default: Authorization]
+    #[arg(long, requires = "secret_file")]
+    header: Option<String>,
+    /// Remove the server's address and secret
+    #[arg(long, conflicts_with_all = ["address", "secret_file"])]
+    remove: bool,
+}
+
+pub(super) async fn run(client: &Client, command: Option<&ServersCommand>, as_json: bool) -> Done {
+    match command {
+        None | Some(ServersCommand::Ls) => {
+            output::answer(&json!(list(client).await?), as_json, |servers: Vec<AppServer>| {
+                let row = |it: AppServer| {
+                    [it.name, text(it.origin), if it.has_secret { "yes" } else { "no" }.to_owned(), text(it.about)]
+                };
+                print_table(servers, ["SERVER", "ADDRESS", "SECRET", "ABOUT"], row, "the app declares no server");
+            })
+        }
+        Some(ServersCommand::Show { name }) => {
+            let server = list(client).await?.into_iter().find(|it| it.name == *name);
+            let server = server.ok_or_else(|| Failure::new(Exit::NoInput, format!("there is no server `{name}`")))?;
+            output::answer(&json!(server), as_json, |server| output::line(cell(&describe(&server))))
+        }
+        Some(ServersCommand::Set(arguments)) => set(client, arguments).await,
+        Some(ServersCommand::Test { name }) => {
+            let tested = client.ask(Method::POST, &format!("{}/test", path(name))).await?;
+            output::answer(&tested, as_json, |TestResult { status }| {
+                output::line(format_args!("server `{name}` responded with the status {status}"));
+            })
+        }
+        Some(ServersCommand::Rm { name }) => remove(client, name).await,
+    }
+}
+
+pub(super) async fn set(
+    client: &Client,
+    ServerArguments { name, address, secret_file, header, .. }: &ServerArguments,
+) -> Done {
+    let Some(url) = address.clone() else { return remove(client, name).await };
+    if let Some(file) = secret_file {
+        secret::warn_if_open(file);
+    }
+
+    let secret = secret_file.as_deref().map(secret::read).transpose()?.map(|it| Secret::new(it.reveal().clone()));
+    client.tell(Method::PUT, &path(name), &Address { url, header: header.clone(), secret }).await?;
+    output::note(format_args!("server `{name}` is set"));
+    Ok(())
+}
+
+pub(super) fn describe(server: &AppServer) -> String {
+    let secret = if server.has_secret { ", with a secret" } else { "" };
+    let about = server.about.as_deref().unwrap_or("This version does not declare it");
+    format!("{}: {}{secret}. {about}", server.name, server.origin.as_deref().unwrap_or("no address"))
+}
+
+async fn list(client: &Client) -> Result<Vec<AppServer>, Failure> {
+    Ok(client.get::<AppStatus>("/v1/app").await?.servers)
+}
+
+async fn remove(client: &Client, name: &str) -> Done {
+    client.ask(Method::DELETE, &path(name)).await.map(drop)
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/app/servers/{}", escape(name.as_bytes()))
+}
