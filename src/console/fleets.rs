@@ -35,7 +35,7 @@ const DEVICES_SHOWN: usize = 10;
 const BLOCKED_SHOWN: usize = 100;
 const DONE: &[(&str, &str)] = &[
     ("create", "The fleet is created. Its devices can connect now."),
-    ("change", "The fleet is changed."),
+    ("change", "The fleet is saved."),
     ("remove", "The fleet is removed. Its data stays."),
     ("block", "The device is blocked on all machines."),
     ("unblock", "The device can connect again."),

@@ -45,7 +45,7 @@ const BUCKETS_OFFERED: usize = 100;
 
 const DONE: &[(&str, &str)] = &[
     ("create", "The sink is made. It first sends what its buckets hold."),
-    ("change", "The sink is changed."),
+    ("change", "The sink is saved."),
     ("pause", "The sink is paused. Changes wait in the log."),
     ("resume", "The sink delivers again."),
     ("copy", "The sink sends all values of its buckets again."),

@@ -38,7 +38,7 @@ const FIELDS: Names = Names {
 
 const DONE: &[(&str, &str)] = &[
     ("create", "The source is made, and its first run starts now."),
-    ("change", "The source is changed. Its next run uses the new settings."),
+    ("change", "The source is saved. Its next run uses these settings."),
     ("run", "A run was requested."),
     ("pause", "The source is paused."),
     ("resume", "The source runs by its schedule again."),

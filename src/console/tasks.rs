@@ -35,7 +35,7 @@ const FIELDS: Names =
     Names { texts: &["call", "every", "cron", "zone", "on", "overlap", "late", "limit"], numbers: &["tries"] };
 const DONE: &[(&str, &str)] = &[
     ("create", "The task is created."),
-    ("change", "The task is changed. Its next run uses the new settings."),
+    ("change", "The task is saved. Its next run uses these settings."),
     ("remove", "The task is removed."),
     ("run", "A run was requested. The ledger shows it when it has ended."),
     ("pause", "The task is paused."),

@@ -168,9 +168,7 @@ impl Queues {
         let bucket = view.of_any_kind(name)?;
         if bucket.definition.kind != Kind::Queue {
             let kind = bucket.definition.kind.name();
-            let why = format!(
-                "bucket `{name}` is of kind {kind}; create a queue with `ringfort bucket create NAME --kind queue`"
-            );
+            let why = format!("bucket `{name}` is of kind {kind}; create a queue with `ringfort queue create NAME`");
             return Err(Reason::Conflict.because(why).into());
         }
         Ok(self.get_or_init_queue(name, bucket.id))

@@ -40,9 +40,7 @@ pub enum NodeError {
     VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
-    #[error(
-        "there is no queue `{name}`; nothing was changed; make it with `ringfort bucket create {name} --kind queue`"
-    )]
+    #[error("there is no queue `{name}`; nothing was changed; make it with `ringfort queue create {name}`")]
     NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]
     Restoring { name: String },

@@ -72,7 +72,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, request: Request) -> A
     let bucket = data::bucket_of(&parts.uri)?;
     let id = node.control.find_bucket(&bucket).await?.id;
     let largest = if PartitionBy::of(id).is_key() { None } else { node.skew.largest_partition(id).await };
-    let done = page::done(&parts.uri, &[("changed", "The bucket is changed.")])?;
+    let done = page::done(&parts.uri, &[("changed", "The bucket is saved.")])?;
     draw(
         &node,
         &visit,

@@ -103,7 +103,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
         &[
             ("added", "The user is added."),
             ("password", "The password is changed, and the user signed out everywhere."),
-            ("scopes", "The rights of this user are changed. They apply at once."),
+            ("scopes", "The rights of this user are saved. They apply at once."),
         ],
     )?;
     let user = one(&node, &uri)?;

@@ -58,7 +58,7 @@ async fn create_a_task_and_change_a_bucket(browser: &Browser, inspector: &mut In
     browser.open_form("definition").await;
     browser.fill("#zone", "Europe/Stockholm").await;
     browser.click("#save").await;
-    browser.shows("The task is changed.").await;
+    browser.shows("The task is saved.").await;
 
     browser.click("nav a:text(Overview)").await;
     browser.fill("#first-bucket", "readings").await;

@@ -62,7 +62,7 @@ async fn a_sink_is_made_mended_changed_and_removed() {
     browser.click("#more summary").await;
     browser.fill("#keep", "2d").await;
     browser.click("#save").await;
-    browser.shows("The sink is changed.").await;
+    browser.shows("The sink is saved.").await;
     assert_eq!(get(&owner, "sinks/erp").await["definition"]["keep"], "2d");
     receiver.answer_with(503);
     house.put("orders/4713", "application/json", "1").await;

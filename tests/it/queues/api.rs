@@ -281,7 +281,7 @@ async fn a_cancel_frees_the_idempotency_key() {
     assert_eq!(run(&node, &["queue", "cancel", "q", "--id", id.trim()]).code, 0);
     run(&node, &["queue", "put", "q", "1", "--once", "k"]);
     assert_eq!(counts(&admin).await, [1, 0, 0, 0]);
-    assert!(run(&node, &["queue", "put", "none", "1"]).err.contains("--kind queue"));
+    assert!(run(&node, &["queue", "put", "none", "1"]).err.contains("queue create none"));
 }
 
 #[tokio::test]
