@@ -263,6 +263,11 @@ impl Endpoint {
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
                 ConnectError::UnknownIssuer { address, source }
             }
+            // The library's text has the current time, so each attempt would count as another error.
+            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { not_after, .. })) => {
+                let ended = ringfort_base::time::rfc3339(not_after.as_secs().saturating_mul(1000));
+                ConnectError::Io { address, source: io::Error::other(format!("its certificate expired at {ended}")) }
+            }
             _ if source.kind() == io::ErrorKind::TimedOut => ConnectError::Timeout { address },
             _ => ConnectError::Io { address, source },
         }
