@@ -264,8 +264,10 @@ impl Subsystem for Host {
         }
 
         let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
-        if let Some(why) = [record.recent, last_period].iter().find_map(|tally| tally.failure_reason(&Tally::default()))
-        {
+        let failure_reason = |tally: &Tally| tally.failure_reason(&Tally::default());
+        if let Some(why) = [record.recent, last_period].iter().find_map(failure_reason) {
+            // The current period may be only seconds old.
+            let why = failure_reason(&record.recent.plus(&last_period)).unwrap_or(why);
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding =
                 Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do);

@@ -50,6 +50,8 @@ fn removed_bucket<'m>(many: &'m ManyRejected, state: &State) -> Option<&'m str> 
 fn describe(many: &ManyRejected, state: &State) -> String {
     let ManyRejected { requests, refused, fault, code, times, top_address, .. } = many;
     let reason = reason(many, state).map(|reason| format!(" ({reason})")).unwrap_or_default();
+    // The two counts are read a moment apart.
+    let requests = requests.max(refused);
     let percent = refused.saturating_mul(100) / (*requests).max(1);
     let blame = match fault {
         Fault::Ours => "though nothing was wrong with them",

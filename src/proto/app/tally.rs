@@ -62,6 +62,16 @@ impl Tally {
         self.blamed.join(other.blamed);
     }
 
+    /// The counts of two periods together.
+    #[must_use]
+    pub fn plus(mut self, other: &Self) -> Self {
+        self.calls += other.calls;
+        self.failures += other.failures;
+        self.deaths += other.deaths;
+        self.add_senders_of(other);
+        self
+    }
+
     #[must_use]
     pub fn blames_one_device(&self) -> bool {
         matches!(self.blamed, Senders::Device(_))
