@@ -46,6 +46,8 @@ pub const EMPTY: &str = "empty";
 pub const NOTHING_NEW: &str = "nothing_new";
 /// The client closed its connection before the end of the response.
 pub const BROKE_OFF: &str = "broke_off";
+/// The `detail` of a call to a server that has no address, or one that the setting `may_call` forbids.
+pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge that is reported when it falls, such as the number of present devices.
 pub const PRESENT: &str = "present";
 /// The `result` of a gauge that is reported when it rises, such as the number of waiting jobs.
@@ -205,6 +207,22 @@ impl Series {
             "too_low" | "too_high" | "sources_changed" | "device_blocked" => false,
             _ => self.is_refusal() && self.meaning() == Meaning::Failed,
         }
+    }
+
+    /// Whether a device or program has sent a request that is invalid, or beyond its rights or limits.
+    #[must_use]
+    pub fn is_client_error(&self) -> bool {
+        let code = self.result.as_str();
+        let is_4xx = ["bad_", "no_such_", "too_many_"].iter().any(|family| code.starts_with(family))
+            || code.ends_with("_used_up")
+            || ["unauthorized", "forbidden", "not_found", "too_large", "too_deep"].contains(&code);
+        is_4xx && self.is_request()
+    }
+
+    /// Whether the result comes from the state of the machines, and from nothing that a user has defined or written.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        ["no_quorum", "no_contact", "outcome_unknown", "object_unavailable"].contains(&self.result.as_str())
     }
 
     /// Whether the result is the code of a problem document.

@@ -8,14 +8,17 @@ use std::collections::BTreeSet;
 
 use super::dependencies::Dependencies;
 use super::faults::{self, FAILS, Faults, SLOWED};
+use super::history::STEP_S;
 use super::traffic::Traffic;
 use super::trends::{self, Trend};
-use super::{JOB_PUTS, JOB_TAKES, JOB_TRIES, Meaning, SERVER};
+use super::{HANDLER, JOB_PUTS, JOB_TAKES, JOB_TRIES, Meaning, SERVER};
 use ringfort_base::sort;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// Symptoms that begin within this time of each other may belong together.
 const TOGETHER_S: u64 = 60;
+/// A failure and the failure that it causes are counted at most two steps apart.
+const SAME_ONSET_S: u64 = 2 * STEP_S;
 
 #[derive(Debug, Clone)]
 pub struct Cause {
@@ -36,7 +39,7 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     while !symptoms.is_empty() {
         // Descend from the most informative symptom. A worker may put into its own queue, so there can be a cycle.
         let mut chain = vec![symptoms.remove(0)];
-        while let Some(at) = symptoms.iter().position(|it| chain.first().is_some_and(|lead| explains(it, lead))) {
+        while let Some(at) = chain.first().and_then(|lead| closest_cause(traffic, &symptoms, lead, &explains)) {
             chain.insert(0, symptoms.remove(at));
         }
         while let Some(at) = symptoms.iter().position(|it| chain.iter().any(|known| explains(known, it))) {
@@ -57,6 +60,25 @@ pub fn find(traffic: &Traffic, dependencies: &Dependencies) -> Vec<Cause> {
     groups
 }
 
+/// Of the symptoms that could explain `effect`, the one that began nearest to it, and then has the most similar count.
+fn closest_cause(
+    traffic: &Traffic,
+    symptoms: &[Trend],
+    effect: &Trend,
+    explains: &dyn Fn(&Trend, &Trend) -> bool,
+) -> Option<usize> {
+    let count = |trend: &Trend| traffic.total(&|it| *it == trend.series, TOGETHER_S).calls;
+    let distance = |it: &Trend| (it.age_s.abs_diff(effect.age_s) / SAME_ONSET_S, (count(it) - count(effect)).abs());
+
+    let candidates = symptoms.iter().enumerate().filter(|(_, it)| explains(it, effect));
+    // A fault says more than a change of rate in the same place.
+    let ranked = candidates.map(|(at, it)| (at, !it.is_fault(), distance(it)));
+    let closest = ranked.min_by(|(_, is_rate, one), (_, other_is_rate, other)| {
+        (is_rate, one.0).cmp(&(other_is_rate, other.0)).then(one.1.total_cmp(&other.1))
+    });
+    closest.map(|(at, ..)| at)
+}
+
 fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec<Trend> {
     let Faults { certain: mut symptoms, mut possible } = faults::find(traffic);
     sort::by_key(&mut symptoms, |it| (it.change != FAILS, !it.series.is_request(), std::cmp::Reverse(it.age_s)));
@@ -65,7 +87,8 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
     let mut trends = trends::find(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
-        !(has_fault && (trend.series.is_failure() || trend.is_fall()))
+        let is_over = || trend.series.is_failure() && faults::has_ended(traffic, &trend.series);
+        !(has_fault && (trend.series.is_failure() || trend.is_fall())) && !is_over()
     });
     // A change in the requests comes before the work that they cause.
     sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), !it.series.is_request()));
@@ -112,10 +135,20 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         | ResourceKind::Site => false,
     };
 
+    // The caller went on working after its dependency had begun to fail, so it can do without it.
+    let worked_s = effect.age_s + effect.uncertainty_s;
+    if cause.change == FAILS && effect.change == FAILS && cause.age_s > worked_s + SAME_ONSET_S {
+        return false;
+    }
+
+    // A handler that responds with a 5xx has not failed itself, so the app's calls also depend on what it uses.
+    let handler = ResourceKind::Export.named(HANDLER);
+    let through_handler = (user == Resource::APP).then(|| dependencies.used_by(&handler)).into_iter().flatten();
+
     // A refused token never reaches the handler. A backlog builds up over time, but a call fails with its dependency.
     is_edge
         && !effect.is_about_access()
-        && dependencies.used_by(&user).any(is_used)
+        && dependencies.used_by(&user).chain(through_handler).any(is_used)
         && (is_backlog || cause.began_with(effect))
 }
 
@@ -164,6 +197,12 @@ impl Cause {
             suspects.extend(series.component().iter().flat_map(|it| dependencies.reachable_from(it)));
         }
 
+        // Keys go missing when the task that renews them no longer runs.
+        if let Some(bucket) = series.component().filter(|_| series.meaning() == Meaning::Missed) {
+            let users = dependencies.users_of(&bucket).flat_map(|export| dependencies.users_of(export));
+            suspects.extend(users.filter(|it| it.kind == ResourceKind::Task).cloned());
+        }
+
         // The series of a removed bucket does not name it, so any bucket of the failing export may be the one.
         if series.is_nested() && series.kind != SERVER && series.object.is_empty() {
             let users = self.effects.iter().filter_map(|effect| effect.series.component());
@@ -185,6 +224,12 @@ impl Cause {
             let is_same_refusal = own.is_refusal() && own.is_request() && own.result == theirs.result;
             return (is_same_refusal && own.token == theirs.token)
                 || (own.component() == theirs.component() && self.lead.began_with(&other.lead));
+        }
+
+        // When requests fail, the work that they would have caused falls, also in components that nothing links to them.
+        let fails_requests = self.symptoms().any(|it| it.change == FAILS && it.series.is_request());
+        if fails_requests && other.symptoms().all(Trend::is_fall) && self.lead.began_with(&other.lead) {
+            return true;
         }
 
         let is_of_app = |it: &Trend| it.series.component().is_some_and(|it| dependencies.contains(&it));

@@ -4,7 +4,9 @@
 use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
 use super::trends::Trend;
-use super::{APP_CALLS, EXPORT, JOB_PUTS, Meaning, Measure, OBJECT_CALLS, OK, READS, SERVER, Series, WRITES};
+use super::{
+    APP_CALLS, EXPORT, JOB_PUTS, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS, SERVER, Series, WRITES,
+};
 
 pub const FAILS: &str = "fails";
 pub const SLOWED: &str = "slowed";
@@ -103,6 +105,9 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     let series = bad.max_by(|one, other| count(one, latest_s).total_cmp(&count(other, latest_s)))?;
 
     let predicate = match series.result.as_str() {
+        "server_unavailable" if series.detail == NO_ADDRESS => {
+            "are not sent, because it has no allowed address".to_owned()
+        }
         "server_unavailable" => "cannot reach it".to_owned(),
         "server_unfinished" => "get no complete response".to_owned(),
         _ => series.predicate(),
@@ -113,14 +118,31 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     Some(run.to_trend(series, FAILS, text))
 }
 
+/// Whether a series of failures is over. The comparison of rates lags, and would report it for another minute.
+pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
+    let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(series), &|it| it == series);
+    periods.retain(|period| period.calls > 0.0);
+    let Some(last) = periods.iter().position(|period| period.failures > 0.0) else { return true };
+
+    let (since, earlier) = periods.split_at(last);
+    let latest: Period = earlier.iter().take(6).sum();
+    let expected = since.iter().sum::<Period>().calls * latest.failed_share();
+
+    let span_s = earlier.iter().take(6).next_back().map_or(0, Period::began_s) - latest.age_s;
+    let failing_steps = earlier.iter().take(6).filter(|period| period.failures > 0.0).count() as u64;
+    let has_paused = since.is_empty() && latest.age_s > PAUSE_S_MAX.max(3 * span_s / failing_steps);
+    expected >= EXPECTED_FAILURES || has_paused
+}
+
 /// `periods` are those with calls, newest first.
 fn failing_run(periods: &[Period]) -> Option<Run> {
     let failing = || periods.iter().enumerate().filter(|(_, period)| period.failures > 0.0);
     let (last, _) = failing().next()?;
     let (third_last, _) = failing().take(3).last()?;
 
-    // Judge successes by the current share of failures. An older burst may lie far back, so it must not dilute that.
-    let latest: Period = periods.get(..=third_last.min(last + 30))?.iter().sum();
+    // Judge successes by the share of the latest failures. Neither an older burst nor the successes since the last
+    // failure may dilute that share, or a fault that is over would seem to go on at a lower rate.
+    let latest: Period = periods.get(last..=third_last.min(last + 30))?.iter().sum();
     let newest: Period = periods.iter().skip(last).take(2).sum();
     let share = if newest.failures >= FAILURES_MIN { newest.failed_share() } else { latest.failed_share() };
 
@@ -174,10 +196,13 @@ fn slowdown(traffic: &Traffic, series: &Series) -> Option<(Trend, bool)> {
     let now_ms = run.total.mean_ms()?;
     let series = Series { result: OK.to_owned(), detail: String::new(), ..series.clone() };
     let text = format!("{} are slow: they take {} on average", series.subject(), duration_text(now_ms));
-    let Some(before_ms) = earlier.iter().take(10 * SLOW_STEPS_MIN).sum::<Period>().mean_ms() else {
+    // Calls that fail at once are no baseline, or each repair would be a slowdown.
+    let baseline = earlier.iter().filter(|it| it.failed_share() < FAILED_SHARE_MIN).take(10 * SLOW_STEPS_MIN);
+    let Some(before_ms) = baseline.sum::<Period>().mean_ms() else {
         return (now_ms >= ALWAYS_SLOW_MS).then(|| (run.to_trend(&series, SLOWED, format!("{text}.")), false));
     };
-    if now_ms < SLOWDOWN_FACTOR_MIN * before_ms || now_ms - before_ms < SLOWDOWN_MS_MIN {
+    let is_slow = |ms: f64| ms >= SLOWDOWN_FACTOR_MIN * before_ms && ms - before_ms >= SLOWDOWN_MS_MIN;
+    if !is_slow(now_ms) || !is_slow(latest_ms) {
         return None;
     }
 

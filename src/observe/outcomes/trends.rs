@@ -68,7 +68,10 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
         Meaning::Failed | Meaning::Missed | Meaning::Load => rise(),
         Meaning::Served if is_one_of_many => rise().filter(|shift| shift.before > 0.0),
         Meaning::Served => fall().filter(|shift| !is_replaced(merged, series, shift)).or_else(rise),
-        Meaning::Backlog => rise().map(|shift| Shift { now: mean(merged.points(means, 0, 1).first()), ..shift }),
+        Meaning::Backlog => {
+            let current = rise().map(|shift| Shift { now: mean(merged.points(means, 0, 1).first()), ..shift });
+            current.filter(|shift| shift.now > 2.0 * shift.before)
+        }
         Meaning::Present => fall(),
         Meaning::Idle => None,
     };
@@ -170,7 +173,8 @@ fn find_flood(merged: &Merged, series: &Series, means: &Means, all: &Means) -> O
         resources: series.resources(),
         change: "floods",
         text,
-        age_s: first.began_s(),
+        // A coarse slot may begin before the first count.
+        age_s: first.began_s().min(merged.known_s()),
         uncertainty_s: first.span_s,
     })
 }

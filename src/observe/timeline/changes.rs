@@ -98,7 +98,9 @@ pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<C
 
     // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
-        code != Some(Code::AccessRefused) || matches!(kind, ResourceKind::Token | ResourceKind::Fleet)
+        // For a fleet, a plain change is one of its volume.
+        let changes_access = *kind == ResourceKind::Token || (*kind == ResourceKind::Fleet && action != Action::Change);
+        code != Some(Code::AccessRefused) || changes_access
     };
 
     // The address of a server belongs to the app, but concerns only the calls of that server.

@@ -6,7 +6,7 @@ use crate::outcomes::history::{History, Merged};
 use crate::outcomes::traffic::Traffic;
 use crate::outcomes::{APP_CALLS, EXPORT, JOB_TAKES, JOB_TRIES, Measure, OK, READS, SERVER, Series, WAITING};
 use ringfort_proto::resource::Resource;
-use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server};
+use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server, Task};
 
 /// A series, its count in one step, and the milliseconds of each call.
 type Sample = (Series, u64, u64);
@@ -49,13 +49,17 @@ fn backlog(jobs: u64) -> Vec<Sample> {
 }
 
 fn causes(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Vec<Cause> {
+    find(&traffic(steps, site), &dependencies())
+}
+
+fn traffic(steps: u64, site: impl Fn(u64) -> Vec<Vec<Sample>>) -> Traffic {
     let (mut counts, mut times) = (History::default(), History::default());
     for step in 0..steps {
         let samples = site(step).concat();
         counts.add(8640 + step, samples.iter().map(|(series, count, _)| (series.clone(), *count)));
         times.add(8640 + step, samples.into_iter().map(|(series, count, ms)| (series, count * ms)));
     }
-    find(&Traffic { counts: Merged::of(&[counts]), times: Merged::of(&[times]), timed_s: u64::MAX }, &dependencies())
+    Traffic { counts: Merged::of(&[counts]), times: Merged::of(&[times]), timed_s: u64::MAX }
 }
 
 fn leads(causes: &[Cause]) -> Vec<&str> {
@@ -111,11 +115,67 @@ fn a_missing_key_leads_only_if_it_began_with_the_failure() {
 }
 
 #[test]
+fn a_missing_key_leads_a_status_of_the_app_and_implicates_the_task_of_its_bucket() {
+    let found = causes(50, |step| {
+        let [call, read] = if step < 30 { [OK, OK] } else { ["status 503", "no_such_key"] };
+        vec![vec![
+            (series(APP_CALLS, ("", ""), "fleet:tills", call), 10, 2),
+            (series(READS, ("bucket", "prices"), "app:shop", read), 10, 1),
+            (series("deliveries", ("sink", "erp"), "", OK), if step < 30 { 10 } else { 0 }, 0),
+        ]]
+    });
+    assert_eq!((found.len(), found[0].lead.series.object.as_str()), (1, "prices"), "{:?}", leads(&found));
+
+    let mut with_task = dependencies();
+    with_task.uses.extend([(Task.named("load"), Export.named("load")), (Export.named("load"), Bucket.named("prices"))]);
+    assert!(found[0].suspects(&with_task).contains(&Task.named("load")));
+}
+
+#[test]
+fn a_dependency_that_its_caller_has_survived_is_not_blamed_for_a_later_failure() {
+    let mut uses_server = dependencies();
+    uses_server.uses.insert((Export.named("fetch"), Server.named("weather")));
+    let traffic = traffic(40, |step| {
+        let weather = series("outgoing calls", (SERVER, "weather"), "", if step < 30 { OK } else { "status 503" });
+        let read = series(READS, ("bucket", "prices"), "app:shop", if step < 34 { OK } else { "no_quorum" });
+        vec![handler(step < 34, 10), vec![(weather, 5, 1), (read, 10, 1)]]
+    });
+
+    let found = find(&traffic, &uses_server);
+    let leads = Vec::from_iter(found.iter().map(|it| (it.lead.series.object.as_str(), it.effects.len())));
+    assert_eq!(leads, [("prices", 2), ("weather", 0)]);
+}
+
+#[test]
+fn a_failure_that_is_over_is_no_change_of_rate() {
+    assert_eq!(leads(&causes(52, |step| vec![handler(!(30..50).contains(&step), 50)])), [""; 0]);
+}
+
+#[test]
+fn a_backlog_that_has_drained_is_no_finding() {
+    let site = |steps| causes(steps, |step| vec![backlog(if (30..50).contains(&step) { 10 * (step - 29) } else { 0 })]);
+    assert_eq!((site(50).len(), site(51).len()), (1, 0));
+}
+
+#[test]
+fn a_repair_is_no_slowdown() {
+    let site = |step| vec![if step < 3 { worker("server_unavailable", 1) } else { worker(OK, 400) }];
+    assert_eq!(leads(&causes(15, site)), [""; 0]);
+}
+
+#[test]
 fn a_failure_that_is_brief_rare_or_over_is_no_finding() {
     assert_eq!(leads(&causes(31, |step| vec![handler(step < 30, 10)])), [""; 0]);
     assert_eq!(leads(&causes(35, |step| vec![handler(!(30..34).contains(&step), 10)])), [""; 0]);
     assert_eq!(leads(&causes(90, |_| vec![handler(true, 100), handler(false, 1)])), [""; 0]);
     assert_eq!(leads(&causes(90, |step| vec![handler(step % 29 != 2, 1)])), [""; 0]);
+}
+
+#[test]
+fn a_rare_failure_ends_after_a_few_successes() {
+    let call = |result| vec![vec![(series("outgoing calls", (SERVER, "erp"), "", result), 1, 5)]];
+    let site = |steps| causes(steps, |step| call(if step < 20 && step % 2 == 1 { "status 503" } else { OK }));
+    assert_eq!((site(20).len(), site(29).len()), (1, 0));
 }
 
 #[test]
