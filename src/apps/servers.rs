@@ -20,7 +20,7 @@ use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_observe::outcomes::{OK, SERVER};
+use ringfort_observe::outcomes::{NO_ADDRESS, OK, SERVER};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
@@ -151,7 +151,7 @@ impl Servers {
                         }
                         _ => "it has no address",
                     };
-                    self.record_outcome(server, &Err((refused.0, refused.1, why.to_owned())), Duration::ZERO);
+                    self.record_outcome(server, &Err((refused.0, refused.1, why.to_owned())), None);
                 }
                 return Box::pin(future::ready(refuse(refused)));
             }
@@ -171,7 +171,7 @@ impl Servers {
             let result = timeout(time_limit, servers.exchange(outgoing))
                 .await
                 .unwrap_or_else(|_late| Err(timed_out(time_limit)));
-            servers.record_outcome(&server, &result, began.elapsed());
+            servers.record_outcome(&server, &result, Some(began.elapsed()));
             result.unwrap_or_else(failed)
         })
     }
@@ -194,17 +194,27 @@ impl Servers {
         self.errors.lock().list().collect()
     }
 
-    fn record_outcome(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Duration) {
-        if let Err((.., why)) = result {
+    /// `took` is `None` if the call was refused before any attempt to send it.
+    fn record_outcome(&self, server: &str, result: &Result<Response<Bytes>, FetchError>, took: Option<Duration>) {
+        let error = match result.as_ref().map(|response| response.status().as_u16()) {
+            Err((.., why)) => Some(why.clone()),
+            Ok(status @ (401 | 403 | 407 | 408 | 429 | 500..)) => {
+                Some(format!("it responded with the status {status}"))
+            }
+            Ok(_) => None,
+        };
+        if let Some(why) = error {
             self.errors.lock().record(ResourceKind::Server.named(server), format!("server `{server}`: {why}"));
         }
 
         let status = result.as_ref().map(Response::status);
         let (result, detail) = match &status {
+            Err((503, code, _)) if took.is_none() => (*code, NO_ADDRESS),
             Ok(status) if status.as_u16() >= 400 => ("status", status.as_str()),
             Ok(_) => (OK, ""),
             Err((_, code, _)) => (*code, ""),
         };
+        let took = took.unwrap_or_default();
         self.outcomes.add(&Outcome { detail, took, ..Outcome::new("outgoing calls", (SERVER, server), result) }, 1);
     }
 

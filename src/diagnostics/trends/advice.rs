@@ -3,7 +3,7 @@
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, EXPORT, NOTHING_NEW, OK, SERVER, WAITING};
+use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, EXPORT, NO_ADDRESS, NOTHING_NEW, OK, SERVER, WAITING};
 
 pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
     let series = &trend.series;
@@ -12,18 +12,21 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
 
     match series.result.as_str() {
         _ if series.kind == SERVER => for_server(trend),
+        _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
         _ if trend.change == SLOWED => "Check the load of the machines, and whether each call now handles more data.",
-        "failed" if series.kind == EXPORT => {
-            "Read the app's log at the site: it has the full errors. The data that the app gets may have changed."
-        }
+        "failed" if series.kind == EXPORT => "Read the app's log at the site: it has the full errors.",
         _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
         "status" => "The app sends this status itself. Check what those clients send, and the app's log.",
+        "too_many_requests" => {
+            "The list of devices shows which ones are refused. Compare them with their fleet's rate."
+        }
         "device_blocked" => "Check whether those devices are meant to be blocked.",
         "condition_failed" => "Check whether several clients compete for one key, or one keeps an old ETag.",
         BROKE_OFF | "unfinished" => {
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
         }
         "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
+        "failed" | WAITING if series.kind == "sink" => "Check the sink's receiver.",
         "repeated" | "failed" | "stale_receipt" => "Check whether the workers fail, or need longer than their lease.",
         "duplicate" => "Check whether the client uses one idempotency key for different jobs.",
         "not_modified" if trend.change != "rose" => {
@@ -37,7 +40,6 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         "no_such_key" | EMPTY => {
             "Compare what the clients ask for with the keys and fields that are stored, and with their TTL."
         }
-        WAITING if series.kind == "sink" => "Check the sink's receiver.",
         WAITING if all.iter().any(has_empty_polls) => {
             "Workers ask and get nothing while jobs wait. Compare the groups of the jobs with those that the workers \
              ask for, and look for a job that holds up its group."
@@ -55,6 +57,7 @@ fn for_server(trend: &Trend) -> &'static str {
     match (trend.series.result.as_str(), trend.series.detail.as_str()) {
         _ if trend.change == SLOWED => "Ask that server's operator why it is slow.",
         (OK, _) => "",
+        (_, NO_ADDRESS) => "Give it its address on the console's page App. Its host must be in the setting `may_call`.",
         ("bad_request", _) => "The app builds an invalid request, which is never sent. Its vendor corrects that.",
         ("status", "401" | "403") => "The server refuses the app's secret. Check it on the console's page App.",
         ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",

@@ -30,6 +30,7 @@ use ringfort_proto::log::entry::EntryId;
 use ringfort_proto::log::pace::{Load, Pace};
 use ringfort_proto::log::progress::Outcome;
 use ringfort_proto::log::sink::{self, Sink};
+use ringfort_runtime::outcomes;
 use ringfort_runtime::worker;
 
 /// The pause after a batch that was not full, so that a busy bucket does not cause a request for each write.
@@ -279,6 +280,7 @@ impl Sender {
         let errors = &self.service.errors;
         if matches!(reply.answer, Answer::Failed | Answer::Unavailable) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
+            self.service.outcomes.add(&outcomes::Outcome::new("deliveries", ("sink", &self.name), "failed"), 1);
             let error = suspect.map_or_else(|| reply.says.clone(), |(_, id)| format!("{} (event {id})", reply.says));
             if errors.lock().insert(self.name.clone(), error.clone()).is_none() {
                 tracing::warn!(sink = self.name, error, "a sink cannot deliver; it tries again");
