@@ -20,6 +20,7 @@ use ringfort_base::{release, units};
 use ringfort_cluster::members::{MemberView, state_for_people};
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_diagnostics::status::Status;
+use ringfort_diagnostics::trends::view::Impact;
 use ringfort_diagnostics::verdict::{State, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
 use ringfort_observe::logline::text;
@@ -32,8 +33,13 @@ const CAUSES_SHOWN: usize = 3;
 
 /// Runs `ringfort status`: the cluster on one screen, with `verbose` every alarm in full.
 pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
-    let status = client.ask(Method::GET, "/v1/status").await?;
+    let mut status = client.ask(Method::GET, "/v1/status").await?;
     if as_json {
+        // Null if the node cannot give one, as before release 0.5.0.
+        let verdict = client.ask(Method::GET, "/v1/verdict").await.unwrap_or_default();
+        if let Some(fields) = status.as_object_mut() {
+            fields.insert("verdict".to_owned(), verdict);
+        }
         output::json(&status);
         return Ok(());
     }
@@ -56,7 +62,9 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
         Err(failure) if failure.has_code("no_such_path") => {}
         Err(failure) => output::line(format_args!("Whether requests succeed is unknown: {}", failure.message)),
     }
-    for alarm in alarms.iter().filter(|alarm| verbose || alarm.follows_from.is_none()) {
+    let is_shown =
+        |alarm: &AlarmDocument| verbose || alarm.follows_from.is_none() || alarm.code == Code::NoQuorum.name();
+    for alarm in alarms.iter().filter(|alarm| is_shown(alarm)) {
         show_alarm(alarm, alarm.node.map(name).as_deref(), verbose);
     }
     for (node, why) in all.iter().flat_map(|all| &all.unanswered) {
@@ -73,8 +81,14 @@ pub async fn status(client: &Client, as_json: bool, verbose: bool) -> Done {
 
 fn show_verdict(verdict: &Verdict) {
     output::line(cell(&verdict.text));
-    for cause in verdict.causes.iter().take(CAUSES_SHOWN) {
+    // Below a failure, a mere change of rate would read as one of its causes.
+    let has_fault = verdict.causes.iter().any(|it| it.impact != Impact::Changed);
+    let causes = verdict.causes.iter().filter(|it| !has_fault || it.impact != Impact::Changed);
+    for cause in causes.take(CAUSES_SHOWN) {
         output::line(format_args!("  {}", cell(format!("{} {}", cause.headline(), cause.to_do).trim_end())));
+        if let Some(error) = cause.errors.first() {
+            output::line(format_args!("    {}", cell(error)));
+        }
     }
     if !verdict.causes.is_empty() {
         output::line("  `ringfort outcomes` has the details.");

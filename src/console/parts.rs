@@ -84,7 +84,7 @@ impl Cause<'_> {
 
     fn kind(&self) -> &'static str {
         match self.change.impact {
-            Impact::Changed => "info",
+            Impact::Changed | Impact::ClientRefused => "info",
             Impact::WorkSlow | Impact::WorkFails | Impact::RequestsSlow => "warn",
             Impact::RequestsFail => "bad",
         }

@@ -66,6 +66,18 @@ impl Stored for History {
     }
 }
 
+/// Opens a history, and moves it to the present. Otherwise its last minute would pass for the current one until the
+/// first step.
+fn open_history(runtime: &Runtime, name: &'static str) -> Arc<HistoryFile<History>> {
+    let file = HistoryFile::<History>::open(runtime.disk.dir(), name);
+    let mut history = file.lock();
+    if history.latest().next().is_some() {
+        history.add(SteadyTime::now().as_millis() / 1000 / STEP_S, []);
+    }
+    drop(history);
+    file
+}
+
 impl Trends {
     pub fn new(runtime: &Runtime, subsystems: Subsystems, timeline: Arc<Timeline>) -> Self {
         Self {
@@ -76,8 +88,8 @@ impl Trends {
             stopping: runtime.stopping.clone(),
             subsystems,
             timeline,
-            history: HistoryFile::open(runtime.disk.dir(), "outcomes"),
-            times: HistoryFile::open(runtime.disk.dir(), "outcome-times"),
+            history: open_history(runtime, "outcomes"),
+            times: open_history(runtime, "outcome-times"),
             comparing: tokio::sync::Mutex::default(),
             cache: Mutex::default(),
         }

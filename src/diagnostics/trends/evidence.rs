@@ -24,8 +24,12 @@ const FINDINGS_MAX: usize = 20;
 const BESIDE_MAX: usize = 8;
 const MEANWHILE_MAX: usize = 3;
 const ERRORS_MAX: usize = 3;
+const PROCESS_ERRORS_MIN: u64 = 3;
 /// Writes stand out only if their caller made none for this long before them.
 const QUIET_S: u64 = 60;
+/// From this share of all requests on, client errors are a failure of the site, as after a fleet's key was removed.
+const WIDESPREAD_SHARE: f64 = 0.2;
+const MINUTE_S: u64 = 60;
 
 pub(super) struct Site<'s> {
     pub(super) view: &'s OutcomesView,
@@ -48,8 +52,16 @@ impl Site<'_> {
 
         // One change that breaks several components is one finding.
         let mut merged: Vec<(Cause, Suspects)> = Vec::new();
-        for cause in causes.into_iter().take(FINDINGS_MAX) {
-            let suspects = self.suspects(&cause, &changes);
+        for mut cause in causes.into_iter().take(FINDINGS_MAX) {
+            let mut suspects = self.suspects(&cause, &changes);
+            // A new version may look up a key that it can do without, and then fail for another reason.
+            let may_be_routine = cause.lead.change == FAILS && !cause.lead.series.is_failure();
+            if may_be_routine && suspects.changed.contains(&Resource::APP) && !cause.effects.is_empty() {
+                let miss = std::mem::replace(&mut cause.lead, cause.effects.remove(0));
+                cause.beside.push(miss);
+                suspects = self.suspects(&cause, &changes);
+            }
+
             let is_same_change = |(other, known): &&mut (Cause, Suspects)| {
                 !known.changed.is_empty() && known.changed == suspects.changed && other.lead.began_with(&cause.lead)
             };
@@ -59,7 +71,7 @@ impl Site<'_> {
             }
         }
         let mut found = Vec::from_iter(merged.into_iter().map(|(cause, suspects)| self.describe(&cause, suspects)));
-        sort::by_key(&mut found, |it| std::cmp::Reverse(it.impact));
+        sort::by_key(&mut found, |it| (std::cmp::Reverse(it.impact), it.series.is_client_error()));
 
         // A timeline entry that explains one change is not listed again as a coincidence beside the other changes.
         let linked = Vec::from_iter(found.iter().flat_map(|it| it.linked.clone()));
@@ -75,6 +87,10 @@ impl Site<'_> {
 
     fn suspects(&self, cause: &Cause, changes: &[Change]) -> Suspects {
         let lead = &cause.lead;
+        if lead.series.is_outage() {
+            return Suspects::default();
+        }
+
         let ages_s = onset_ages_s(lead);
         let began_ms = self.time_ms(*ages_s.end())..=self.time_ms(*ages_s.start());
         let onset = if lead.is_fault() { Onset::Exact } else { Onset::Approximate };
@@ -142,7 +158,10 @@ impl Site<'_> {
         }
 
         let errors = self.view.errors.iter().filter(|error| {
+            // Every fault of the app affects the app, so one death of its process is no evidence for it.
+            let is_stray = error.resources.first() == Some(&Resource::APP) && error.count < PROCESS_ERRORS_MIN;
             cause.is_fault()
+                && !is_stray
                 && error.age_s <= lead.age_s
                 && error.resources.first().is_some_and(|it| affected.contains(it))
         });
@@ -164,7 +183,7 @@ impl Site<'_> {
             to_do: to_do.to_owned(),
             linked,
             shortly_before,
-            impact: cause.symptoms().map(impact).max().unwrap_or_default(),
+            impact: cause.symptoms().map(|it| impact(it, self.traffic)).max().unwrap_or_default(),
             trigger: if changed.is_empty() { changed } else { format!("This follows a change of {changed}.") },
             effects: texts(&cause.effects),
             affected: affected.into_iter().collect(),
@@ -193,7 +212,15 @@ fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
     trend.age_s.saturating_sub(slot_s)..=trend.age_s + trend.uncertainty_s
 }
 
-fn impact(trend: &Trend) -> Impact {
+fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
+    // A large site always has some misconfigured device, which must not hide a real outage.
+    let calls = |select: &dyn Fn(&Series) -> bool| traffic.total(select, MINUTE_S).calls;
+    let is_widespread =
+        || calls(&|it| it.is_client_error() && it.is_failure()) > WIDESPREAD_SHARE * calls(&Series::is_request);
+    if trend.change == FAILS && trend.series.is_client_error() && !is_widespread() {
+        return Impact::ClientRefused;
+    }
+
     // With a token for each device, only the handler has enough calls to show a fault.
     let is_handler = trend.series.kind == EXPORT && trend.series.object == HANDLER;
     match (trend.change, trend.series.is_request() || is_handler) {

@@ -76,6 +76,8 @@ pub struct LastingChange {
 pub enum Impact {
     #[default]
     Changed,
+    /// A client's own requests are invalid, and they are a small part of all requests.
+    ClientRefused,
     WorkSlow,
     WorkFails,
     RequestsSlow,
