@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::bundle::documents::{Documents, items, list, mib, number, text};
 use ringfort_base::flight::cut;
 use ringfort_observe::alarm::machine_prefix;
-use ringfort_proto::diagnostics::alarm_code::{CODES, Code};
+use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::AlarmFacts;
 use ringfort_proto::legacy;
 use ringfort_proto::resource::Resource;
@@ -42,6 +42,8 @@ pub struct Finding {
     pub cause: String,
     /// The alarm from which it comes.
     pub code: Option<Code>,
+    /// Whether that alarm, or one that follows from it, is critical.
+    pub is_critical: bool,
     pub resources: Vec<Resource>,
     pub since: String,
     /// Changes that may have caused it.
@@ -178,6 +180,8 @@ fn alarm_findings(documents: &Documents) -> Vec<Finding> {
         let mut finding = network::explain_silence(documents, root).unwrap_or_else(|| merge_same_alarms(root, &roots));
         finding.follow.extend(follow);
         finding.code = Code::named(&text(root, "/code"));
+        let codes = alarms.iter().filter(follows).filter_map(|alarm| Code::named(&text(alarm, "/code")));
+        finding.is_critical = codes.chain(finding.code).any(|code| code.severity() == Severity::Critical);
         finding.resources = alarm_facts(root).resources;
         changes::explain_alarm(documents, root, &mut finding);
         finding.evidence.extend(flooding_log_line(documents, root));

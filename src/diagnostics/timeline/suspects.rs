@@ -9,7 +9,7 @@ use ringfort_observe::timeline::changes::{self, Effects, Impact};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::EventFacts;
-use ringfort_proto::resource::Resource;
+use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
 const DEFINITION_ACTS_MS: u64 = 3_600_000;
@@ -73,6 +73,8 @@ impl Suspects {
             let acts_ms = match onset {
                 // Values stay readable until their new TTL ends.
                 _ if facts.action == Some(AuditAction::ChangeTtl) => DEFINITION_ACTS_MS,
+                // So do those that a task has renewed.
+                _ if is_lasting_pause_of_task(all, at, facts) => DEFINITION_ACTS_MS,
                 Onset::Noticed if effects.impact == Impact::Delayed => DEFINITION_ACTS_MS,
                 Onset::Noticed | Onset::Approximate => CONTENT_ACTS_MS,
                 Onset::Exact => SPREADS_MS,
@@ -95,4 +97,12 @@ impl Suspects {
         found.shortly_before.truncate(if found.linked.is_empty() { SHOWN_MAX } else { 0 });
         found
     }
+}
+
+fn is_lasting_pause_of_task(all: &[Change], at: &str, facts: &EventFacts) -> bool {
+    let resumes =
+        |later: &Change| later.facts.action == Some(AuditAction::Resume) && later.facts.resources == facts.resources;
+    facts.action == Some(AuditAction::Pause)
+        && facts.resources.iter().all(|it| it.kind == ResourceKind::Task)
+        && !all.iter().take_while(|later| later.at.as_str() > at).any(resumes)
 }

@@ -5,15 +5,20 @@ use serde_json::Value;
 use super::{Finding, parse_at};
 use crate::bundle::documents::{Documents, items, list, number, text};
 use crate::trends::view::Impact;
-use ringfort_base::time;
+use ringfort_base::{time, units};
+use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
-use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// An error without an alarm is a current problem if it has occurred this often, and this recently.
 const ERROR_COUNT_MIN: u64 = 3;
 const ERROR_AGE_S_MAX: u64 = 120;
+/// Errors come most frequent first, and some quote a time or an address that differs in each.
+const ERRORS_SHOWN_MAX: usize = 5;
+/// The last errors of a server and of its caller are at most this far apart, if one caused the other.
+const ENDED_TOGETHER_S: u64 = 10;
 /// The onset of an older cause is known only to five minutes.
 const ONSET_SLACK_MS: u64 = 5 * 60_000;
 
@@ -38,10 +43,7 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
         }
 
         for alarm in Vec::from_iter(now.extract_if(.., |alarm| cause.explains(alarm))) {
-            // Dead and parked work needs an action even after its cause is fixed.
-            let outlasts = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
-            let line = if outlasts { format!("{} {}", alarm.cause, alarm.to_do) } else { alarm.cause };
-            cause.finding.follow.extend([line].into_iter().chain(alarm.follow));
+            cause.finding.follow.extend(as_effects(alarm));
             cause.is_fault = true;
         }
 
@@ -52,13 +54,58 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
         }
     }
 
-    let is_critical = |it: &mut Finding| it.code.is_some_and(|code| code.severity() == Severity::Critical);
+    leading.extend(ended_server_failures(documents, now));
+
     now.splice(..0, leading);
-    let critical = Vec::from_iter(now.extract_if(.., is_critical));
+    let critical = Vec::from_iter(now.extract_if(.., |it| it.is_critical));
     now.splice(..0, critical);
 
     add_errors(documents, now);
     trends
+}
+
+/// Alarms outlast their cause, and a bundle is usually made afterwards. Finds each server whose errors have ended
+/// together with those of an export that calls it, and moves that export's alarms below it.
+fn ended_server_failures(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding> {
+    let errors = list(documents, "outcomes", "/errors").iter().filter_map(|it| parse_at::<RecentError>(it, ""));
+    let errors = Vec::from_iter(errors.filter(|it| it.count >= ERROR_COUNT_MIN));
+
+    let mut found = Vec::new();
+    for error in errors.iter().filter(|it| it.age_s > ENDED_TOGETHER_S) {
+        let [server @ Resource { kind: ResourceKind::Server, .. }, callers @ ..] = &*error.resources else { continue };
+        let effects = errors.iter().filter(|it| it.resources.first().is_some_and(|export| callers.contains(export)));
+        let effects = Vec::from_iter(effects.filter(|it| it.age_s.abs_diff(error.age_s) <= ENDED_TOGETHER_S));
+        let is_effect = |alarm: &mut Finding| {
+            let is_affected =
+                |it: &Resource| *it != Resource::APP && effects.iter().any(|error| error.resources.contains(it));
+            matches!(alarm.code, Some(Code::AppFailing | Code::JobsDead | Code::TaskFailing))
+                && alarm.resources.iter().any(is_affected)
+        };
+
+        let alarms = Vec::from_iter(now.extract_if(.., is_effect));
+        let Some(since) = alarms.iter().map(|alarm| alarm.since.clone()).min() else { continue };
+        found.push(Finding {
+            cause: format!(
+                "Calls to {server} have failed {} times, most recently {} ago.",
+                error.count,
+                units::duration(error.age_s)
+            ),
+            since,
+            errors: [error].into_iter().chain(effects).map(|it| it.reason.clone()).collect(),
+            to_do: "The app's errors ended with those of that server. Ask its operator what happened.".to_owned(),
+            follow: alarms.into_iter().flat_map(as_effects).collect(),
+            ..Finding::default()
+        });
+    }
+    found
+}
+
+/// The lines that an alarm adds below its cause.
+fn as_effects(alarm: Finding) -> impl Iterator<Item = String> {
+    // Dead and parked work needs an action even after its cause is fixed.
+    let outlasts = matches!(alarm.code, Some(Code::JobsDead | Code::SinkParked));
+    let line = if outlasts { format!("{} {}", alarm.cause, alarm.to_do) } else { alarm.cause };
+    [line].into_iter().chain(alarm.follow)
 }
 
 /// Adds each recent error of the app to the alarm about its export, queue, task or sink.
@@ -80,7 +127,9 @@ fn add_errors(documents: &Documents, now: &mut Vec<Finding>) {
         let is_of_app = resources.first().is_some_and(|it| it.kind != ResourceKind::Server);
         let count = number(error, "/count").unwrap_or(0);
         if let Some(finding) = now.iter_mut().find(is_about_it) {
-            finding.errors.push(reason);
+            // A lasting change already has the errors since its onset.
+            let has_room = finding.code.is_some() && finding.errors.len() < ERRORS_SHOWN_MAX;
+            finding.errors.extend(has_room.then_some(reason));
         } else if is_of_app
             && count >= ERROR_COUNT_MIN
             && number(error, "/age_s").is_some_and(|age_s| age_s <= ERROR_AGE_S_MAX)
@@ -114,10 +163,11 @@ impl Cause {
         let finding = Finding {
             cause: format!("{} {}", text(value, "/text"), text(value, "/trigger")).trim_end().to_owned(),
             code: None,
+            is_critical: false,
             resources: known_resources(value, "/resources"),
             since: text(value, "/since"),
             linked: texts("/linked"),
-            errors: texts("/errors"),
+            errors: texts("/errors").into_iter().chain(sink_error(documents, value)).collect(),
             evidence,
             unknown: documents
                 .get("outcomes")
@@ -224,6 +274,12 @@ impl Cause {
 /// Skips the kinds of resources that only a newer release knows.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
     items(value, pointer).iter().filter_map(|it| parse_at(it, "")).collect()
+}
+
+/// Why the last request of the change's sink has failed.
+fn sink_error(documents: &Documents, change: &Value) -> Option<String> {
+    let is_its_sink = |sink: &&Value| text(change, "/kind") == "sink" && sink.get("name") == change.get("object");
+    Some(list(documents, "sinks", "/sinks").iter().find(is_its_sink)?.get("failure")?.as_str()?.to_owned())
 }
 
 /// Describes the key that gets most of the sampled requests to the change's bucket, if there is such a key.

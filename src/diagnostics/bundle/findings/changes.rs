@@ -11,6 +11,7 @@ use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::legacy;
+use ringfort_proto::resource::Resource;
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
@@ -28,6 +29,10 @@ fn timeline_changes(documents: &Documents) -> Vec<Change> {
 /// For an alarm about how the cluster is used, adds the changes that may explain it, and advice that support staff can
 /// pass on to the site.
 pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut Finding) {
+    if Code::named(&text(alarm, "/code")) == Some(Code::AppAlarm) {
+        return link_deployment(documents, finding);
+    }
+
     let is_usage_alarm = |code: &Code| code.is_shared() || matches!(code, Code::JobsDead | Code::QueueUnattended);
     let Some(code) = Code::named(&text(alarm, "/code")).filter(is_usage_alarm) else { return };
     let facts = alarm_facts(alarm);
@@ -43,6 +48,25 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, onset));
     finding.linked = linked;
     finding.shortly_before = shortly_before;
+}
+
+/// The app raises its own alarms, so one that comes right after a new version may be that version's fault.
+fn link_deployment(documents: &Documents, finding: &mut Finding) {
+    let Some(since_ms) = time::parse_rfc3339(&finding.since) else { return };
+    // Before the first version, none has worked.
+    if list(documents, "app", "/app/versions").len() < 2 {
+        return;
+    }
+
+    let mut deployments = timeline_changes(documents);
+    deployments.retain(|change| change.facts.action == Some(AuditAction::Deploy));
+
+    let began_ms = since_ms.saturating_sub(ALARM_LAG_MS)..=since_ms;
+    finding.linked = Suspects::of(&deployments, &[Resource::APP], None, (&began_ms, Onset::Approximate)).linked;
+    if !finding.linked.is_empty() {
+        finding.cause += " This follows a new version of the app.";
+        finding.to_do = format!("Check whether that version raises the alarm wrongly. If not: {}", finding.to_do);
+    }
 }
 
 /// Reports the latest import of each bucket that changed its columns. Such an import breaks readers without any error.

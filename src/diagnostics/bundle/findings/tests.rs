@@ -118,3 +118,51 @@ fn a_change_of_unknown_impact_is_a_problem_and_keeps_its_known_resources() {
     let older = of_change(json!({ "change": "rose" }));
     assert_eq!((older.now.len(), older.trends.len()), (0, 1));
 }
+
+#[test]
+fn a_server_whose_errors_ended_with_those_of_its_caller_leads_the_remaining_alarm() {
+    let export = json!({ "kind": "export", "object": "invoice" });
+    let of_ages = |server_s: u64, export_s: u64| {
+        let server = json!([{ "kind": "server", "object": "erp" }, export]);
+        let errors = json!([
+            { "resources": server, "reason": "status 401", "count": 90, "age_s": server_s },
+            { "resources": [export], "reason": "invoice threw", "count": 90, "age_s": export_s },
+        ]);
+        let alarm = json!({ "code": "app_failing", "cause": "The app fails.", "facts": { "resources": [export] } });
+        let documents =
+            [("alarms", json!({ "alarms": [{ "alarm": alarm }] })), ("outcomes", json!({ "errors": errors }))];
+        Findings::of(&documents.into()).now
+    };
+
+    let ended = of_ages(240, 238);
+    assert!(ended.len() == 1 && ended[0].cause.starts_with("Calls to server `erp` have failed 90 times"), "{ended:?}");
+    assert_eq!(ended[0].follow, ["The app fails."]);
+    assert_eq!(of_ages(240, 1)[0].cause, "The app fails.", "it goes on failing without the server");
+}
+
+#[test]
+fn an_alarm_of_the_app_is_linked_only_to_an_upgrade_just_before_it() {
+    let linked = |versions: usize, at: &str| {
+        let facts = json!({ "action": "deploy", "resources": [{ "kind": "app", "object": "" }] });
+        let alarm = json!({ "code": "app_alarm", "since": "2027-01-03T08:05:45Z" });
+        let documents = [
+            ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
+            ("app", json!({ "app": { "versions": vec![json!({}); versions] } })),
+            ("timeline", json!({ "entries": [{ "at": at, "text": "deploys", "facts": facts }] })),
+        ];
+        Findings::of(&documents.into()).now[0].linked.len()
+    };
+    assert_eq!(linked(2, "2027-01-03T08:05:38Z"), 1);
+    assert_eq!((linked(1, "2027-01-03T08:05:38Z"), linked(2, "2027-01-03T08:00:00Z")), (0, 0));
+}
+
+#[test]
+fn a_lost_quorum_comes_before_other_failures() {
+    let alarms = [
+        json!({ "alarm": { "code": "member_vanished", "node": 2, "cause": "2 vanished" } }),
+        json!({ "alarm": { "code": "no_quorum", "cause": "no quorum", "follows_from": "member_vanished" } }),
+    ];
+    let changes = [json!({ "impact": "work_fails", "text": "A server fails." })];
+    let documents = [("alarms", json!({ "alarms": alarms })), ("outcomes", json!({ "changes": changes }))];
+    assert_eq!(Findings::of(&documents.into()).now[0].cause, "2 vanished");
+}
