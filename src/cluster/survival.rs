@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ring::Ring;
 use ringfort_base::id::NodeId;
+use ringfort_proto::cluster::ring::numbers::Numbers;
 use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::cluster::ring::survives::Cause;
 use ringfort_proto::control::State;
@@ -86,6 +87,14 @@ impl Ring {
             let text = if paused { "let copying go on" } else { "wait until all data is copied" };
             return Step { text: text.to_owned(), page: "/ring#transfers".to_owned() };
         }
+        let needs_all_copies = |it: Numbers| it.r.max(it.w) >= it.n;
+        if state.layout.nodes.len() >= 3
+            && let Some((name, _)) = state.user_buckets().find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
+        {
+            let text = format!("let bucket {name} keep more copies than a read or a write needs");
+            return Step { text, page: format!("/data/{name}/about") };
+        }
+
         let page = "/members#invite".to_owned();
         let text = match state.layout.nodes.len() {
             1 if state.members.iter().filter(there).count() == 1 => "add two machines",

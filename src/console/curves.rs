@@ -84,6 +84,11 @@ impl Curves {
         self.snapshot.as_ref().map(|it| it.traffic.total(select, span_s)).unwrap_or_default()
     }
 
+    /// The machines that did not send their counts.
+    pub fn unanswered(&self) -> Vec<&str> {
+        self.snapshot.iter().flat_map(|it| &it.view.unanswered).map(|it| it.machine.as_str()).collect()
+    }
+
     /// The latest sum of the selected gauges.
     pub fn level(&self, select: Select<'_>) -> Option<f64> {
         Some(self.snapshot.as_ref()?.traffic.levels(select).first().map_or(0.0, |point| point.value))

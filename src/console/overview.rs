@@ -28,7 +28,9 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::resource::ResourceKind;
 
 mod workload;
 
@@ -60,6 +62,9 @@ struct View {
     at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
+    /// Requests are refused for lack of machines. The alarms then say more than any failing call.
+    lacks_quorum: bool,
+    has_alarmed_objects: bool,
     workload: Workload,
     devices: DeviceCounts,
     reads_data: bool,
@@ -178,6 +183,11 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         "This machine is stopping: it finishes what it has begun.".clone_into(&mut verdict.text);
     }
 
+    let lacks_quorum = alarms.iter().any(|alarm| alarm.code == Code::NoQuorum);
+    let has_alarmed_objects = alarms.iter().any(|alarm| {
+        alarm.code == Code::AppAlarm && alarm.facts.resources.iter().any(|it| it.kind == ResourceKind::Class)
+    });
+
     let mut curves = Curves::new(snapshot, range);
     curves.marks = machine_charts::marks(&activity);
     let mut machine_charts = Slots::of(&activity, range, WallTime::now().as_millis()).charts(&activity, &names);
@@ -197,10 +207,12 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
         devices,
         reads_data,
         alarms: alarms::of(&alarms, &names),
+        lacks_quorum,
+        has_alarmed_objects,
         availability,
         update: node.updates.view().update.filter(|update| !update.is_preview && update.state != "finished"),
         loopback_only: node.addresses.is_loopback_only(),
-        weak: (survives.machines == 0).then(|| (show::sentence(&survives.next), survives.page)),
+        weak: (survives.machines == 0 && !lacks_quorum).then(|| (show::sentence(&survives.next), survives.page)),
         is_one: machines == 1,
         more_machines: machines - tiles.len(),
         tiles,

@@ -3,13 +3,17 @@
 use crate::chart::Unit;
 use crate::curves::{Charts, Curves, NONE, Row, Select, Spark, TrafficTable};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{APP_CALLS, DELETES, EXPORT, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES};
+use ringfort_observe::outcomes::{
+    APP_CALLS, DELETES, EXPORT, HANDLER, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES,
+};
 
 const MINUTE_S: u64 = 60;
 
 pub struct Workload {
     pub charts: Charts,
-    /// All exports of the app in the last minute, under its name and version.
+    /// The machines whose counts are missing.
+    pub uncounted: String,
+    /// The app's requests and background runs in the last minute, under its name and version.
     pub app: Option<Row>,
     pub waiting_jobs: String,
     pub delayed_jobs: String,
@@ -43,10 +47,14 @@ impl Workload {
         }
         rows.retain(|row| row.total.calls > 0.0);
 
-        let is_export = |series: &Series| series.kind == EXPORT;
+        // Count a call where its caller sees it, because a refused one reaches no export.
+        let is_of_app = |it: &Series| {
+            kind_of_request(it) == Some("App")
+                || (it.kind == EXPORT && it.object != HANDLER && it.activity != "method calls")
+        };
         let app = node.control.state().sections.app.current().map(|app| Row {
-            total: curves.total(&is_export, MINUTE_S),
-            ..curves.row(&format!("{} {}", app.name, app.version), None, &is_export)
+            total: curves.total(&is_of_app, MINUTE_S),
+            ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
         });
 
         let level = |kind: &str, result: &str| {
@@ -55,6 +63,7 @@ impl Workload {
         };
         Self {
             charts: curves.charts("Requests", &lines),
+            uncounted: curves.unanswered().join(", "),
             app,
             waiting_jobs: level("queue", WAITING),
             delayed_jobs: level("queue", "delayed"),
