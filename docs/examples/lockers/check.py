@@ -199,6 +199,7 @@ def free_ports(count: int) -> int:
 def main(port: str | None = None) -> None:
     with tempfile.TemporaryDirectory() as directory, chdir(directory), ExitStack() as stack:
         try:
+            Path("office.flaky").touch()
             play(stack, stack.enter_context(cluster(int(port or free_ports(19)))))
         except Exception:
             for path in sorted([*Path().glob("*.log"), *Path().glob("*.ndjson")]):

@@ -44,10 +44,10 @@ class Reminders(BaseHTTPRequestHandler):
             self.send_error(401)
             return
         reminder = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        # Each first try fails, to show the retry.
-        is_retry = reminder in read_log("reminders.refused")
-        append_log("reminders.sent" if is_retry else "reminders.refused", reminder)
-        self.send_response(204 if is_retry else 503)
+        # While that file exists, each first try fails.
+        accepts = not Path("office.flaky").exists() or reminder in read_log("reminders.refused")
+        append_log("reminders.sent" if accepts else "reminders.refused", reminder)
+        self.send_response(204 if accepts else 503)
         self.end_headers()
 
 
