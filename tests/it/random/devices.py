@@ -17,6 +17,8 @@ def check(site, fleet):
         for name, credential in itertools.product(DOCUMENTS, credentials):
             device = {"Authorization": credential}
             node.ask("GET", f"/v1/documents/{name}", None, device, (200, 404) if name == fleet["document"] else (403,))
+        listed = [(it["fleet"], it["id"], it["state"]) for it in node.get("/v1/devices?fleet=meters")["devices"]]
+        require(listed == [("meters", "m1", "active")], f"{node.name} lists the devices {listed}")
 
 
 def let_fleet_read(site, document, version):

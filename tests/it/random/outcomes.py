@@ -18,6 +18,8 @@ def outcomes_are_counted(world):
         require(b'"unanswered":[]' in outcomes.body, f"{node.name} lacks the outcomes of a machine")
         require(b"a document that does not exist" in outcomes.body, f"{node.name} does not show a failed fetch")
         require(b"unheard-of" not in outcomes.body, f"{node.name} quotes a request")
+        verdict = node.get("/v1/verdict")
+        require("not known" not in verdict["text"], f"{node.name} has no verdict: {verdict['text']}")
 
     for site in world.sites:
         for node in site.up():
