@@ -51,7 +51,7 @@ fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
 
 #[test]
 fn a_tombstone_that_a_read_brings_back_is_purged_again() {
-    for seed in [3294, 7939] {
+    for seed in [3308, 7939] {
         keeps_the_promises_in(seed, |report| report.read_while_purged);
     }
 }
