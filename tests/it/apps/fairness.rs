@@ -153,7 +153,7 @@ async fn jobs_that_a_device_has_stocked_up_wait_once_it_is_deep_in_debt() {
         for (let n = 0; n < (what === "large" ? 40 : 1); n++) await ctx.enqueue("work", what, { delay: "3s" });
         return new Response();
       } };"#;
-    let (vendor, node, owner) = start_app(&format!("{}\nqueues.work.to = 'app:work'", setup()), code).await;
+    let (vendor, node, owner) = start_app(&format!("{SETUP}queues.work.to = 'app:work'"), code).await;
     let url = node.url().await;
     let exists = async |key| call(&owner, "GET", &format!("/v1/kv/readings/{key}"), &[], "").await.status == 200;
 

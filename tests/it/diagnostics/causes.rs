@@ -158,7 +158,7 @@ async fn the_share_of_refused_requests_counts_the_calls_of_the_app() {
     assert!((70..=80).contains(&percent), "{percent}");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_form_of_a_server_keeps_what_is_left_empty() {
     let (_vendor, node, owner) = start_app(SETUP, CODE).await;
     let server = Receiver::start().await;
