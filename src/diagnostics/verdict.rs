@@ -103,7 +103,7 @@ fn judge_requests(Snapshot { view, traffic, .. }: &Snapshot) -> (State, String) 
 
     let (state, text) = match if is_sudden { Some(Impact::RequestsFail) } else { impact } {
         Some(Impact::RequestsFail) if minute.failures > 0.0 => (State::Failing, &*format!("Requests fail: {share}.")),
-        Some(Impact::RequestsFail) => (State::Failing, "The latest requests of one kind have failed."),
+        Some(Impact::RequestsFail) => (State::Failing, "Requests have failed in the last minutes."),
         Some(Impact::RequestsSlow) => (State::Degraded, "Requests are slow."),
         Some(Impact::WorkFails) if is_of_background => (State::Degraded, "Background work fails."),
         Some(Impact::WorkSlow) if is_of_background => (State::Degraded, "Background work is slow."),

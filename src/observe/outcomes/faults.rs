@@ -5,7 +5,8 @@ use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
 use super::trends::Trend;
 use super::{
-    APP_CALLS, EXPORT, JOB_PUTS, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS, SERVER, Series, WRITES,
+    APP_CALLS, EXPORT, JOB_PUTS, JOB_TRIES, Meaning, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS, SERVER, Series,
+    WRITES,
 };
 
 pub const FAILS: &str = "fails";
@@ -13,6 +14,8 @@ pub const SLOWED: &str = "slowed";
 
 /// A lower share of failures is left to the comparison of rates.
 const FAILED_SHARE_MIN: f64 = 0.05;
+/// A job has several tries because some fail, so a steady part of them may.
+const FAILED_TRIES_SHARE_MIN: f64 = 0.25;
 /// Fewer failures count only if they follow each other in separate steps, as with a rare task.
 const FAILURES_MIN: f64 = 5.0;
 /// A component works once it has succeeded so often that this many failures would have been expected.
@@ -91,6 +94,10 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     }
 
     let run = failing_run(&periods).filter(|run| !first.is_request() || run.total.age_s <= REQUEST_PAUSE_S_MAX)?;
+    if first.activity == JOB_TRIES && run.total.failed_share() < FAILED_TRIES_SHARE_MIN {
+        return None;
+    }
+
     let Period { calls, failures, .. } = run.total;
     let is_frequent = failures >= FAILURES_MIN && run.steps >= 2;
     let is_constant = !first.is_request() && run.steps >= 3 && run.total.failed_share() > 0.7;

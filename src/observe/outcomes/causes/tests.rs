@@ -158,6 +158,42 @@ fn a_backlog_that_has_drained_is_no_finding() {
 }
 
 #[test]
+fn a_steady_few_failed_tries_of_jobs_are_routine() {
+    let tries = |result, count| (series(JOB_TRIES, ("queue", "invoices"), "", result), count, 0);
+    let site = |failed| causes(60, move |_| vec![vec![tries(OK, 12), tries("failed", failed)]]);
+    assert_eq!((site(1).len(), site(6).len()), (0, 1));
+}
+
+#[test]
+fn a_failing_server_leads_the_keys_that_its_caller_no_longer_renews() {
+    let mut site = dependencies();
+    site.uses.extend([Server.named("pricing"), Bucket.named("prices")].map(|it| (Export.named("load"), it)));
+    site.fills.insert((Export.named("load"), Bucket.named("prices")));
+    let traffic = traffic(60, |step| {
+        let [call, run] = if step < 30 { [OK, OK] } else { ["server_unfinished", "failed"] };
+        let samples = vec![
+            (series("outgoing calls", (SERVER, "pricing"), "", call), 1, 5),
+            (series("task runs", (EXPORT, "load"), "", run), 1, 5),
+            (series(READS, ("bucket", "prices"), "app:shop", if step < 33 { OK } else { "no_such_key" }), 10, 1),
+        ];
+        vec![samples, handler(step < 33, 10)]
+    });
+
+    let found = find(&traffic, &site);
+    assert_eq!((found.len(), found[0].lead.series.object.as_str()), (1, "pricing"), "{:?}", leads(&found));
+}
+
+#[test]
+fn rejected_content_implicates_the_documents_of_the_jobs_producer() {
+    let suspects = |status| {
+        let found = causes(45, |step| vec![worker(if step < 30 { OK } else { status }, 5)]);
+        found[0].suspects(&dependencies())
+    };
+    assert!(suspects("status 422").contains(&Document.named("tariff")));
+    assert!(!suspects("status 503").contains(&Document.named("tariff")));
+}
+
+#[test]
 fn a_repair_is_no_slowdown() {
     let site = |step| vec![if step < 3 { worker("server_unavailable", 1) } else { worker(OK, 400) }];
     assert_eq!(leads(&causes(15, site)), [""; 0]);
