@@ -9,8 +9,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::outcomes::HANDLER;
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_proto::app::export_of;
-use ringfort_proto::resource::Resource;
 use ringfort_proto::resource::ResourceKind::{Bucket, Class, Document, Export, Server, Sink, Task};
+use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// An error that has not recurred for this long is over. It exceeds the longest back-off of a timer.
 const ERROR_MEMORY: Duration = Duration::from_secs(15 * 60);
@@ -18,7 +18,12 @@ const ERRORS_MAX: usize = 64;
 
 /// What each export has used since its version started. It holds only names from the manifest, which bounds it.
 #[derive(Default)]
-pub(crate) struct Uses(BTreeMap<String, Vec<Resource>>);
+pub(crate) struct Uses(BTreeMap<String, Vec<Use>>);
+
+struct Use {
+    resource: Resource,
+    has_read: bool,
+}
 
 /// The occurrences of each error, by component and text.
 #[derive(Default)]
@@ -32,7 +37,7 @@ struct Occurrences {
 
 impl Uses {
     /// Records a nested request. It allocates only for the first use of a resource.
-    pub(crate) fn record(&mut self, manifest: &Manifest, export: &str, path: &str) {
+    pub(crate) fn record(&mut self, manifest: &Manifest, export: &str, (method, path): (&str, &str)) {
         let mut segments = path.split(['/', '?']).skip(2);
         let server = path.strip_prefix(SERVER_PATH_PREFIX).and_then(|target| target.split(' ').next());
         let (kind, name) = match (server, segments.next(), segments.next()) {
@@ -43,13 +48,33 @@ impl Uses {
             _ => return,
         };
 
-        if !self.0.get(export).is_some_and(|used| used.iter().any(|it| it.kind == kind && it.name == name)) {
-            self.0.entry(export.to_owned()).or_default().push(kind.named(name));
+        self.add(export, (kind, name), method == "GET");
+    }
+
+    /// Records a put of a method, which is no nested request.
+    pub(crate) fn record_put(&mut self, manifest: &Manifest, export: &str, bucket: &str) {
+        if manifest.buckets.contains_key(bucket) {
+            self.add(export, (Bucket, bucket), false);
         }
     }
 
+    fn add(&mut self, export: &str, (kind, name): (ResourceKind, &str), has_read: bool) {
+        let mut used = self.0.get_mut(export).into_iter().flatten();
+        match used.find(|it| it.resource.kind == kind && it.resource.name == name) {
+            Some(known) => known.has_read |= has_read,
+            None => self.0.entry(export.to_owned()).or_default().push(Use { resource: kind.named(name), has_read }),
+        }
+    }
+
+    /// Each export with the buckets and queues that it has only written.
+    pub(crate) fn fills(&self) -> BTreeSet<(Resource, Resource)> {
+        let all = self.0.iter().flat_map(|(export, used)| used.iter().map(move |it| (export, it)));
+        let written = all.filter(|(_, it)| it.resource.kind == Bucket && !it.has_read);
+        written.map(|(export, it)| (Export.named(export), it.resource.clone())).collect()
+    }
+
     pub(crate) fn documents_of(&self, export: &str) -> impl Iterator<Item = Resource> {
-        self.0.get(export).into_iter().flatten().filter(|it| it.kind == Document).cloned()
+        self.0.get(export).into_iter().flatten().map(|it| &it.resource).filter(|it| it.kind == Document).cloned()
     }
 
     /// The recorded uses, and those that follow from the manifest and the app's methods.
@@ -60,7 +85,7 @@ impl Uses {
     ) -> BTreeSet<(Resource, Resource)> {
         let mut uses = BTreeSet::from([(Resource::APP, Export.named(HANDLER))]);
         for (export, used) in &self.0 {
-            uses.extend(used.iter().map(|it| (Export.named(export), it.clone())));
+            uses.extend(used.iter().map(|it| (Export.named(export), it.resource.clone())));
         }
 
         for export in methods {

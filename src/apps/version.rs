@@ -314,7 +314,7 @@ impl Version {
             return invalid();
         }
 
-        self.record.lock().uses.record(&self.package.manifest, work.export(), path);
+        self.record.lock().uses.record(&self.package.manifest, work.export(), (method, path));
         if let Some((target, servers)) = server_target.zip(self.shared.servers.as_ref()) {
             return servers.fetch(&self.package.manifest, work.role(), (method, target), content);
         }
@@ -479,7 +479,12 @@ impl Version {
 
         let mut errors = Vec::from_iter(record.errors.list().filter_map(redact));
         errors.extend(self.shared.servers.iter().flat_map(|servers| servers.recent_errors()));
-        Dependencies { uses: record.uses.with_declared(&self.package.manifest, record.exports.keys()), errors }
+        let uses = record.uses.with_declared(&self.package.manifest, record.exports.keys());
+        Dependencies { uses, fills: record.uses.fills(), errors }
+    }
+
+    pub(crate) fn record_put(&self, export: &str, bucket: &str) {
+        self.record.lock().uses.record_put(&self.package.manifest, export, bucket);
     }
 
     pub(crate) fn log(&self, level: &str, parts: &[&str]) {

@@ -352,6 +352,9 @@ impl Objects {
             Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
             Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
         };
+        if let (Ok(Ok(change)), Some(version)) = (&result, &object.current.version) {
+            change.out.iter().for_each(|put| version.record_put(&export, &put.bucket));
+        }
         result.map(Some)
     }
 

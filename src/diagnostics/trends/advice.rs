@@ -59,7 +59,9 @@ fn for_server(trend: &Trend) -> &'static str {
         (OK, _) => "",
         (_, NO_ADDRESS) => "Give it its address on the console's page App. Its host must be in the setting `may_call`.",
         ("bad_request", _) => "The app builds an invalid request, which is never sent. Its vendor corrects that.",
-        ("status", "401" | "403") => "The server refuses the app's secret. Check it on the console's page App.",
+        ("status", "401" | "403") => {
+            "Check on the console's page App that the server has a secret, and the right one. A new URL drops the secret."
+        }
         ("status", "407") => "The proxy refuses the call. Check the setting `call_proxy`.",
         ("status", "404" | "405" | "410") => "Check the path of the server's URL, and whether its API has changed.",
         ("status", "429") => "The server limits the app's calls. Ask its operator for a higher limit.",

@@ -147,6 +147,7 @@ impl Site<'_> {
     fn describe(&self, cause: &Cause, Suspects { linked, changed, shortly_before }: Suspects) -> LastingChange {
         let lead = &cause.lead;
         let texts = |trends: &[Trend]| trends.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).collect();
+        let is_server_change = lead.series.kind == SERVER && changed.iter().all(|it| it.kind != ResourceKind::Document);
         let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
 
         // A task or a timer has no series of its own, so add the users of each export that fails or is slow.
@@ -167,7 +168,7 @@ impl Site<'_> {
         });
         let errors = errors.take(ERRORS_MAX).map(|error| error.reason.clone()).collect();
 
-        let to_do = match changed.is_empty() || lead.series.kind == SERVER {
+        let to_do = match changed.is_empty() || is_server_change {
             true => advice::for_trend(lead, &self.view.series),
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",

@@ -116,6 +116,15 @@ fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effec
         return false;
     }
 
+    // Keys go missing some time after the export that renews them has begun to fail, and not the other way round.
+    let is_miss = |it: &Trend| it.series.meaning() == Meaning::Missed;
+    if is_miss(effect) && dependencies.fillers_of(&user).any(|it| *it == used) {
+        return cause.change == FAILS;
+    }
+    if is_miss(cause) && dependencies.fillers_of(&used).any(|it| *it == user) {
+        return false;
+    }
+
     // A removed bucket has no name in its series.
     let is_used = |it: &Resource| it.kind == used.kind && (it.name == used.name || used.name.is_empty());
     let is_edge = match used.kind {
@@ -201,6 +210,16 @@ impl Cause {
         if let Some(bucket) = series.component().filter(|_| series.meaning() == Meaning::Missed) {
             let users = dependencies.users_of(&bucket).flat_map(|export| dependencies.users_of(export));
             suspects.extend(users.filter(|it| it.kind == ResourceKind::Task).cloned());
+        }
+
+        // A server that rejects the content of a job's request may get it from the export that has put the job.
+        if let Some(server) =
+            series.component().filter(|_| series.kind == SERVER && ["400", "422"].contains(&&*series.detail))
+        {
+            let queues = dependencies.users_of(&server).flat_map(|worker| dependencies.users_of(worker));
+            let producers = queues.flat_map(|queue| dependencies.fillers_of(queue));
+            let inputs = producers.flat_map(|producer| dependencies.used_by(producer));
+            suspects.extend(inputs.filter(|it| it.kind == ResourceKind::Document).cloned());
         }
 
         // The series of a removed bucket does not name it, so any bucket of the failing export may be the one.

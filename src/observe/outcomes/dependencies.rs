@@ -12,6 +12,9 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 pub struct Dependencies {
     /// Pairs of a component and one that it uses.
     pub uses: BTreeSet<(Resource, Resource)>,
+    /// Pairs of an export and a bucket or queue that it writes without reading it. They are in `uses` too.
+    #[serde(default)]
+    pub fills: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
 }
 
@@ -30,8 +33,9 @@ pub struct RecentError {
 impl Dependencies {
     pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for Self { uses, errors } in all {
+        for Self { uses, fills, errors } in all {
             merged.uses.extend(uses);
+            merged.fills.extend(fills);
             for error in errors {
                 let is_same = |it: &&mut RecentError| {
                     it.reason == error.reason && it.resources.first() == error.resources.first()
@@ -54,6 +58,10 @@ impl Dependencies {
 
     pub fn users_of<'d>(&'d self, used: &'d Resource) -> impl Iterator<Item = &'d Resource> {
         self.uses.iter().filter(move |(_, it)| it == used).map(|(user, _)| user)
+    }
+
+    pub fn fillers_of<'d>(&'d self, bucket: &'d Resource) -> impl Iterator<Item = &'d Resource> {
+        self.fills.iter().filter(move |(_, it)| it == bucket).map(|(export, _)| export)
     }
 
     #[must_use]

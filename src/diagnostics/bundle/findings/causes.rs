@@ -159,6 +159,7 @@ impl Cause {
         let needs_caveat = !is_fault && change != "floods";
 
         let mut evidence = Vec::from_iter(hot_key(documents, value));
+        evidence.extend(missing_secret(documents, value));
         evidence.extend(texts("/meanwhile").into_iter().map(|it| format!("Meanwhile: {it}")));
         let finding = Finding {
             cause: format!("{} {}", text(value, "/text"), text(value, "/trigger")).trim_end().to_owned(),
@@ -274,6 +275,13 @@ impl Cause {
 /// Skips the kinds of resources that only a newer release knows.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
     items(value, pointer).iter().filter_map(|it| parse_at(it, "")).collect()
+}
+
+fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {
+    let is_refused = text(change, "/kind") == SERVER && ["401", "403"].contains(&text(change, "/detail").as_str());
+    let lacks_secret = |it: &Value| it.get("name") == change.get("object") && text(it, "/has_secret") == "false";
+    (is_refused && list(documents, "app", "/app/servers").iter().any(lacks_secret))
+        .then(|| "No secret is set for this server.".to_owned())
 }
 
 /// Why the last request of the change's sink has failed.

@@ -11,7 +11,7 @@ use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::legacy;
-use ringfort_proto::resource::Resource;
+use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
@@ -48,6 +48,24 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, onset));
     finding.linked = linked;
     finding.shortly_before = shortly_before;
+
+    // The problem began before its alarm was raised.
+    if let Some(onset_ms) = facts.onsets_ms.iter().min().filter(|onset_ms| **onset_ms < since_ms) {
+        finding.since = time::rfc3339(*onset_ms);
+    }
+    if code == Code::SinkParked {
+        finding.evidence.extend(rejected_deliveries(documents, &facts.resources));
+    }
+}
+
+/// Tells a rejection by the receiver from an operator's decision, which the alarm cannot.
+fn rejected_deliveries(documents: &Documents, sinks: &[Resource]) -> Option<String> {
+    let is_rejection = |series: &&Value| {
+        let sink = ResourceKind::Sink.named(&text(series, "/object"));
+        text(series, "/kind") == "sink" && text(series, "/result") == "rejected" && sinks.contains(&sink)
+    };
+    let series = list(documents, "outcomes", "/series").iter().find(is_rejection)?;
+    Some(format!("The receiver has rejected changes, most recently at about {}.", text(series, "/last")))
 }
 
 /// The app raises its own alarms, so one that comes right after a new version may be that version's fault.

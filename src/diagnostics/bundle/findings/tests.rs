@@ -166,3 +166,20 @@ fn a_lost_quorum_comes_before_other_failures() {
     let documents = [("alarms", json!({ "alarms": alarms })), ("outcomes", json!({ "changes": changes }))];
     assert_eq!(Findings::of(&documents.into()).now[0].cause, "2 vanished");
 }
+
+#[test]
+fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
+    let refused = json!({ "impact": "work_fails", "kind": "server", "object": "erp", "detail": "401" });
+    let rejected = json!({ "kind": "sink", "object": "sales", "result": "rejected", "last": "noon" });
+    let sink = json!({ "kind": "sink", "object": "sales" });
+    let parked = json!({ "code": "sink_parked", "since": "2027-01-03T08:05:45Z", "facts": { "resources": [sink] } });
+    let documents = [
+        ("outcomes", json!({ "changes": [refused], "series": [rejected] })),
+        ("app", json!({ "app": { "servers": [{ "name": "erp", "has_secret": false }] } })),
+        ("alarms", json!({ "alarms": [{ "alarm": parked }] })),
+    ];
+
+    let found = Findings::of(&documents.into()).now;
+    assert_eq!(found[0].evidence, ["No secret is set for this server."]);
+    assert_eq!(found[1].evidence, ["The receiver has rejected changes, most recently at about noon."]);
+}

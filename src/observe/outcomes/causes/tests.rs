@@ -20,7 +20,8 @@ fn dependencies() -> Dependencies {
         (Bucket.named("invoices"), Export.named("invoice")),
         (Export.named("invoice"), Server.named("erp")),
     ];
-    Dependencies { uses: uses.into(), errors: Vec::new() }
+    let fills = [(Export.named("fetch"), Bucket.named("invoices"))];
+    Dependencies { uses: uses.into(), fills: fills.into(), errors: Vec::new() }
 }
 
 fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Series {
