@@ -19,6 +19,8 @@ use ringfort_proto::resource::{Resource, ResourceKind};
 const TOGETHER_S: u64 = 60;
 /// A failure and the failure that it causes are counted at most two steps apart.
 const SAME_ONSET_S: u64 = 2 * STEP_S;
+/// Fewer successes in one step do not show that a fall is over.
+const RECOVERY_CALLS_MIN: f64 = 10.0;
 
 #[derive(Debug, Clone)]
 pub struct Cause {
@@ -87,8 +89,7 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
     let mut trends = trends::find(&traffic.counts);
     trends.retain(|trend| {
         let has_fault = symptoms.iter().any(|it| it.change == FAILS && it.series.is_sibling_of(&trend.series));
-        let is_over = || trend.series.is_failure() && faults::has_ended(traffic, &trend.series);
-        !(has_fault && (trend.series.is_failure() || trend.is_fall())) && !is_over()
+        !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
     // A change in the requests comes before the work that they cause.
     sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), !it.series.is_request()));
@@ -99,6 +100,16 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
         symptoms.push(possible.remove(at));
     }
     symptoms
+}
+
+/// The comparison of rates lags, and would report an outage for another minute after its end.
+fn is_over(traffic: &Traffic, trend: &Trend) -> bool {
+    if trend.series.is_failure() {
+        return faults::has_ended(traffic, &trend.series);
+    }
+
+    let [latest, since_onset] = [STEP_S, trend.age_s].map(|span_s| traffic.total(&|it| *it == trend.series, span_s));
+    trend.is_fall() && latest.calls >= RECOVERY_CALLS_MIN && latest.calls_per_s() > 3.0 * since_onset.calls_per_s()
 }
 
 fn explains(traffic: &Traffic, dependencies: &Dependencies, cause: &Trend, effect: &Trend) -> bool {

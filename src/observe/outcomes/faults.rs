@@ -125,7 +125,7 @@ fn failure(traffic: &Traffic, siblings: &[&Series], is_bad: &dyn Fn(&Series) -> 
     Some(run.to_trend(series, FAILS, text))
 }
 
-/// Whether a series of failures is over. The comparison of rates lags, and would report it for another minute.
+/// Whether a series of failures is over.
 pub(super) fn has_ended(traffic: &Traffic, series: &Series) -> bool {
     let mut periods = traffic.periods_with_failures(&|it| it.is_sibling_of(series), &|it| it == series);
     periods.retain(|period| period.calls > 0.0);
