@@ -100,6 +100,13 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
     Ok(change)
 }
 
+/// Records which buckets and queues a method fills, for the diagnostics.
+fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, String>) {
+    if let (Ok(change), Some(version)) = (change, &object.current.version) {
+        change.out.iter().for_each(|put| version.record_put(export, &put.bucket));
+    }
+}
+
 impl Objects {
     pub(super) async fn run_turn(
         &self,
@@ -352,10 +359,7 @@ impl Objects {
             Err(CallError::Store { .. }) => Err(unavailable("the method could not reach its data")),
             Err(CallError::Interrupted | CallError::Unknown) => Err(unavailable("the app's process ended")),
         };
-        if let (Ok(Ok(change)), Some(version)) = (&result, &object.current.version) {
-            change.out.iter().for_each(|put| version.record_put(&export, &put.bucket));
-        }
-        result.map(Some)
+        result.inspect(|change| record_puts(object, &export, change)).map(Some)
     }
 
     /// Checks whether a speculative method failed on the current row. Leaves that row in `just_read` for the next step.

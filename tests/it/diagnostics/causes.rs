@@ -173,15 +173,17 @@ async fn the_form_of_a_server_keeps_what_is_left_empty() {
 
     assert!(submit("do=test").await.text().contains("responded to HEAD"));
     assert_eq!(server.requests().pop().unwrap().0["x-api-key"], "second");
-    let commands = "```sh\nringfort app server test erp\nringfort app server ls\nringfort app servers show erp\n```\n";
-    let out = run_manual(commands, &node).await;
-    assert!(["with the status 20", "SECRET", "with a secret"].iter().all(|text| out.contains(text)), "{out}");
-    // A server may have the name of a verb.
-    assert!(
-        run_manual("```sh\nringfort app server test http://127.0.0.1:9\nringfort app servers\n```\n", &node)
-            .await
-            .contains(":9")
-    );
+    // In the last `app server`, a verb is the name of a server.
+    let commands = [
+        "ringfort app server test erp",
+        "ringfort app server ls",
+        "ringfort app servers show erp",
+        "ringfort app server test http://localhost:9",
+        "ringfort app servers",
+    ];
+    let out = run_manual(&format!("```sh\n{}\n```\n", commands.join("\n")), &node).await;
+    let texts = ["with the status 20", "SECRET", "with a secret", "localhost:9"];
+    assert!(texts.iter().all(|text| out.contains(text)), "{out}");
 
     // Without a secret, the header that the form still shows must not block a new URL.
     assert_eq!(submit("url=&header=x-api-key&secret=&no_secret=on").await.status, 303);
