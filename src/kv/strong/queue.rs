@@ -278,6 +278,7 @@ impl Queue {
         let own = store.newest(&self.key).ok().flatten();
         let (promised, accepted) = cell::ballots(own.as_deref());
         let actor = store.actor();
+        let memory = mint::memory();
         let start = Start {
             chosen: self.redeem_promise(&rules, own.as_deref(), actor, (epoch, floor)),
             rules,
@@ -286,7 +287,7 @@ impl Queue {
             wall_ms: WallTime::now().as_millis(),
             above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
-                memory: mint::memory(),
+                memory,
                 proposal_ms: 2 * time::millis(OPERATION_BUDGET),
                 name_ms: time::millis(KEYED_OP_TTL),
             },
@@ -294,7 +295,8 @@ impl Queue {
 
         count(&counts.proposals);
         let known = own.filter(|_| accepted != Ballot::ZERO);
-        let began = SteadyTime::now();
+        // The core advances `memory` by the time since this instant.
+        let began = SteadyTime::from_millis(memory.now_ms);
         self.basis = Basis {
             epoch,
             floor,

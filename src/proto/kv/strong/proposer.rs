@@ -267,14 +267,18 @@ impl<T> Proposer<T> {
         batch.sort_by_cached_key(|(nth, Waiting { request: Request { operation, .. }, .. })| {
             (*operation == Operation::Read, !operation.undoes_a_take(), draw(ballot, *nth))
         });
-        let mut around = start.around;
+
+        // Both clocks were read before the first round. By that time, an idempotency key that a rival has stored since
+        // would seem to come from a clock that was far ahead, and be forgotten.
+        let (mut around, mut keeping) = (start.around, start.keeping);
         around.time.now_ms += now_ms.saturating_sub(*began_ms);
+        keeping.memory.now_ms += now_ms.saturating_sub(*began_ms);
 
         // Versions rise in the order in which they take effect, because a sink's receiver keeps the highest.
         for (nth, (_, Waiting { request, proposed, .. })) in (0..).zip(batch) {
             let dot = Dot { counter: version.dot.counter + nth, ..version.dot };
             let (outcome, changes) = match found.as_ref().map_or(Past::NoEffect, |found| found.past_of(request)) {
-                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..version }, start.keeping, around),
+                Past::NoEffect => state.apply(&request.operation, Ballot { dot, ..version }, keeping, around),
                 Past::TookEffect(outcome) => (outcome, true),
                 Past::Unknown => {
                     *proposed = Some(End::Unknown);
@@ -290,7 +294,7 @@ impl<T> Proposer<T> {
         }
 
         if is_changed {
-            state.note(version, start.keeping);
+            state.note(version, keeping);
         } else if (if *skips_prepare { Mutant::AnswerFromTheCache } else { Mutant::RefuseWithoutAccept }).is_on() {
             return self.finish();
         }
@@ -386,11 +390,13 @@ fn draw(ballot: Ballot, nth: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::causal::Actor;
+    use crate::kv::causal::{Actor, Context};
     use crate::kv::object::apply::Refusal;
-    use crate::kv::object::{Action, Condition, Memory};
+    use crate::kv::object::{Action, Condition, Memory, SeenOp};
     use crate::kv::quorum::Quorum;
-    use ringfort_base::id::Incarnation;
+    use ringfort_base::id::{Incarnation, OpId};
+    use ringfort_base::limits::KEYED_OP_TTL;
+    use ringfort_base::time;
 
     const OWNER: NodeId = NodeId(9);
 
@@ -404,6 +410,7 @@ mod tests {
     }
 
     /// Runs a proposal of `node` whose first round finds `held`, and whose second gets `vote`. Returns the proposed cell.
+    /// The first round takes 10 ms.
     fn propose(proposer: &mut Proposer<char>, node: u64, now_ms: u64, held: &Arc<Object>, vote: Input) -> Arc<Object> {
         let quorum = Quorum { owners: vec![OWNER], need: 1 };
         let start = Start {
@@ -417,10 +424,29 @@ mod tests {
         };
         proposer.start(start, now_ms);
         let Some(Effect::Prepare { ballot, .. }) = effects(proposer).pop() else { panic!("no first round") };
-        proposer.handle(OWNER, ballot, Input::Promised(Arc::clone(held)), now_ms);
+        proposer.handle(OWNER, ballot, Input::Promised(Arc::clone(held)), now_ms + 10);
         let Some(Effect::Accept { proposal, .. }) = effects(proposer).pop() else { panic!("no second round") };
-        proposer.handle(OWNER, ballot, vote, now_ms);
+        proposer.handle(OWNER, ballot, vote, now_ms + 10);
         proposal
+    }
+
+    #[test]
+    fn an_idempotency_key_that_a_rival_stored_during_the_first_round_is_remembered() {
+        let mut first = Proposer::default();
+        first.push('a', create(), u64::MAX, true);
+        let empty = Arc::new(Cell::of(None).into_object());
+        let mut cell = Cell::of(Some(&propose(&mut first, 1, 100, &empty, Input::Accepted)));
+
+        // The next proposal reads its clock at 200, and this key is stored 5 ms later.
+        let until_ms = 205 + time::millis(KEYED_OP_TTL);
+        let stored = SeenOp { id: OpId(7), until_ms, answer: Some(Context::new()), ..cell.state.ops[0].clone() };
+        cell.state.ops.insert(0, stored);
+
+        let mut next = Proposer::default();
+        let delete = Operation::Write { action: Action::Delete, condition: Condition::None, name: None };
+        next.push('b', delete.into(), u64::MAX, true);
+        let proposed = Cell::of(Some(&propose(&mut next, 2, 200, &Arc::new(cell.into_object()), Input::Accepted)));
+        assert!(proposed.state.ops.iter().any(|seen| seen.id == OpId(7)));
     }
 
     #[test]
