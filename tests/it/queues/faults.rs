@@ -27,6 +27,7 @@ fn has_ttl((group, place): Job) -> bool {
 #[derive(Default)]
 struct Record {
     acked: BTreeMap<Job, Instant>,
+    ids: BTreeMap<Job, String>,
     /// When the take of each try began and ended.
     tries: BTreeMap<(Job, u64), (Instant, Instant)>,
     /// A worker has sent `done`.
@@ -35,6 +36,11 @@ struct Record {
 }
 
 impl Record {
+    fn note_id(&mut self, job: Job, id: &str) {
+        let first = self.ids.entry(job).or_insert_with(|| id.to_owned());
+        assert_eq!(first, id, "{job:?} was stored twice, in spite of its idempotency key");
+    }
+
     fn take(&mut self, job @ (group, place): Job, nth_try: u64, began: Instant) {
         assert!(self.tries.insert((job, nth_try), (began, Instant::now())).is_none(), "{job:?} has one try twice");
         assert!(self.done.get(&job).is_none_or(|at| began < *at), "{job:?} is back after it was done");
@@ -62,6 +68,7 @@ async fn work(mut roamer: Roamer<'_>, mut random: Random, record: &RefCell<Recor
         assert!(status == 200 || status > 500, "{status}");
         let Some(taken) = taken["jobs"].get(0) else { continue };
         let job = serde_json::from_value(taken["value"].clone()).unwrap();
+        record.borrow_mut().note_id(job, taken["id"].as_str().unwrap());
         record.borrow_mut().take(job, taken["try"].as_u64().unwrap(), began);
         let receipt = json!({ "receipt": taken["receipt"] });
         match random.below(100) {

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::time::Instant;
 
 use hyper::Method;
 use ringfort::cli::client::{Client, Target};
@@ -12,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 
 use crate::support::process::has_thread_in;
-use crate::support::timing::{TIMEOUT, eventually_within};
+use crate::support::timing::{TIMEOUT, backoff, eventually_within};
 use crate::support::{self, call, client, eventually, spawn_logged};
 
 /// Cuts lanes of all nodes: it names a file that lists them.
@@ -139,11 +140,17 @@ impl Cluster {
 
     pub async fn ready(&self, node: usize) {
         let client = self.client(node);
-        eventually("a node that is ready", async || {
-            let answer = client.send(Method::GET, "/readyz", &[], full_body("")).await.ok()?;
-            (answer.head.status == 200).then_some(())
-        })
-        .await;
+        let began = Instant::now();
+        loop {
+            let problem = match client.send(Method::GET, "/readyz", &[], full_body("")).await {
+                Ok(answer) if answer.head.status == 200 => return,
+                Ok(answer) => format!("{:?}", answer.json().await.map_err(|failure| failure.message)),
+                Err(failure) => failure.message,
+            };
+
+            assert!(began.elapsed() < TIMEOUT, "node {} is not ready: {problem}", node + 1);
+            tokio::time::sleep(backoff(began.elapsed())).await;
+        }
     }
 
     /// Through the control socket of a node.
