@@ -1,10 +1,12 @@
 //! Formats a failure of the app in two ways: in full for the app's log, and with device data redacted for a crash
 //! report.
 
+use bytes::Bytes;
+
 use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
-use ringfort_engine::wire::{CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, ThrownError};
+use ringfort_engine::wire::{CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, Snapshot, ThrownError};
 
 /// Two failures count as the same if this many of their innermost stack frames match.
 const FRAMES_COMPARED: usize = 3;
@@ -14,9 +16,18 @@ pub(crate) enum Failure {
     Call(Cause, ThrownError),
     /// The engine process failed. The node writes this text, so it contains no device data.
     Process(String),
+    /// Like `Process`, for a process that has sent its native stack before it ended.
+    Signal(String, NativeStack),
     /// The process was killed from outside, for example by the OOM killer. The app's own limits end a process in other
     /// ways.
     Killed(String),
+}
+
+/// A copy of an engine's native stack. It may hold device data, so only its function names may enter a report.
+#[derive(Debug, Clone)]
+pub struct NativeStack {
+    pub snapshot: Snapshot,
+    pub memory: Bytes,
 }
 
 /// A description of a failure without device data, which may therefore be sent to the vendor.
@@ -51,7 +62,7 @@ impl Failure {
 
     fn describe(&self, error: impl Fn(&ThrownError) -> String) -> String {
         match self {
-            Self::Process(how) | Self::Killed(how) => how.clone(),
+            Self::Process(how) | Self::Signal(how, _) | Self::Killed(how) => how.clone(),
             Self::Call(Cause::Threw, thrown) => {
                 format!("{} threw {}", thrown.export.as_deref().unwrap_or("it"), error(thrown))
             }
@@ -70,6 +81,10 @@ impl Failure {
             Self::Call(Cause::OutOfMemory, _) => format!("it used more than {} MiB of memory", HEAP_BYTES_MAX >> 20),
             Self::Call(Cause::OutOfTime, _) => format!("a call did not end within {} s", CALL_TIMEOUT.as_secs()),
         }
+    }
+
+    pub(crate) fn into_native_stack(self) -> Option<NativeStack> {
+        if let Self::Signal(_, stack) = self { Some(stack) } else { None }
     }
 
     fn stack(&self) -> &str {

@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
-use crate::failure::{Failure, RedactedFailure};
+use crate::failure::{Failure, NativeStack, RedactedFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
@@ -210,7 +210,7 @@ impl Host {
     }
 
     /// The next failure that needs a crash report. `None` when the node stops.
-    pub async fn next_failure(&self) -> Option<RedactedFailure> {
+    pub async fn next_failure(&self) -> Option<(RedactedFailure, Option<NativeStack>)> {
         let (version, failure, log) = tokio::select! {
             () = self.closing.begun() => return None,
             next = async { self.unreported.lock().await.recv().await } => next?,
@@ -219,7 +219,7 @@ impl Host {
         let describe = move || {
             let public = failure.redacted(&version.package, &log);
             version.record.lock().failures.entry(failure.grouping_key()).or_default().1.clone_from(&public.reason);
-            Ok(public)
+            Ok((public, failure.into_native_stack()))
         };
         worker::block("describing a failure of the app", describe).await.ok()
     }

@@ -446,7 +446,7 @@ impl Version {
         let text = match failure {
             // The app has just logged the error itself.
             Failure::Call(Cause::Status500, _) => "the app failed: it answered 500".to_owned(),
-            Failure::Call(..) | Failure::Process(_) | Failure::Killed(_) => {
+            Failure::Call(..) | Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => {
                 format!("the app failed: {}", wire::truncate(&failure.full_text(&self.package), 2 * TEXT_BYTES_MAX))
             }
         };
@@ -455,7 +455,7 @@ impl Version {
         let mut record = self.record.lock();
         let component = match &failure {
             Failure::Call(_, thrown) => ResourceKind::Export.named(thrown.export.as_deref().unwrap_or(HANDLER)),
-            Failure::Process(_) | Failure::Killed(_) => Resource::APP,
+            Failure::Process(_) | Failure::Signal(..) | Failure::Killed(_) => Resource::APP,
         };
         record.errors.record(component, identity.clone());
 

@@ -2,6 +2,7 @@
 //! and stores those of peers. Any node answers for the whole cluster. [`classify`] builds the reports.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use ringfort_base::{cgroup, flight};
 use tokio::sync::mpsc;
 
 use crate::crashes::crash_sender::PeerList;
+use crate::crashes::stacks::{Backtrace, StackCopy};
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
 use ringfort_base::flight::PanicRecord;
@@ -166,19 +168,27 @@ impl CrashReports {
         };
         classify::add_panic(&mut report, said);
         report.repeats = before;
-        self.keep_own(report).await;
+        self.keep_own(report, None).await;
     }
 
     /// Reports a failure of the app. `log` is the app's own, without any text of devices.
-    pub async fn report_app(&self, reason: String, backtrace: Vec<String>, log: Vec<String>) {
+    pub async fn report_app(&self, reason: String, backtrace: Vec<String>, log: Vec<String>, stack: Option<StackCopy>) {
         let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
             return;
         };
-        self.keep_own(Report { backtrace, log, ..report }).await;
+
+        let native = match stack {
+            Some(stack) => {
+                let unwound = worker::block("unwinding a stack of the app", move || Ok(stack.unwind())).await;
+                Some(unwound.map_err(io::Error::other).flatten().unwrap_or_else(Backtrace::unavailable))
+            }
+            None => None,
+        };
+        self.keep_own(Report { backtrace, log, ..report }, native).await;
     }
 
     /// Completes, stores and delivers the report of a failure that this process has survived.
-    async fn keep_own(&self, mut report: Report) {
+    async fn keep_own(&self, mut report: Report, native: Option<Backtrace>) {
         let me = std::process::id();
         report.name.clone_from(&self.cluster.who.name);
         report.fatal = false;
@@ -186,7 +196,7 @@ impl CrashReports {
         report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_file_count(me);
         report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
-        let report = report.finish();
+        let report = stacks::finish_report(report, native);
         let id = report.id.clone();
         let crashes = self.crash_files();
         self.tell_crash(&report);

@@ -11,8 +11,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::link::Output;
-use crate::sandbox;
 use crate::wire::{self, CALL_CPU_MAX, CALL_TIMEOUT, Cause, Content, JOB_CPU_MAX, TEXT_BYTES_MAX, ThrownError, ToNode};
+use crate::{sandbox, signals};
 
 /// The engine's timeout for jobs. It exceeds the limit of any task, because the node times jobs out itself.
 const JOB_TIMEOUT: Duration = Duration::from_secs(400 * 24 * 3600);
@@ -128,7 +128,7 @@ impl Calls {
     }
 
     pub(crate) fn begin_turn(&mut self, call: Rc<Call>) {
-        sandbox::RUNNING_CALL.store(call.number, Ordering::Relaxed);
+        signals::RUNNING_CALL.store(call.number, Ordering::Relaxed);
         if self.runs_jobs && self.open.contains_key(&call.number) {
             call.cpu.take();
         }

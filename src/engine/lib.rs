@@ -11,6 +11,7 @@ mod heap;
 mod link;
 mod natives;
 mod sandbox;
+mod signals;
 pub mod wire;
 
 pub use event_loop::PRELUDE;

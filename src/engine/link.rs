@@ -1,12 +1,14 @@
 //! The engine's end of the socket to its node.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
+use crate::signals::IS_WRITING;
 use crate::wire::{self, ToNode};
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -26,9 +28,12 @@ impl Output {
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         let waiting = self.0.drain(..);
         let mut rest = waiting.as_slice();
+
+        IS_WRITING.store(true, Ordering::SeqCst);
         while !rest.is_empty() {
             rest = rest.split_at(retry_on_intr(|| rustix::io::write(io::stdin(), rest))?).1;
         }
+        IS_WRITING.store(false, Ordering::SeqCst);
         Ok(())
     }
 }

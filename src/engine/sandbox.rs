@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixDatagram;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use seccompiler::{
@@ -12,7 +11,7 @@ use seccompiler::{
     SeccompRule,
 };
 
-use crate::wire;
+use crate::signals;
 
 /// Descriptors below this number are closed. The node's worker process inherits a few that stay open across `exec`, all
 /// with low numbers.
@@ -36,20 +35,19 @@ const ALLOWED_SYSCALLS: &[libc::c_long] = &[
     libc::SYS_setitimer,
 ];
 
-/// The number of the call whose JavaScript is running, for the `SIGPROF` handler.
-pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
-
 /// Installs the seccomp filter, and verifies that opening files and sockets then fails.
 pub(crate) fn enter() -> io::Result<()> {
     // When memory runs out, the kernel should end this process and not the node.
     let _without_proc = std::fs::write("/proc/self/oom_score_adj", "1000");
 
+    signals::install_handler()?;
+
     let program = filter().map_err(io::Error::other)?;
     let len = program.len().try_into().map_err(io::Error::other)?;
     let filter = libc::sock_fprog { len, filter: program.as_ptr().cast_mut().cast() };
 
-    // SAFETY: the process has one thread and owns no descriptor yet. The only signal handler is async-signal-safe. The
-    // kernel only reads the filter, whose instructions have the layout of `sock_filter`.
+    // SAFETY: the process has one thread and owns no descriptor yet. The kernel only reads the filter, whose
+    // instructions have the layout of `sock_filter`.
     let is_installed = unsafe {
         for descriptor in 3..INHERITED_FD_MAX {
             libc::close(descriptor);
@@ -58,11 +56,6 @@ pub(crate) fn enter() -> io::Result<()> {
         for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
             libc::signal(signal, libc::SIG_IGN);
         }
-        // Rust's fault handler makes a system call that the filter refuses, and would then loop.
-        for signal in [libc::SIGSEGV, libc::SIGBUS] {
-            libc::signal(signal, libc::SIG_DFL);
-        }
-        libc::signal(libc::SIGPROF, report_stuck_call_and_exit as *const () as libc::sighandler_t);
         // Use `prctl`, because the systemd unit forbids the `seccomp` system call that `seccompiler` would use.
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1_usize, 0_usize, 0_usize, 0_usize) == 0
             && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER as usize, &raw const filter) == 0
@@ -93,15 +86,6 @@ fn filter() -> Result<BpfProgram, BackendError> {
 
     let refuse = SeccompAction::Errno(libc::EPERM.cast_unsigned());
     SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?.try_into()
-}
-
-extern "C" fn report_stuck_call_and_exit(_signal: i32) {
-    let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
-    // SAFETY: both calls are async-signal-safe, and the kernel only reads the frame.
-    unsafe {
-        libc::write(libc::STDIN_FILENO, frame.as_ptr().cast(), frame.len());
-        libc::_exit(1);
-    }
 }
 
 /// Arms a watchdog that ends this process once it has used `time` more CPU time. Calling this again resets the

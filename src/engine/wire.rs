@@ -34,6 +34,8 @@ pub const TEXT_BYTES_MAX: usize = 2048;
 pub const APP_MODULE_NAME: &str = "app.js";
 /// The call number that is reserved for loading the code.
 pub const LOAD_CALL_NUMBER: u64 = 0;
+/// The size of the copy of the native stack. A deeper stack loses its outer frames.
+pub const SNAPSHOT_STACK_BYTES: usize = 128 << 10;
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Content<'m> {
@@ -139,6 +141,23 @@ pub enum ToNode<'m> {
         name: &'m str,
         is_on: bool,
     },
+    /// Sent just before a signal ends the process, and before [`Self::Stuck`]. The stack may hold device data.
+    Snapshot {
+        snapshot: Snapshot,
+        stack: &'m [u8],
+    },
+}
+
+/// The state of the process when a signal interrupted it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    pub signal: i32,
+    /// Whether another process sent the signal.
+    pub is_external: bool,
+    /// The program counter, the stack pointer, the frame pointer and ARM's link register.
+    pub registers: [u64; 4],
+    /// The address of the first byte of the copied stack.
+    pub start: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +198,19 @@ pub(crate) fn stuck_frame(call: u64) -> [u8; 16] {
     frame[0] = 12;
     let _always_fits = postcard::to_slice(&ToNode::Stuck { call }, &mut frame[4..]);
     frame
+}
+
+/// Encodes the frame of [`ToNode::Snapshot`] up to its [`SNAPSHOT_STACK_BYTES`] of stack. A signal handler calls this,
+/// so it must not allocate.
+pub(crate) fn snapshot_frame_head<'b>(snapshot: &Snapshot, buffer: &'b mut [u8]) -> Option<&'b [u8]> {
+    let (prefix, message) = buffer.split_first_chunk_mut()?;
+
+    // The last byte is the length of the empty stack. Replace it with the real length.
+    let fields = postcard::to_slice(&ToNode::Snapshot { snapshot: *snapshot, stack: &[] }, message).ok()?.len() - 1;
+    let length = fields + postcard::to_slice(&SNAPSHOT_STACK_BYTES, message.get_mut(fields..)?).ok()?.len();
+
+    *prefix = u32::try_from(length + SNAPSHOT_STACK_BYTES).ok()?.to_le_bytes();
+    buffer.get(..4 + length)
 }
 
 /// Takes the first message off `from`. `None` if it has not arrived in full.

@@ -18,6 +18,7 @@ use ringfort_cluster::repair::rebuild::Rebuilder;
 use ringfort_cluster::repair::scrub::Scrubber;
 use ringfort_diagnostics::availability::Availability;
 use ringfort_diagnostics::blackbox::BlackBox;
+use ringfort_diagnostics::crashes::stacks::StackCopy;
 use ringfort_diagnostics::events::watcher::EventWatcher;
 use ringfort_diagnostics::health::DiskMonitor;
 use ringfort_diagnostics::mail::Mailer;
@@ -75,8 +76,9 @@ pub fn keep_all(node: &Node) {
     kept("queues", &node.queues, Queues::run);
     kept("app workers", &node.app_workers, Workers::run);
     kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
-        while let Some(failure) = app.next_failure().await {
-            reports.report_app(failure.reason, failure.backtrace, failure.log).await;
+        while let Some((failure, stack)) = app.next_failure().await {
+            let stack = stack.map(|it| StackCopy::new(it.snapshot.registers, it.snapshot.start, it.memory.into()));
+            reports.report_app(failure.reason, failure.backtrace, failure.log, stack).await;
         }
     });
     kept("presence", &node.presence, Presence::run);

@@ -24,7 +24,7 @@ use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use crate::blame::Obstacle;
 use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
-use crate::failure::Failure;
+use crate::failure::{Failure, NativeStack};
 use crate::messages;
 use crate::version::{Queue, Version};
 use ringfort_base::{program, time};
@@ -76,6 +76,8 @@ pub(crate) struct Process {
     /// The most recent obstacles, each with the number of the call that met it. Calls can share a promise, such as that
     /// of a sign-in, and then fail together.
     obstacles: VecDeque<(u64, Obstacle)>,
+    /// Set once the process has announced that a signal ends it.
+    native_stack: Option<NativeStack>,
 }
 
 /// Identifies a nested request in flight, and the call that sent it.
@@ -150,6 +152,7 @@ impl Process {
             has_cancelled: false,
             is_replaceable: true,
             obstacles: VecDeque::new(),
+            native_stack: None,
         };
 
         while process.phase == Phase::Loading {
@@ -381,6 +384,9 @@ impl Process {
                 self.phase = Phase::Serving;
             }
             ToNode::Failed { cause, thrown, .. } if is_loading => return Err(Failure::Call(cause, thrown)),
+            ToNode::Snapshot { snapshot, stack } => {
+                self.native_stack = Some(NativeStack { snapshot, memory: Bytes::copy_from_slice(stack) });
+            }
             ToNode::Stuck { call } => return Err(self.handle_stuck_call(call)),
             ToNode::Returned { call } => {
                 self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
@@ -477,7 +483,10 @@ impl Process {
     /// have written.
     fn handle_stuck_call(&mut self, call: u64) -> Failure {
         let why = "a built-in function, such as a search in a long string, went past the limit of processor time";
-        let failure = Failure::Process(why.to_owned());
+        let failure = match self.native_stack.take() {
+            Some(stack) => Failure::Signal(why.to_owned(), stack),
+            None => Failure::Process(why.to_owned()),
+        };
         if self.is_speculative(call) {
             self.fail_speculative_call(call, failure.clone());
         } else if self.phase != Phase::Loading {
@@ -497,6 +506,12 @@ impl Process {
     }
 
     async fn cause_of_death(&mut self) -> Failure {
+        if let Some(stack) = self.native_stack.take() {
+            let sender = if stack.snapshot.is_external { "; another process sent the signal" } else { "" };
+            let how = format!("its process ended by {}{sender}", crash::signal_in_words(stack.snapshot.signal));
+            return Failure::Signal(how, stack);
+        }
+
         let Ok(Ok(status)) = timeout(TICK, self.child.wait()).await else { return protocol_violation() };
         let Some(signal) = status.signal() else { return Failure::Process(format!("its process ended with {status}")) };
         let how = format!("its process ended by {}", crash::signal_in_words(signal));

@@ -1,6 +1,7 @@
 //! Backtraces of a worker that hangs or gets a fatal signal (ADR 49). The worker's signal handler copies registers and
 //! raw stack memory into the *stack buffer*, a sparse memory file. The supervisor unwinds the copies. They may hold
-//! customer data, so only the names of functions and threads leave this module.
+//! customer data, so only the names of functions and threads leave this module. The app's engine sends its copy to the
+//! worker instead, as a [`StackCopy`].
 //!
 //! ```text
 //! one slot per snapshot:  0 header words | 64 thread name | 4096 stack memory, from `stack_start(sp)` upwards
@@ -18,6 +19,7 @@ use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::io::FdFlags;
 
 use ringfort_base::memory;
+use ringfort_observe::crash::Report;
 
 mod handler;
 #[cfg(test)]
@@ -54,6 +56,16 @@ pub struct Backtrace {
     pub thread: Option<String>,
     /// The numbered frames of `thread`. After a hang the other threads follow, each below a heading.
     pub lines: Vec<String>,
+    /// Whether another process sent the fatal signal.
+    pub is_external: bool,
+}
+
+/// The registers and stack memory of one thread of a process that runs this binary.
+pub struct StackCopy {
+    registers: Registers,
+    /// The address of the first byte of `memory`.
+    start: u64,
+    memory: Vec<u8>,
 }
 
 /// A thread of a hung worker, before it was interrupted.
@@ -148,7 +160,11 @@ impl StackBuffer {
             (libc::SIGSEGV, libc::SIGABRT) => " (stack overflow)",
             _ => "",
         };
-        Ok(Backtrace { thread: Some(format!("{}{note}", stack.thread_name)), lines: numbered(&stack.functions) })
+        Ok(Backtrace {
+            thread: Some(format!("{}{note}", stack.thread_name)),
+            lines: numbered(&stack.functions),
+            is_external: stack.header.is_external,
+        })
     }
 
     /// The backtraces of the threads that [`request_snapshots`] has asked, with a stuck one first.
@@ -161,23 +177,60 @@ impl StackBuffer {
         Ok(describe_hang(threads.iter().map(|thread| (thread, functions_of(thread))).collect()))
     }
 
-    /// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the supervisor.
     fn unwind_with_timeout(&self) -> io::Result<Vec<Stack>> {
         let file = Arc::clone(&self.0);
-        let (sender, receiver) = mpsc::sync_channel(1);
-        thread::Builder::new().name("unwind".to_owned()).spawn(move || {
-            let _timed_out = sender.send(unwind_all(&file));
-        })?;
-        receiver.recv_timeout(UNWIND_TIMEOUT).map_err(|error| io::Error::other(format!("unwinding failed: {error}")))?
+        run_with_timeout(move || unwind_all(&file))
     }
+}
+
+impl StackCopy {
+    #[must_use]
+    pub fn new([pc, sp, fp, lr]: [u64; 4], start: u64, memory: Vec<u8>) -> Self {
+        Self { registers: Registers { pc, sp, fp, lr }, start, memory }
+    }
+
+    /// Reads the binary, so call it on a blocking thread.
+    pub(super) fn unwind(self) -> io::Result<Backtrace> {
+        let functions = run_with_timeout(move || {
+            let binary = unwind::open_binary()?;
+            Ok(unwind::Unwinder::new(&binary)?.functions(&self))
+        })?;
+        Ok(Backtrace { lines: numbered(&functions), ..Backtrace::default() })
+    }
+}
+
+/// Unwinds on a thread, so that neither a hung disk nor a panic over a corrupt stack stops the caller.
+fn run_with_timeout<T: Send + 'static>(unwind: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    thread::Builder::new().name("unwind".to_owned()).spawn(move || {
+        let _timed_out = sender.send(unwind());
+    })?;
+    receiver.recv_timeout(UNWIND_TIMEOUT).map_err(|error| io::Error::other(format!("unwinding failed: {error}")))?
 }
 
 impl Backtrace {
     /// Says in the report why it has no frames.
     #[must_use]
     pub fn unavailable(error: io::Error) -> Self {
-        Self { thread: None, lines: vec![format!("no stack: {error}")] }
+        Self { lines: vec![format!("no stack: {error}")], ..Self::default() }
     }
+}
+
+/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
+/// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
+#[must_use]
+pub fn finish_report(mut report: Report, backtrace: Option<Backtrace>) -> Report {
+    let Some(Backtrace { thread, lines, is_external }) = backtrace else { return report.finish() };
+
+    // An external signal gets a group of its own, so that it cannot hide the stack of a real fault.
+    if is_external {
+        report.reason.push_str("; another process sent the signal");
+    }
+
+    let report = report.finish();
+    let fingerprint = report.fingerprint.clone();
+    let bounded = Report { thread, backtrace: lines, ..report }.finish();
+    Report { fingerprint, ..bounded }
 }
 
 impl Header {
@@ -210,7 +263,6 @@ fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
     let unwinder = unwind::Unwinder::new(&binary)?;
 
     let mut stacks = Vec::new();
-    let mut memory = vec![0; STACK_BYTES];
     for offset in (0..THREADS_MAX as u64).map(|slot| slot * SLOT_BYTES) {
         let mut words = [[0; 8]; 7];
         file.read_exact_at(words.as_flattened_mut(), offset)?;
@@ -218,11 +270,13 @@ fn unwind_all(file: &File) -> io::Result<Vec<Stack>> {
 
         let mut name = [0; NAME_BYTES];
         file.read_exact_at(&mut name, offset + NAME_OFFSET)?;
+        let mut memory = vec![0; STACK_BYTES];
         file.read_exact_at(&mut memory, offset + PAGE_BYTES as u64)?;
+        let copy = StackCopy { registers: header.registers, start: stack_start(header.registers.sp), memory };
 
         stacks.push(Stack {
             thread_name: String::from_utf8_lossy(&name).trim_end_matches('\0').to_owned(),
-            functions: unwinder.functions(header.registers, &memory),
+            functions: unwinder.functions(&copy),
             header,
         });
     }

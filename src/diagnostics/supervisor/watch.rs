@@ -216,7 +216,7 @@ impl WatchedWorker {
         let (kind, reason) = findings.judge();
         let mut report = classify::report(node, kind, reason, &crash_context)?;
         self.add_vitals(&mut report);
-        let report = finish(report, self.hang_backtrace.clone());
+        let report = stacks::finish_report(report, self.hang_backtrace.clone());
         self.hung = Some(report.clone());
         Some(report)
     }
@@ -330,17 +330,6 @@ impl WatchedWorker {
             }
             _ => self.hang_backtrace.clone(),
         };
-        Some(finish(report, backtrace))
+        Some(stacks::finish_report(report, backtrace))
     }
-}
-
-/// Finishes a report, and keeps `backtrace` out of its fingerprint. A signal interrupts a loop at any instruction, and
-/// corrupt memory faults anywhere, so one cause would get many fingerprints and as many mails.
-fn finish(report: Report, backtrace: Option<Backtrace>) -> Report {
-    let report = report.finish();
-    let Some(Backtrace { thread, lines }) = backtrace else { return report };
-
-    let fingerprint = report.fingerprint.clone();
-    let bounded = Report { thread, backtrace: lines, ..report }.finish();
-    Report { fingerprint, ..bounded }
 }

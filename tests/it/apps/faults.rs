@@ -70,6 +70,34 @@ async fn each_runaway_ends_with_one_report_while_key_requests_go_on() {
 }
 
 #[tokio::test]
+async fn a_fatal_signal_and_a_stuck_built_in_function_leave_a_native_stack() {
+    let (vendor, node, device) = probe().await;
+    let owner = node.owner();
+    let newest_report = async |count| {
+        let id = reports(&owner, count).await[0]["id"].as_str().unwrap().to_owned();
+        get(&owner, &format!("/v1/crashes/{id}")).await.json()
+    };
+
+    // A process that is still inside a write sends no stack.
+    let pid = engine(&owner).await;
+    let status = format!("/proc/{}/status", pid.as_raw_pid());
+    eventually("an idle process", async || fs::read_to_string(&status).unwrap().contains("(sleeping)").then_some(()))
+        .await;
+    kill_process(pid, Signal::SEGV).unwrap();
+
+    let report = newest_report(1).await;
+    let reason = report["reason"].as_str().unwrap();
+    assert!(reason.contains("SIGSEGV") && reason.contains("another process sent"), "{report:#}");
+    assert!(report["backtrace"].to_string().contains("event_loop::run"), "{report:#}");
+    assert_eq!(get(&device, "/app/version").await.status, 200);
+
+    let culprit = vendor.device(&node.url().await, "culprit");
+    assert_eq!(get(&culprit, "/app/search").await.status, 500);
+    let report = newest_report(2).await;
+    assert!(report["backtrace"].to_string().contains("js_string_"), "{report:#}");
+}
+
+#[tokio::test]
 async fn a_device_breaks_one_limit_however_many_calls_it_sends() {
     let (vendor, node, device) = probe().await;
     for name in ["loop", "loopLater", "search"] {

@@ -39,7 +39,7 @@ fn a_stack_overflow_names_the_recursion_and_still_aborts() {
         black_box(&frame);
     }
 
-    let (signal, Backtrace { thread, lines }) = crash_child(recurse);
+    let (signal, Backtrace { thread, lines, .. }) = crash_child(recurse);
     assert_eq!((signal, thread.as_deref()), (libc::SIGABRT, Some("victim (stack overflow)")));
     assert!(lines.iter().filter(|line| line.ends_with("::recurse")).count() > 40, "{lines:#?}");
 }
@@ -55,7 +55,7 @@ fn a_bus_error_names_its_function() {
         black_box(words[0].load(Ordering::SeqCst));
     }
 
-    let (signal, Backtrace { thread, lines }) = crash_child(read_truncated_file);
+    let (signal, Backtrace { thread, lines, .. }) = crash_child(read_truncated_file);
     assert_eq!((signal, thread.as_deref()), (libc::SIGBUS, Some("victim")));
     assert!(lines[..3].iter().any(|line| line.ends_with("::read_truncated_file")), "{lines:#?}");
 }

@@ -1,5 +1,5 @@
-//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol table. The supervisor
-//! and the worker run the same static binary at a fixed address, so addresses need no translation.
+//! Turns a snapshot of a stack into function names, with the binary's unwind tables and symbol table. All of a node's
+//! processes run the same static binary at a fixed address, so addresses need no translation.
 
 use std::fs::File;
 use std::io;
@@ -9,7 +9,7 @@ use framehop::{CacheNative, ExplicitModuleSectionInfo, Module, UnwindRegsNative,
 use object::read::elf::ElfFile64;
 use object::{NativeEndian, Object, ObjectSection, ObjectSymbol, ReadCache, SymbolIndex, SymbolKind};
 
-use super::{Registers, stack_start};
+use super::{Registers, StackCopy};
 use ringfort_base::{module_name, program};
 
 /// Frames of one thread. Those further out belong to the runtime, or repeat a recursion.
@@ -64,11 +64,12 @@ impl<'a> Unwinder<'a> {
         Ok(Self { elf, tables, blocks })
     }
 
-    /// The functions on a stack, innermost first. `memory` begins at [`stack_start`].
-    pub(super) fn functions(&self, registers: Registers, memory: &[u8]) -> Vec<String> {
+    /// The functions on a stack, innermost first.
+    pub(super) fn functions(&self, copy: &StackCopy) -> Vec<String> {
+        let registers = copy.registers;
         let word_at = |address: u64| {
-            let offset = usize::try_from(address.checked_sub(stack_start(registers.sp))?).ok()?;
-            memory.get(offset..)?.first_chunk().copied().map(u64::from_ne_bytes)
+            let offset = usize::try_from(address.checked_sub(copy.start)?).ok()?;
+            copy.memory.get(offset..)?.first_chunk().copied().map(u64::from_ne_bytes)
         };
         let mut read = |address| word_at(address).ok_or(());
         let mut cache: CacheNative = CacheNative::new();

@@ -1,0 +1,92 @@
+//! The handler of fatal signals and of the CPU watchdog (ADR 49). It sends the node a copy of the native stack, and
+//! exits. A signal may arrive inside the allocator, so the handler neither allocates nor locks.
+#![expect(unsafe_code, reason = "signal handlers have no safe interface")]
+
+use std::ffi::{c_int, c_void};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{io, mem, ptr};
+
+use crate::wire::{self, SNAPSHOT_STACK_BYTES, Snapshot};
+
+const HANDLED_SIGNALS: [c_int; 6] =
+    [libc::SIGSEGV, libc::SIGBUS, libc::SIGILL, libc::SIGFPE, libc::SIGABRT, libc::SIGPROF];
+
+/// The smallest page size. Memory is mapped or unmapped in whole pages.
+const PAGE_BYTES: usize = 4096;
+/// A function may keep registers this far below the stack pointer.
+const RED_ZONE_BYTES: u64 = 128;
+
+static EMPTY_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+
+/// The number of the call whose JavaScript is running.
+pub(crate) static RUNNING_CALL: AtomicU64 = AtomicU64::new(0);
+
+/// Set while the socket may hold part of a frame. The node would read the handler's bytes as the rest of that frame,
+/// which may be the body of a response.
+pub(crate) static IS_WRITING: AtomicBool = AtomicBool::new(false);
+
+pub(crate) fn install_handler() -> io::Result<()> {
+    // SAFETY: all zeroes are a valid `sigaction`.
+    let mut action: libc::sigaction = unsafe { mem::zeroed() };
+    action.sa_sigaction = report_and_exit as *const () as usize;
+    // The standard library has set up an alternate stack, so the handler also runs after a stack overflow.
+    action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK;
+
+    // SAFETY: the set is valid for writes. The handler is async-signal-safe, and has the signature of `SA_SIGINFO`.
+    let is_installed = unsafe {
+        libc::sigfillset(&raw mut action.sa_mask) == 0
+            && HANDLED_SIGNALS.iter().all(|signal| libc::sigaction(*signal, &raw const action, ptr::null_mut()) == 0)
+    };
+    if is_installed { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+extern "C" fn report_and_exit(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+    // SAFETY: the kernel passes valid pointers.
+    let (code, context) = unsafe { ((*info).si_code, &(*context.cast::<libc::ucontext_t>()).uc_mcontext) };
+
+    if !IS_WRITING.load(Ordering::SeqCst) {
+        let registers @ [_, stack_pointer, ..] = registers(context);
+        let start = stack_pointer.saturating_sub(RED_ZONE_BYTES) & !(PAGE_BYTES as u64 - 1);
+        // The sandbox lets this process send no signal, so any that the kernel did not raise is from outside.
+        send_snapshot(&Snapshot { signal, is_external: code <= 0, registers, start });
+
+        if signal == libc::SIGPROF {
+            let frame = wire::stuck_frame(RUNNING_CALL.load(Ordering::Relaxed));
+            write(frame.as_ptr().cast(), frame.len());
+        }
+    }
+
+    // SAFETY: the call is async-signal-safe. The status is the one that a shell gives for this signal.
+    unsafe { libc::_exit(128 + signal) }
+}
+
+fn send_snapshot(snapshot: &Snapshot) {
+    let mut buffer = [0; 80];
+    let Some(head) = wire::snapshot_frame_head(snapshot, &mut buffer) else { return };
+    write(head.as_ptr().cast(), head.len());
+
+    // Pages beyond the end of the stack are unreadable, and so are the first ones after an overflow.
+    for offset in (0..SNAPSHOT_STACK_BYTES as u64).step_by(PAGE_BYTES) {
+        if !write(snapshot.start.wrapping_add(offset) as *const c_void, PAGE_BYTES) {
+            write(EMPTY_PAGE.as_ptr().cast(), PAGE_BYTES);
+        }
+    }
+}
+
+/// The socket blocks and all signals are masked, so this writes everything or nothing.
+fn write(source: *const c_void, bytes: usize) -> bool {
+    // SAFETY: only the kernel reads `source`, and it refuses an unreadable address.
+    unsafe { libc::write(libc::STDIN_FILENO, source, bytes) > 0 }
+}
+
+#[cfg(target_arch = "x86_64")]
+fn registers(context: &libc::mcontext_t) -> [u64; 4] {
+    let read = |index: c_int| context.gregs.get(index.cast_unsigned() as usize).map_or(0, |it| it.cast_unsigned());
+    [read(libc::REG_RIP), read(libc::REG_RSP), read(libc::REG_RBP), 0]
+}
+
+#[cfg(target_arch = "aarch64")]
+fn registers(context: &libc::mcontext_t) -> [u64; 4] {
+    let [.., frame_pointer, link_register] = context.regs;
+    [context.pc, context.sp, frame_pointer, link_register]
+}
