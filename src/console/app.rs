@@ -1,4 +1,4 @@
-//! `/application`: the app's versions and health, deployments, and its log. `/app/` belongs to the app itself.
+//! `/application`: the app's versions and health, and deployments. `/app/` belongs to the app itself.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,6 @@ use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use crate::upload::Upload;
 use ringfort_apps::deploy::{ApplyOptions, Plan};
-use ringfort_apps::log::{Cursor, LogView};
 use ringfort_apps::package;
 use ringfort_apps::view::AppStatus;
 use ringfort_base::{sort, units};
@@ -32,6 +31,7 @@ use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::error::NodeError;
 
+pub mod log;
 pub mod objects;
 mod servers;
 
@@ -40,7 +40,6 @@ pub const PAGE: &str = "/application";
 pub const PLAN: &str = "/application/plan";
 pub const LOG: &str = "/application/log";
 const FORM_BYTES_MAX: usize = 32 << 10;
-const LINES_SHOWN: usize = 300;
 
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
@@ -73,13 +72,6 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
-}
-
-#[derive(Template)]
-#[template(path = "app/log.html")]
-struct LogPage {
-    page: Page,
-    log: LogView,
 }
 
 fn prose(text: &str) -> Prose {
@@ -141,13 +133,6 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done_of(&query, SUCCESS_MESSAGES)?;
     let notice = (!done.is_empty()).then(|| ("ok", done.to_owned()));
     page::render(&AppPage { notice, ..AppPage::new(&node, &visit, overview::range(&query)?, None).await })
-}
-
-pub async fn log(State(node): State<Node>, visit: Visit) -> Answer {
-    let mut log = node.app.log(Cursor::new()).await;
-    log.lines.reverse();
-    log.lines.truncate(LINES_SHOWN);
-    page::render(&LogPage { page: Page::new(&node, &visit, Section::App, "Log of the app"), log })
 }
 
 pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {

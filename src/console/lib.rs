@@ -190,7 +190,7 @@ fn routes() -> Vec<Route> {
         Route::get(fleets::DEVICE, Need::Admin, "One device", fleets::device::show),
         Route::post(fleets::DEVICE, Need::Admin, "Block a device, or unblock it", fleets::block),
         Route::get(app::PAGE, Need::Observe, "The app", app::show),
-        Route::get(app::LOG, Need::Data, "The app's log", app::log),
+        Route::get(app::LOG, Need::Data, "The app's log", app::log::show),
         Route::get(app::objects::PAGE, Need::Data, "An object of the app", app::objects::show),
         Route::post(app::objects::PAGE, Need::Data, "Call or wake an object", app::objects::call),
         Route::post(app::SERVER, Need::Admin, "Set, test or remove the address of a server", app::submit_server),

@@ -33,9 +33,12 @@ async fn an_app_is_deployed_rolled_back_and_removed() {
     browser.shows("This version is in force.").await;
 
     apply(&owner, vendor.pack("1.1.0", PROBE)).await;
-    call(&owner, "POST", "/app/throw", &[], "<b>bold</b>").await;
-    house.go("/application/log").await;
+    for _ in 0..2 {
+        call(&owner, "POST", "/app/throw", &[], "<b>bold</b>").await;
+    }
+    house.go("/application/log?text=BOLD").await;
     browser.shows("Error: <b>bold</b>").await;
+    browser.shows("2 times since").await;
     inspector.state(browser, "app-log").await;
     house.go("/application").await;
     browser.shows("it threw Error: [withheld]").await;
