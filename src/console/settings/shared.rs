@@ -91,8 +91,12 @@ impl Forms {
         }
     }
 
-    fn is_refused(&self, group: &GroupLabel) -> bool {
-        self.outcome.typed.as_ref().is_some_and(|(refused, _)| *refused == group.name)
+    /// A refused form stays open. A page's only form is also open until its feature is set up and passes its test.
+    fn is_form_open(&self, group: &GroupLabel) -> bool {
+        let is_refused = self.outcome.typed.as_ref().is_some_and(|(refused, _)| *refused == group.name);
+        let is_unset = self.fields(group).iter().all(|setting| !setting.is_set);
+        let has_failed = self.outcome.trials.iter().any(|trial| !trial.ok);
+        is_refused || (self.groups.len() == 1 && (is_unset || has_failed))
     }
 
     /// A value that every machine overrides would change nothing.

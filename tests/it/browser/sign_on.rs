@@ -334,6 +334,7 @@ async fn the_secret_is_shown_nowhere(node: &Node) {
 
 async fn another_issuer_gets_no_secret(house: &House, issuer: &str) {
     house.go("/settings/sign-on").await;
+    house.browser.open_form("edit-oidc").await;
     house.browser.fill("#oidc_issuer", issuer).await;
     house.browser.click("#save-oidc").await;
     house.browser.shows("is for the old issuer").await;
