@@ -17,6 +17,7 @@ use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_TICK, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, BootTime, SteadyTime};
 use ringfort_kv::Keys;
 use ringfort_net::call::Endpoint;
+use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_proto::register;
@@ -119,6 +120,12 @@ impl TaskService {
 
     /// Makes or replaces a task. Returns whether it is new.
     pub async fn put(&self, caller: &Caller, name: &str, document: &Document) -> Result<bool, NodeError> {
+        // The control state refuses this too, but the check of the source's internal `call` would fail first.
+        if self.control.state().source(name).is_ok() {
+            let reason = format!("task `{name}` runs a source; use `ringfort source` to change it");
+            return Err(Reason::Conflict.because(reason).into());
+        }
+
         let definition = Box::new(document.parse()?);
         if let Some(url) = definition.call.as_ref().filter(|_| definition.export().is_none()) {
             self.endpoint(url).map_err(|reason| TaskError::invalid("call", reason))?;

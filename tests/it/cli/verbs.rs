@@ -108,6 +108,9 @@ async fn source_set_changes_only_the_given_options() {
     assert_set(&shop, "source", "--no-mirror", json!({ "mode": "add" }));
     assert_eq!(json_of(&shop, "source show x")["has_secret"], true);
 
+    let refused = ended(shop.command("task set x --tries 5"));
+    assert!(refused.code != 0 && refused.err.contains("use `ringfort source`"), "{refused:?}");
+
     let (_other_server, other) = silent_server();
     assert!(shop.run(&format!("source set x --from {other}"), 0).err.contains("the secret was removed"));
 }
