@@ -1,6 +1,7 @@
 //! Sources import a file by a schedule. [`ringfort_proto::sources`] has their state and rules. The task service calls
 //! `run` for each try, which `fetch`es the file and lets `mirror` remove what vanished.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -38,6 +39,9 @@ pub struct Sources {
     /// Tries that this node has ended since its start, and the rows that they wrote or removed.
     tries: AtomicU64,
     rows_written: AtomicU64,
+    /// Why each source's last try on this node has failed, with its tick. The control state has only the full error,
+    /// which may quote the file.
+    failure_summaries: parking_lot::Mutex<BTreeMap<String, (u64, String)>>,
 }
 
 /// Whether a caller may define sources. A source writes values and its errors quote them, so `operate` is not enough.
@@ -56,6 +60,7 @@ impl Sources {
             settings: runtime.configuration.watch(),
             tries: Default::default(),
             rows_written: Default::default(),
+            failure_summaries: Default::default(),
         }
     }
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::import::refusal::FileRefusal;
 use crate::import::rows::{Entry, Format, ParseOptions, Row, Rows};
 use crate::import::storing::{ImportWriter, Progress};
 use ringfort_base::time::WallTime;
@@ -43,6 +44,7 @@ mod digits;
 mod drift;
 pub mod exported;
 mod layout;
+pub mod refusal;
 pub mod rows;
 pub mod storing;
 mod table;
@@ -215,17 +217,18 @@ impl Imports {
     }
 
     /// The first pass: unpacks and validates the file without changing anything.
-    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<SurveyedFile, NodeError> {
+    pub async fn survey(&self, file: File, options: ImportOptions) -> Result<SurveyedFile, FileRefusal> {
         let permit = self.permits.long_job()?;
         let shape = options.shape;
         let disk = Arc::clone(&self.disk);
         let read = worker::block("reading a file", move || {
             let unpack::UnpackedFile { file, shape, notes } = unpack::unpack(file, shape, &disk)?;
-            let (shape, mut survey) = Survey::scan_any_layout(&file, shape)?;
-            survey.layout_notes.splice(..0, notes);
-            Ok((file, shape, survey))
+            let scanned = Survey::scan_any_layout(&file, shape);
+            Ok((file, notes, scanned))
         });
-        let (file, shape, survey) = read.await?;
+        let (file, notes, scanned) = read.await?;
+        let (shape, mut survey) = scanned?;
+        survey.layout_notes.splice(..0, notes);
 
         let options = ImportOptions { shape, ..options };
         survey.check(&options.shape)?;
@@ -345,10 +348,6 @@ fn merge_columns(known: &[String], new: &[String]) -> Option<Vec<String>> {
     Some(if fits { all } else { new.to_vec() })
 }
 
-fn unreadable_file_error(error: &io::Error) -> NodeError {
-    NodeError::Unsuitable(format!("{error}; nothing was stored"))
-}
-
 fn open_rows<'f>(mut file: &'f File, shape: &ParseOptions) -> io::Result<Rows<Box<dyn io::Read + 'f>>> {
     file.rewind()?;
     Rows::open(compressed::gunzipped(file)?, shape, WallTime::now().as_millis())
@@ -382,7 +381,7 @@ struct Survey {
 impl Survey {
     /// Runs the first pass. If the file is one JSON object that is not itself a row, searches it for an array of rows.
     /// Returns the shape with which the second pass must read the file.
-    fn scan_any_layout(file: &File, shape: ParseOptions) -> Result<(ParseOptions, Self), NodeError> {
+    fn scan_any_layout(file: &File, shape: ParseOptions) -> Result<(ParseOptions, Self), FileRefusal> {
         let plain = Self::scan(file, &shape);
         let key = shape.key.as_deref();
         let is_one_object = match &plain {
@@ -401,7 +400,7 @@ impl Survey {
             file.rewind()?;
             rows::open_text(compressed::gunzipped(file)?, &shape).map(|(text, _)| text)
         };
-        let Some(key) = wrapper::find_nested_key(open, key).map_err(|error| unreadable_file_error(&error))? else {
+        let Some(key) = wrapper::find_nested_key(open, key).map_err(|error| FileRefusal::unreadable(&error))? else {
             return Ok((shape, plain?));
         };
 
@@ -413,8 +412,8 @@ impl Survey {
     }
 
     /// Runs the first pass, reading the file only as `shape` specifies.
-    fn scan(file: &File, shape: &ParseOptions) -> Result<Self, NodeError> {
-        let failed = |error: io::Error| unreadable_file_error(&error);
+    fn scan(file: &File, shape: &ParseOptions) -> Result<Self, FileRefusal> {
+        let failed = |error: io::Error| FileRefusal::unreadable(&error);
         let mut rows = open_rows(file, shape).map_err(failed)?;
         let seed = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "reading a file", source })?;
         let mut survey = Self { columns: rows.columns().to_vec(), seed, ..Self::default() };
@@ -460,22 +459,25 @@ impl Survey {
     }
 
     /// Refuses a file with too few valid rows, or whose default key column is not unique.
-    fn check(&self, shape: &ParseOptions) -> Result<(), NodeError> {
+    fn check(&self, shape: &ParseOptions) -> Result<(), FileRefusal> {
         if let Some(RowError { line, column, reason }) = &self.first_error
             && let Some(others) = rows::too_few_valid_message(self.rows, self.rejected, shape.format)
         {
             let message = format!("line {line}, column {column}: {reason}{others}; nothing was stored");
-            return Err(NodeError::Unsuitable(message));
+            let summary = format!("{} of its {} rows are invalid, the first in line {line}", self.rejected, self.rows);
+            return Err(FileRefusal::unsuitable(message, summary));
         }
 
         match (&self.first_repeated, self.columns.split_first()) {
             (Some((line, key)), Some((first, others))) if shape.key.is_none() => {
                 let others = others.join(", ");
-                Err(NodeError::Unsuitable(format!(
+                let message = format!(
                     "the first column, `{first}`, is not unique: line {line} repeats `{key}`; nothing was stored. \
                      Choose the column with the keys (`--key`): {others}. `--key A,B` joins several columns, and \
                      `--key :row` numbers the rows. If you choose `{first}`, the last row of each key is stored"
-                )))
+                );
+                let summary = format!("no key is set, and line {line} repeats a value of the first column");
+                Err(FileRefusal::unsuitable(message, summary))
             }
             _ => Ok(()),
         }
@@ -518,9 +520,9 @@ fn store_all(
     file: &File,
     shape: &ParseOptions,
 ) -> Result<ImportReport, NodeError> {
-    let mut rows = open_rows(file, shape).map_err(|error| unreadable_file_error(&error))?;
+    let mut rows = open_rows(file, shape).map_err(|error| FileRefusal::unreadable(&error))?;
     let mut number = 0;
-    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| unreadable_file_error(&error))? {
+    while let Some(Row { line, entry }) = rows.next_row().map_err(|error| FileRefusal::unreadable(&error))? {
         number += 1;
         let text = || rows.text();
         match entry {

@@ -97,11 +97,8 @@ impl Trends {
         Dependencies::merge(self.subsystems.iter().map(|subsystem| subsystem.dependencies()))
     }
 
-    /// Every machine runs the same code, so one that does not respond leaves little out.
+    /// Every machine runs the same app, so one that does not respond leaves little out.
     async fn gather_dependencies(&self) -> Dependencies {
-        if self.control.state().current_app().is_err() {
-            return Dependencies::default();
-        }
         let own = async { self.local_dependencies() };
         Dependencies::merge(self.cluster.ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, own).await.0)
     }

@@ -153,7 +153,11 @@ async fn get(
     etag: Option<&str>,
     secret: Option<&str>,
 ) -> Result<Response, Failure> {
-    let stream = settings.calls.connect(endpoint).await.map_err(unreachable)?;
+    let stream = settings
+        .calls
+        .connect(endpoint)
+        .await
+        .map_err(|error| Failure::public(Trouble::Unreachable, error.to_string()))?;
     let mut headers = vec![("user-agent", format!("ringfort/{}", release::own()))];
     headers.extend(etag.map(|etag| ("if-none-match", etag.to_owned())));
     if let Some(secret) = secret {
@@ -161,7 +165,7 @@ async fn get(
             .push(("authorization", if secret.contains(' ') { secret.to_owned() } else { format!("Bearer {secret}") }));
     }
     let response = timeout(STALL_TIMEOUT, endpoint.request(stream, Method::GET, &headers, Bytes::new())).await;
-    response.map_err(|_late| unreachable(stalled()))?.map_err(unreachable)
+    response.map_err(|_late| Failure::public(Trouble::Unreachable, stalled()))?.map_err(unreachable)
 }
 
 fn stalled() -> String {
@@ -172,9 +176,9 @@ fn stalled() -> String {
 fn refusal(status: StatusCode) -> Failure {
     let says = format!("the server answers {status}");
     match status.as_u16() {
-        404 | 408 | 429 | 500.. => unreachable(says),
-        401 | 403 => Failure::new(Trouble::Denied, format!("{says}; check the source's secret")),
-        _ => Failure::new(Trouble::Denied, says),
+        404 | 408 | 429 | 500.. => Failure::public(Trouble::Unreachable, says),
+        401 | 403 => Failure::public(Trouble::Denied, format!("{says}; check the source's secret")),
+        _ => Failure::public(Trouble::Denied, says),
     }
 }
 
@@ -215,7 +219,10 @@ fn not_kept() -> Failure {
 
 /// Blocks.
 fn copy(dir: &Path, path: &Path, to: &PieceSender) -> Result<Facts, Failure> {
-    let failed = |error: io::Error| unreachable(format!("{}: {error}", path.display()));
+    let failed = |error: io::Error| Failure {
+        summary: Some(format!("reading the file fails: {}", error.kind())),
+        ..unreachable(format!("{}: {error}", path.display()))
+    };
     let real = path.canonicalize().map_err(failed)?;
     if !real.starts_with(dir.canonicalize().map_err(failed)?) {
         return Err(Failure::new(Trouble::Unreadable, outside(dir)));

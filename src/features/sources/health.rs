@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::sources::Sources;
 use crate::sources::view::{SourceRunView, SourceView};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::shared;
 use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -34,16 +35,26 @@ impl Sources {
     fn finding(&self) -> Option<Finding> {
         let state = self.control.state();
         let all: Vec<_> = failing(&state).collect();
-        let (first, _) = all.first()?;
+        let (first, trouble) = all.first()?;
         let named = all
             .iter()
             .take(NAMED_MAX)
             .map(|(name, trouble)| format!("The source `{name}` failed: {}.", trouble.text()));
         let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
-        let to_do = format!(
-            "See why with `ringfort source show {first}`. Correct the file or the source; or, if a mirror holds back a \
-             correct file, run `ringfort source approve {first}`."
-        );
+        let is_held = state.source(first).is_ok_and(|(source, _)| source.memory.held.is_some());
+        let remedy = match trouble {
+            _ if is_held => {
+                format!(
+                    "Correct the file, or approve it if it is right. The command is `ringfort source approve {first}`."
+                )
+            }
+            Trouble::Unreachable => "Check the source's address, and whether the file is there.".to_owned(),
+            Trouble::Denied | Trouble::WebPage => "Check the source's URL and its secret.".to_owned(),
+            Trouble::NotReady | Trouble::Interrupted => "Check the other alarms, and run the source again.".to_owned(),
+            _ => "Correct the file, or adapt the source to it.".to_owned(),
+        };
+        let to_do = format!("{remedy} See why with `ringfort source show {first}`.");
+
         let cause = named.chain(more).collect::<Vec<_>>().join(" ");
         Some(
             Finding::new(Code::SourceFailed, Subject::Cluster, cause, to_do)
@@ -67,6 +78,22 @@ impl Subsystem for Sources {
 
     fn findings(&self) -> Vec<Finding> {
         self.finding().into_iter().collect()
+    }
+
+    fn dependencies(&self) -> Dependencies {
+        let state = self.control.state();
+        let summaries = self.failure_summaries.lock();
+        let error = |(name, _): (&String, Trouble)| {
+            let (tick_ms, summary) = summaries.get(name)?;
+            let last_run = state.source(name).ok()?.0.runs.last()?;
+            (last_run.tick_ms == *tick_ms && last_run.by == self.cluster.who.name).then(|| RecentError {
+                resources: vec![ResourceKind::Source.named(name)],
+                reason: format!("source `{name}`: {summary}"),
+                count: 1,
+                age_s: self.cluster.time_ms().saturating_sub(*tick_ms) / 1000,
+            })
+        };
+        Dependencies { errors: failing(&state).filter_map(error).collect(), ..Dependencies::default() }
     }
 
     /// Without the URLs and paths of the files.

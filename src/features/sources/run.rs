@@ -24,6 +24,7 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::outcomes;
+use ringfort_transfer::import::refusal::FileRefusal;
 use ringfort_transfer::import::rows::{Format, ParseOptions};
 use ringfort_transfer::import::text::{Encoding, is_web_page};
 use ringfort_transfer::import::{FileKeys, ImportOptions, RowError, SurveyedFile};
@@ -35,13 +36,20 @@ pub(super) struct Failure {
     pub(super) trouble: Trouble,
     /// May quote the file.
     pub(super) detail: String,
+    /// What `detail` adds to `trouble`, without the file's content or path.
+    pub(super) summary: Option<String>,
     /// How long the server wants no further request.
     pub(super) retry_after: Duration,
 }
 
 impl Failure {
     pub(super) fn new(trouble: Trouble, detail: impl ToString) -> Self {
-        Self { trouble, detail: detail.to_string(), retry_after: Duration::ZERO }
+        Self { trouble, detail: detail.to_string(), summary: None, retry_after: Duration::ZERO }
+    }
+
+    /// For a `detail` that quotes neither the file nor its path.
+    pub(super) fn public(trouble: Trouble, detail: String) -> Self {
+        Self { summary: Some(detail.clone()), ..Self::new(trouble, detail) }
     }
 
     fn interrupted(error: NodeError) -> Self {
@@ -56,6 +64,12 @@ impl From<NodeError> for Failure {
             if matches!(error, NodeError::Unsuitable(_)) { Trouble::Unreadable } else { Trouble::NotReady },
             error,
         )
+    }
+}
+
+impl From<FileRefusal> for Failure {
+    fn from(FileRefusal { error, summary }: FileRefusal) -> Self {
+        Self { summary, ..error.into() }
     }
 }
 
@@ -89,7 +103,9 @@ impl Sources {
         let ended = attempt.import(known).await;
         let Attempt { mut run, memory, columns, .. } = attempt;
         let mut wait = Duration::ZERO;
-        if let Err(Failure { trouble, detail, retry_after }) = ended {
+        self.failure_summaries.lock().retain(|other, _| other != name && state.source(other).is_ok());
+        if let Err(Failure { trouble, detail, summary, retry_after }) = ended {
+            self.failure_summaries.lock().extend(summary.map(|it| (name.to_owned(), (lease.tick_ms, it))));
             (run.trouble, run.detail) = (Some(trouble), detail);
             wait = retry_after;
         }
@@ -156,16 +172,17 @@ impl Attempt<'_> {
         self.memory.held = objection.map(|_| hash);
         let lacks = format!("the file lacks {} of {} rows", comparison.vanished, comparison.keys);
         if let Some(trouble) = objection.filter(|trouble| !trouble.stores_rows()) {
-            return Err(Failure::new(trouble, lacks));
+            return Err(Failure::public(trouble, lacks));
         }
         self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
         let bucket = self.store(surveyed).await?;
         self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
         if let Some(trouble) = objection {
-            return Err(Failure::new(
-                trouble,
-                if trouble == Trouble::RejectedRows { &self.run.detail } else { &lacks },
-            ));
+            if trouble != Trouble::RejectedRows {
+                return Err(Failure::public(trouble, lacks));
+            }
+            let summary = Some(format!("{} of its {} rows are invalid", keys.rejected, keys.rows));
+            return Err(Failure { summary, ..Failure::new(trouble, &self.run.detail) });
         }
         // Most files lack few keys, and then the bucket needs no second walk.
         if comparison.vanished > last_page.len() as u64 {

@@ -96,7 +96,7 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         Code::SourceFailed => (
             ("/sources", "Data › Sources"),
             Some(ResourceKind::Source),
-            "Correct the file or the source. If a mirror holds back a correct file, approve it.",
+            "The source's page has the full error of each run.",
         ),
         Code::SinkBehind | Code::LogFull => (
             SINKS,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use crate::import::layout;
-use crate::import::text::content_error;
+use crate::import::refusal::summarized_error;
 
 /// The pseudo-column that stands for the row's number in `--key`.
 pub const ROW_NUMBER: &str = ":row";
@@ -65,8 +65,13 @@ pub fn key_parts(key: Option<&str>, columns: &[String]) -> io::Result<Vec<KeyPar
     if let Some(whole) = part(key) {
         return Ok(vec![whole]);
     }
-    let missing =
-        |name: &str| content_error(format!("there is no column `{name}`; the header row has: {}", columns.join(", ")));
+    let missing = |name: &str| {
+        let count = columns.len();
+        summarized_error(
+            format!("there is no column `{name}`; the header row has: {}", columns.join(", ")),
+            format!("the file lacks the key column `{name}`; columns in its header row: {count}"),
+        )
+    };
     key.split(',').map(|name| part(name).or_else(|| part(name.trim())).ok_or_else(|| missing(name.trim()))).collect()
 }
 

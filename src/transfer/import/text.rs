@@ -8,6 +8,8 @@ use encoding_rs::{Decoder, DecoderResult, UTF_8, UTF_16LE};
 
 use ringfort_base::compressed;
 
+use crate::import::refusal::summarized_error;
+
 /// Bytes read and decoded at a time.
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -229,7 +231,10 @@ impl<R: Read> TextReader<R> {
         } else {
             "name another encoding (`--encoding`)"
         };
-        Err(content_error(format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}")))
+        Err(summarized_error(
+            format!("line {line}, column {column}: byte 0x{byte:02X} is not {name}; {remedy}"),
+            format!("line {line} is not {name}, so the file has another encoding"),
+        ))
     }
 }
 

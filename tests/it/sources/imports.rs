@@ -353,6 +353,8 @@ async fn secrets_and_file_content_reach_only_who_may_define_and_a_restore_pauses
     let part =
         get(&site.client, &format!("debug/bundles/{}?file=data/sources.json", bundle["id"].as_str().unwrap())).await;
     assert_eq!(part["sources"][0]["runs"][1]["what"], "5 added, 0 changed, 0 removed, 0 unchanged, 0 rejected");
+    let outcomes = get(&operator, "outcomes").await.to_string();
+    assert!(outcomes.contains("the file lacks the key column `id`") && !outcomes.contains("hidden"), "{outcomes}");
     shown += &part.to_string();
     assert!(!["=hidden", "has: hidden", TOKEN, "[not declared]"].iter().any(|text| shown.contains(text)), "{shown}");
 

@@ -1,0 +1,58 @@
+//! Why a file is refused. The full message may quote the file, so common refusals also have a summary that does not.
+
+use std::{fmt, io};
+
+use ringfort_runtime::error::NodeError;
+
+/// The error of the first pass over a file.
+#[derive(Debug)]
+pub struct FileRefusal {
+    pub error: NodeError,
+    /// The reason without any content of the file, for a support bundle.
+    pub summary: Option<String>,
+}
+
+#[derive(Debug)]
+struct SummarizedError {
+    message: String,
+    summary: String,
+}
+
+/// Like [`super::text::content_error`], with a summary that quotes nothing of the file.
+pub(super) fn summarized_error(message: String, summary: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, SummarizedError { message, summary })
+}
+
+impl FileRefusal {
+    pub(super) fn unsuitable(message: String, summary: String) -> Self {
+        Self { error: NodeError::Unsuitable(message), summary: Some(summary) }
+    }
+
+    pub(super) fn unreadable(error: &io::Error) -> Self {
+        let summarized = error.get_ref().and_then(|inner| inner.downcast_ref::<SummarizedError>());
+        Self {
+            error: NodeError::Unsuitable(format!("{error}; nothing was stored")),
+            summary: summarized.map(|it| it.summary.clone()),
+        }
+    }
+}
+
+impl From<NodeError> for FileRefusal {
+    fn from(error: NodeError) -> Self {
+        Self { error, summary: None }
+    }
+}
+
+impl From<FileRefusal> for NodeError {
+    fn from(refusal: FileRefusal) -> Self {
+        refusal.error
+    }
+}
+
+impl fmt::Display for SummarizedError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl std::error::Error for SummarizedError {}
