@@ -3,8 +3,10 @@
 use super::groups;
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::table::RefusalView;
+use ringfort_features::fleets::NAME_PREFIX;
 use ringfort_observe::alarm::Finding;
 use ringfort_observe::alarm::judge::ManyRefused;
+use ringfort_observe::refusals::TokenState;
 use ringfort_proto::diagnostics::alarm_code::Code;
 
 impl Alarms {
@@ -15,8 +17,17 @@ impl Alarms {
             .chain(self.refusals.many_refused_tokens().map(|many| describe(&many)))
             .reduce(|one, next| format!("{one} {next}"))?;
 
-        let to_do = "Give those devices a valid token, or give their fleet the key or pattern that it lacks. \
-            `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals.";
+        let remedy = match failing.first().map(|group| (group.code.as_str(), group)) {
+            Some((_, group)) if group.token_state == TokenState::Expired => "Give those clients new tokens.",
+            Some(("forbidden", group)) if group.token.as_ref().is_some_and(|name| name.starts_with(NAME_PREFIX)) => {
+                "Give the fleet the pattern that it lacks, or correct what its devices request."
+            }
+            Some(("forbidden", _)) => "Give that program a token that allows these requests.",
+            Some(_) | None => "Give those clients a valid token. For devices of a fleet, check the fleet's keys.",
+        };
+        let to_do = format!(
+            "{remedy} `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals."
+        );
         Some(groups::add_facts(
             Finding::new(Code::AccessRefused, self.me(), cause, to_do),
             failing,

@@ -79,7 +79,9 @@ fn cause(group: &RefusalView, state: &State) -> String {
         (_, TokenState::Unknown, ..) => {
             format!("Requests{in_bucket} come with a token that this cluster does not know")
         }
-        ("too_many_requests", ..) => format!("A device{with_token} sends more requests than its fleet allows"),
+        ("too_many_requests", ..) => {
+            format!("At least one device{with_token} sends more requests than its fleet allows")
+        }
         ("unauthorized", ..) => format!("Requests{in_bucket} come without a token"),
         ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{in_bucket}"),
         ("no_such_bucket", .., Some(name)) => {

@@ -74,7 +74,7 @@ pub struct Findings {
     pub latest: Vec<String>,
     /// Past events that may still explain a problem, newest first.
     pub earlier: Vec<Finding>,
-    /// Recent changes that removed data or access, newest first.
+    /// Recent changes that can remove data or access, newest first.
     pub removals: Vec<String>,
     /// Cleared alarms, newest first.
     pub over: Vec<String>,
@@ -138,7 +138,7 @@ impl fmt::Display for Findings {
             writeln!(f, "Staged or paused:\n{}\n", self.pending.join("\n"))?;
         }
         if !self.removals.is_empty() {
-            writeln!(f, "Recent changes that removed data or access:\n{}\n", self.removals.join("\n"))?;
+            writeln!(f, "Recent changes that can remove data or access:\n{}\n", self.removals.join("\n"))?;
         }
         Ok(())
     }

@@ -125,7 +125,7 @@ pub(super) fn pending(documents: &Documents) -> Vec<String> {
     staged.chain(paused).collect()
 }
 
-/// The latest changes that removed data or access.
+/// The latest changes that can remove data or access.
 pub(super) fn removals(documents: &Documents) -> Vec<String> {
     let removals = timeline_changes(documents).into_iter().filter(|change| change.effects.is_destructive);
     removals.take(2 * PAST_EVENTS_MAX).map(|change| format!("{}: {}", change.at, change.text)).collect()
