@@ -100,11 +100,15 @@ impl Resource {
     pub const SITE: Self = Self { kind: ResourceKind::Site, name: String::new() };
     /// The objects of all classes.
     pub const OBJECTS: Self = Self { kind: ResourceKind::Class, name: String::new() };
+    /// The settings that apply to the calls to all servers.
+    pub const CALL_SETTINGS: Self = Self { kind: ResourceKind::Server, name: String::new() };
 }
 
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.name.is_empty() {
+        if *self == Self::CALL_SETTINGS {
+            f.write_str("the settings for outgoing calls")
+        } else if self.name.is_empty() {
             write!(f, "the {}", self.kind.name())
         } else {
             write!(f, "{} `{}`", self.kind.name(), self.name)

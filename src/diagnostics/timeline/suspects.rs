@@ -84,9 +84,13 @@ impl Suspects {
                 && let Some(resource) = changes::shared_resource(facts, problem, code)
             {
                 let when = if earlier_ms > 0 { "after" } else { "at about the time of" };
-                let kind = resource.kind.name();
+                let what = if resource == Resource::CALL_SETTINGS {
+                    resource.to_string()
+                } else {
+                    format!("the same {}", resource.kind.name())
+                };
                 if found.linked.len() < SHOWN_MAX {
-                    found.linked.push(format!("It began {when} a change of the same {kind}, at {at}: {text}"));
+                    found.linked.push(format!("It began {when} a change of {what}, at {at}: {text}"));
                     found.changed.insert(resource);
                 }
             } else if earlier_ms <= SHORTLY_MS && at_ms < began_ms.start().midpoint(*began_ms.end()) {

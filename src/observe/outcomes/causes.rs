@@ -217,6 +217,11 @@ impl Cause {
             suspects.extend(series.component().iter().flat_map(|it| dependencies.reachable_from(it)));
         }
 
+        let cannot_connect = series.result == "server_unavailable" || (series.kind == SERVER && series.detail == "407");
+        if cannot_connect || (series.kind == "sink" && series.result == "failed") {
+            suspects.insert(Resource::CALL_SETTINGS);
+        }
+
         // Keys go missing when the task that renews them no longer runs.
         if let Some(bucket) = series.component().filter(|_| series.meaning() == Meaning::Missed) {
             let users = dependencies.users_of(&bucket).flat_map(|export| dependencies.users_of(export));

@@ -59,7 +59,10 @@ impl Command {
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => Action::Session.on(User, &session.user),
             Self::RemoveSession { .. } => Action::Session.into(),
 
-            Self::Set(_) => Action::Change.into(),
+            Self::Set(changes) => {
+                let affects_calls = changes.keys().any(|key| key == "may_call" || key.starts_with("call_"));
+                AuditRecord::from(Action::Change).with_resources(affects_calls.then_some(Resource::CALL_SETTINGS))
+            }
             Self::RaiseLevel(_) => Action::RaiseLevel.into(),
             Self::Recovered { .. } => Action::Recover.into(),
             Self::Trust(TrustCommand::Begin { .. }) => Action::ChangeCertificate.into(),
