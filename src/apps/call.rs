@@ -11,6 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use crate::blame::Attempt;
 use crate::failure::Failure;
 use ringfort_engine::wire::{Content, ToEngine};
+use ringfort_observe::outcomes::METHOD_CALLS;
 use ringfort_proto::access::fleet::Device;
 use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::error::NodeError;
@@ -153,7 +154,7 @@ impl Work {
         match self.role() {
             Role::Handlers => "handler calls",
             Role::Methods if self.is_timer() => "timers",
-            Role::Methods => "method calls",
+            Role::Methods => METHOD_CALLS,
             Role::Tasks => "task runs",
             Role::Consumers => "sink deliveries",
             Role::Workers => "job runs",

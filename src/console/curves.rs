@@ -96,27 +96,36 @@ impl Curves {
 
     /// The rate, the failures and the mean time of each line. Lines without calls are left out.
     pub fn charts(&self, title: &'static str, lines: &[(&str, Select<'_>)]) -> Charts {
-        let mut lines = Vec::from_iter(
-            lines
-                .iter()
-                .zip(COLOURS)
-                .map(|((name, select), class)| (*name, class, self.periods(*select, CHART_POINTS))),
-        );
-        lines.retain(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
+        self.charts_with_failures(title, lines, None)
+    }
+
+    /// Like [`Self::charts`], with one more line in the chart of failures.
+    pub fn charts_with_failures(
+        &self,
+        title: &'static str,
+        lines: &[(&str, Select<'_>)],
+        more_failures: Option<(&str, Select<'_>)>,
+    ) -> Charts {
+        let load = |((name, select), class): ((&str, Select<'_>), &'static str)| {
+            (name.to_owned(), class, self.periods(select, CHART_POINTS))
+        };
+        let all = Vec::from_iter(lines.iter().copied().zip(COLOURS).map(load));
+        let more = more_failures.zip(COLOURS.last().copied()).map(load);
         let ages_s = Vec::from_iter(self.periods(&|_| false, CHART_POINTS).iter().map(|period| period.age_s));
 
-        let draw = |id, title, unit, value: fn(&Period) -> Option<f64>| {
-            let lines = lines.iter().map(|(name, class, periods)| Line {
-                name: (*name).to_owned(),
+        let draw = |head, more: Option<_>, value: fn(&Period) -> Option<f64>| {
+            let used = all.iter().chain(more).filter(|(.., periods)| periods.iter().any(|period| period.calls > 0.0));
+            let lines = used.map(|(name, class, periods)| Line {
+                name: name.clone(),
                 class,
                 values: periods.iter().map(value).collect(),
             });
-            self.draw((id, title, unit), &ages_s, lines.collect())
+            self.draw(head, &ages_s, lines.collect())
         };
         let charts = vec![
-            draw("chart-calls", title, Unit::PerSecond, |it| Some(it.calls_per_s())),
-            draw("chart-failures", "Failures", Unit::PerSecond, |it| Some(it.failures_per_s())),
-            draw("chart-mean", "Mean latency", Unit::Microseconds, |it| Some(it.mean_ms()? * 1000.0)),
+            draw(("chart-calls", title, Unit::PerSecond), None, |it| Some(it.calls_per_s())),
+            draw(("chart-failures", "Failures", Unit::PerSecond), more.as_ref(), |it| Some(it.failures_per_s())),
+            draw(("chart-mean", "Mean latency", Unit::Microseconds), None, |it| Some(it.mean_ms()? * 1000.0)),
         ];
         Charts { charts, is_missing: self.snapshot.is_none() }
     }

@@ -1,7 +1,8 @@
 //! Maps each route to its activity: the label, such as "reads" or "uploads", under which its outcomes are counted.
 
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, JOB_PUTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS, SIGN_OFFS, TASK_POLLS, WRITES,
+    APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS, SIGN_OFFS, TASK_POLLS,
+    WRITES,
 };
 use ringfort_proto::access::scope::Need;
 
@@ -32,7 +33,7 @@ const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
     ("POST", "/v1/queue/{queue}/take", JOB_TAKES, "queue"),
     ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
     ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", "queue"),
-    ("POST", "/v1/queue/{queue}/", "reports of workers", "queue"),
+    ("POST", "/v1/queue/{queue}/", JOB_REPORTS, "queue"),
     ("POST", "/v1/queue/", JOB_PUTS, "queue"),
     ("POST", "/v1/register/", "takes of ids", "register"),
     ("PUT", "/v1/register/", "saves", "register"),

@@ -28,8 +28,10 @@ pub const READS: &str = "reads";
 pub const WRITES: &str = "writes";
 pub const JOB_PUTS: &str = "puts of jobs";
 pub const JOB_TAKES: &str = "takes of jobs";
+pub const JOB_REPORTS: &str = "reports of workers";
 pub const JOB_TRIES: &str = "tries of jobs";
 pub const NEW_JOBS: &str = "new jobs";
+pub const METHOD_CALLS: &str = "method calls";
 pub const TASK_POLLS: &str = "requests for a run";
 
 /// The kind of a series about one function of the app.
@@ -191,6 +193,19 @@ impl Series {
     pub fn is_request(&self) -> bool {
         let is_batch = self.activity == "batches" && self.result == OK;
         !self.token.is_empty() && !self.is_nested() && !is_batch
+    }
+
+    /// How far the counted work is from the request that causes it. When several rates fall together, the lowest stage
+    /// is the origin.
+    fn stage(&self) -> u8 {
+        match self.activity.as_str() {
+            JOB_TAKES | JOB_REPORTS | JOB_TRIES | "starts of jobs" | "job runs" => 3,
+            "pulls" | "deliveries" | "sink deliveries" => 3,
+            _ if self.is_request() || self.measure != Measure::Count => 0,
+            _ if self.kind == EXPORT || self.activity == OBJECT_CALLS => 1,
+            NEW_JOBS => 2,
+            _ => 4,
+        }
     }
 
     /// Whether the result is one that a healthy site does not produce. A failed condition, a missing key or a 4xx of the

@@ -4,7 +4,7 @@ use crate::chart::Unit;
 use crate::curves::{Charts, Curves, NONE, Row, Select, Spark, TrafficTable};
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, EXPORT, HANDLER, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES,
+    APP_CALLS, DELETES, EXPORT, HANDLER, METHOD_CALLS, OBJECT_CALLS, READS, SERVER, Series, WAITING, WRITES,
 };
 
 const MINUTE_S: u64 = 60;
@@ -33,6 +33,11 @@ fn kind_of_request(series: &Series) -> Option<&'static str> {
     })
 }
 
+/// A run of a job, timer, task or sink in the app.
+fn is_background_run(series: &Series) -> bool {
+    series.kind == EXPORT && series.object != HANDLER && series.activity != METHOD_CALLS
+}
+
 impl Workload {
     pub fn of(node: &Node, curves: &Curves) -> Self {
         let requests = ["Reads", "Writes", "App", "Jobs", "Other"]
@@ -41,17 +46,14 @@ impl Workload {
 
         let mut rows =
             Vec::from_iter(lines.iter().map(|(name, it)| curves.row(&format!("Requests: {name}"), None, it)));
-        for activity in ["method calls", "timers", "job runs", "task runs", "sink deliveries", "outgoing calls"] {
+        for activity in [METHOD_CALLS, "timers", "job runs", "task runs", "sink deliveries", "outgoing calls"] {
             let select = |it: &Series| [EXPORT, SERVER].contains(&it.kind.as_str()) && it.activity == activity;
             rows.push(curves.row(&format!("The app: {activity}"), None, &select));
         }
         rows.retain(|row| row.total.calls > 0.0);
 
         // Count a call where its caller sees it, because a refused one reaches no export.
-        let is_of_app = |it: &Series| {
-            kind_of_request(it) == Some("App")
-                || (it.kind == EXPORT && it.object != HANDLER && it.activity != "method calls")
-        };
+        let is_of_app = |it: &Series| kind_of_request(it) == Some("App") || is_background_run(it);
         let app = node.control.state().sections.app.current().map(|app| Row {
             total: curves.total(&is_of_app, MINUTE_S),
             ..curves.row(&format!("{} {}", app.name, app.version), None, &is_of_app)
@@ -62,7 +64,7 @@ impl Workload {
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.words(count))
         };
         Self {
-            charts: curves.charts("Requests", &lines),
+            charts: curves.charts_with_failures("Requests", &lines, Some(("Background", &is_background_run))),
             uncounted: curves.unanswered().join(", "),
             app,
             waiting_jobs: level("queue", WAITING),
