@@ -31,7 +31,7 @@ use crate::view::HandlerStats;
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::outcomes::{EXPORT, HANDLER, OK};
+use ringfort_observe::outcomes::{EXPORT, HANDLER, METHOD_CALLS, OK};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
@@ -480,7 +480,12 @@ impl Version {
         let mut errors = Vec::from_iter(record.errors.list().filter_map(redact));
         errors.extend(self.shared.servers.iter().flat_map(|servers| servers.recent_errors()));
         let uses = record.uses.with_declared(&self.package.manifest, record.exports.keys());
-        Dependencies { uses, fills: record.uses.fills(), errors }
+        Dependencies { uses, fills: record.uses.fills(), errors, obstacles: Vec::new() }
+    }
+
+    /// Counts a call that has got the stored result of its `once` key.
+    pub(crate) fn record_repeated_call(&self, export: &str) {
+        self.shared.outcomes.add(&outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"), 1);
     }
 
     pub(crate) fn record_put(&self, export: &str, bucket: &str) {

@@ -4,6 +4,7 @@
 //! feeds the console and the alarms, and `orders` has the operators' commands.
 
 mod archive;
+mod blocked;
 mod charges;
 mod counts;
 pub mod nested;
@@ -78,6 +79,8 @@ pub struct Queues {
     by_id: Mutex<BTreeMap<BucketId, Arc<Queue>>>,
     /// The latest cluster-wide job counts of each queue.
     latest_counts: Mutex<BTreeMap<String, Counts>>,
+    /// The most blocked group of each queue, among the partitions that this node counts.
+    blocked_groups: Mutex<BTreeMap<String, blocked::BlockedGroup>>,
     /// The queues whose dead jobs the app handles promptly, and which therefore raise no dead-job alarm.
     dead_handled_by_app: Mutex<BTreeSet<String>>,
     debtors: charges::Debtors,
@@ -152,6 +155,7 @@ impl Queues {
             indexes,
             by_id: Mutex::default(),
             latest_counts: Mutex::default(),
+            blocked_groups: Mutex::default(),
             dead_handled_by_app: Mutex::default(),
             debtors: charges::Debtors::default(),
             puts: AtomicU64::new(0),
@@ -381,6 +385,7 @@ impl Queues {
             let open = self.open_queues();
             self.by_id.lock().retain(|id, _| open.iter().any(|queue| queue.id == *id));
             self.latest_counts.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
+            self.blocked_groups.lock().retain(|name, _| open.iter().any(|queue| queue.name == *name));
 
             let finders: Vec<_> = open.iter().map(|queue| self.due.finder_for(queue.id)).collect();
             let searches = finders.iter().map(|finder| finder.run(|key| Arc::clone(&self).advance_row(key.clone())));

@@ -107,6 +107,13 @@ fn record_puts(object: &ResolvedObject, export: &str, change: &Result<Change, St
     }
 }
 
+/// Records a call that has a result although its method did not run, for the diagnostics.
+fn record_repeat(object: &ResolvedObject, call: &ObjectCall) {
+    if let (Trigger::Call { method, once: Some(_), .. }, Some(version)) = (&call.trigger, &object.current.version) {
+        version.record_repeated_call(&format!("{}.{method}", call.class));
+    }
+}
+
 impl Objects {
     pub(super) async fn run_turn(
         &self,
@@ -143,8 +150,13 @@ impl Objects {
         let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
         let mut just_read = None;
+        let mut has_run = false;
         loop {
+            has_run |= matches!(step, Step::Run { .. });
             if let Some(result) = turn.take_response() {
+                if result.is_ok() && !has_run {
+                    record_repeat(&object, call);
+                }
                 answer(
                     result
                         .map(|json| CallOutput { result: json.get().to_owned(), put_bytes })

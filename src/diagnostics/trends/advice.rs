@@ -3,17 +3,26 @@
 use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{BROKE_OFF, EMPTY, EXPORT, NO_ADDRESS, NOTHING_NEW, OK, SERVER, WAITING};
+use ringfort_observe::outcomes::{
+    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER, WAITING,
+};
 
 pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
     let series = &trend.series;
-    let has_empty_polls =
-        |it: &SeriesView| it.series.object == series.object && it.series.result == NOTHING_NEW && it.last_minute > 0.0;
+    let has_reported_failures = |it: &SeriesView| {
+        it.series.object == series.object
+            && it.series.result == "failed"
+            && (it.series == *series || it.last_minute > 0.0)
+    };
 
     match series.result.as_str() {
         _ if series.kind == SERVER => for_server(trend),
         _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
         _ if trend.change == SLOWED => "Check the load of the machines, and whether each call now handles more data.",
+        "duplicate" if series.kind == EXPORT => {
+            "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
+             Check where the keys come from."
+        }
         "failed" if series.kind == EXPORT => "Read the app's log at the site: it has the full errors.",
         _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
         "status" => "The app sends this status itself. Check what those clients send, and the app's log.",
@@ -27,7 +36,15 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         }
         "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
         "failed" | WAITING if series.kind == "sink" => "Check the sink's receiver.",
-        "repeated" | "failed" | "stale_receipt" => "Check whether the workers fail, or need longer than their lease.",
+        "failed" | "repeated" if all.iter().any(has_reported_failures) => {
+            "The workers take these jobs, and report the failures themselves. Their errors are stored with the jobs: \
+             read them on the queue's page at the site."
+        }
+        "repeated" | "failed" => {
+            "Workers take these jobs, and do not report them before their lease ends. Check whether the workers die, \
+             or need a longer lease."
+        }
+        "stale_receipt" => "Workers report after their lease has ended. Give them a longer one, or let them extend it.",
         "duplicate" => "Check whether the client uses one idempotency key for different jobs.",
         "not_modified" if trend.change != "rose" => {
             "Check whether those clients still run, and still send `If-None-Match`."
@@ -40,17 +57,45 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         "no_such_key" | EMPTY => {
             "Compare what the clients ask for with the keys and fields that are stored, and with their TTL."
         }
-        WAITING if all.iter().any(has_empty_polls) => {
+        WAITING if has_empty_polls(trend, all) => {
             "Workers ask and get nothing while jobs wait. Compare the groups of the jobs with those that the workers \
              ask for, and look for a job that holds up its group."
         }
         WAITING => "Check whether the workers run, and keep up.",
-        _ if matches!(trend.change, "fell" | "stopped") && series.kind == "source" => {
-            "Check whether the file is still renewed."
-        }
-        _ if matches!(trend.change, "fell" | "stopped") => "Check whether those clients run, and reach the cluster.",
+        _ if matches!(trend.change, "fell" | "stopped") => for_fall(trend, all),
         _ => "",
     }
+}
+
+fn for_fall(trend: &Trend, all: &[SeriesView]) -> &'static str {
+    let series = &trend.series;
+    let active = || all.iter().filter(|it| it.last_minute > 0.0).map(|it| &it.series);
+    let has_other_worker = series.activity == JOB_TAKES
+        && active().any(|it| it.activity == JOB_TAKES && it.object == series.object && it.result == OK && it != series);
+
+    match series.kind.as_str() {
+        "source" => "Check whether the file is still renewed.",
+        "sink" if series.token.is_empty() => {
+            "Check whether the sink's buckets are still written, and that it is not paused."
+        }
+        "queue" if series.activity == NEW_JOBS => "Check the programs and exports that put jobs into this queue.",
+        "queue" if has_other_worker => {
+            "Workers with another token take jobs of this queue too. Check whether they are meant to."
+        }
+        "queue" if series.activity != JOB_PUTS && has_empty_polls(trend, all) => {
+            "The workers still ask, and get no job. Check whether jobs are still put, and into the groups that the \
+             workers ask for."
+        }
+        _ if trend.change == "stopped" && !series.token.is_empty() && active().any(|it| it.token == series.token) => {
+            "Clients with that token still send other requests. Check what has changed in them."
+        }
+        _ => "Check whether those clients run, and reach the cluster.",
+    }
+}
+
+fn has_empty_polls(trend: &Trend, all: &[SeriesView]) -> bool {
+    all.iter()
+        .any(|it| it.series.object == trend.series.object && it.series.result == NOTHING_NEW && it.last_minute > 0.0)
 }
 
 fn for_server(trend: &Trend) -> &'static str {
@@ -66,6 +111,7 @@ fn for_server(trend: &Trend) -> &'static str {
         ("status", "404" | "405" | "410") => "Check the path of the server's URL, and whether its API has changed.",
         ("status", "429") => "The server limits the app's calls. Ask its operator for a higher limit.",
         ("status", _) => "Ask that server's operator what its log says about these calls.",
-        _ => "Check whether that server runs, and test its address on the console's page App.",
+        ("server_unfinished", _) => "Ask that server's operator why its responses are late or incomplete.",
+        _ => "Fix what the connection's error names. Then test the server on the console's page App.",
     }
 }

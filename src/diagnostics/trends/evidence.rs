@@ -4,17 +4,20 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use super::advice;
-use super::view::{Impact, LastingChange, OutcomesView};
+use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
 use crate::timeline::suspects::{Change, Onset, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::Cause;
-use ringfort_observe::outcomes::dependencies::Dependencies;
+use ringfort_observe::outcomes::dependencies::{Dependencies, Obstacle};
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, Traffic};
 use ringfort_observe::outcomes::trends::Trend;
-use ringfort_observe::outcomes::{DELETES, EXPORT, HANDLER, OK, SERVER, Series, WAITING, WRITES};
+use ringfort_observe::outcomes::{
+    DELETES, EXPORT, HANDLER, JOB_PUTS, JOB_REPORTS, JOB_TAKES, JOB_TRIES, Measure, NEW_JOBS, OK, SERVER, Series,
+    WAITING, WRITES,
+};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
@@ -147,7 +150,8 @@ impl Site<'_> {
     fn describe(&self, cause: &Cause, Suspects { linked, changed, shortly_before }: Suspects) -> LastingChange {
         let lead = &cause.lead;
         let texts = |trends: &[Trend]| trends.iter().take(BESIDE_MAX).map(|trend| trend.text.clone()).collect();
-        let is_server_change = lead.series.kind == SERVER && changed.iter().all(|it| it.kind != ResourceKind::Document);
+        let is_server_change = lead.series.kind == SERVER
+            && changed.iter().all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
         let changed = Vec::from_iter(changed.iter().map(ToString::to_string)).join(" and of ");
 
         // A task or a timer has no series of its own, so add the users of each export that fails or is slow.
@@ -173,7 +177,7 @@ impl Site<'_> {
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",
         };
-        LastingChange {
+        let change = LastingChange {
             series: lead.series.clone(),
             change: lead.change.to_owned(),
             text: lead.text.clone(),
@@ -189,7 +193,49 @@ impl Site<'_> {
             effects: texts(&cause.effects),
             affected: affected.into_iter().collect(),
             errors,
+        };
+
+        match self.obstacle(cause) {
+            Some(Obstacle { text, to_do, .. }) => LastingChange {
+                trigger: text,
+                to_do,
+                impact: change.impact.max(Impact::WorkSlow),
+                meanwhile: Vec::new(),
+                shortly_before: Vec::new(),
+                ..change
+            },
+            None => change,
         }
+    }
+
+    /// An obstacle explains work that has fallen off or piles up, but not work that runs and fails.
+    fn obstacle(&self, cause: &Cause) -> Option<Obstacle> {
+        let Trend { series, change, .. } = &cause.lead;
+        let is_stalled =
+            ["fell", "stopped"].contains(change) && ![JOB_PUTS, NEW_JOBS].contains(&series.activity.as_str());
+        let piles_up = ["delayed", WAITING, "group_full"].contains(&series.result.as_str());
+
+        let component = series.component().filter(|_| is_stalled || piles_up)?;
+        let known = self.dependencies.obstacles.iter().find(|it| it.resource == component).cloned();
+        known.or_else(|| self.hung_workers(component))
+    }
+
+    /// Workers whose reports end no try, and who take no other job, can only be extending their leases.
+    fn hung_workers(&self, queue: Resource) -> Option<Obstacle> {
+        let has_recent = |select: &dyn Fn(&Series) -> bool| {
+            self.traffic.total(&|it| it.kind == "queue" && it.object == queue.name && select(it), MINUTE_S).calls > 0.0
+        };
+        let only_extends = has_recent(&|it| it.activity == JOB_REPORTS && it.result == OK)
+            && !has_recent(&|it| it.activity == JOB_TRIES || (it.activity == JOB_TAKES && it.result == OK));
+
+        only_extends.then(|| Obstacle {
+            resource: queue,
+            text: "A worker holds a job and keeps extending its lease, and has finished none in the last minute."
+                .to_owned(),
+            to_do: "Find out what that job waits for. The option `--timeout` of `ringfort queue work` ends a command \
+                that hangs."
+                .to_owned(),
+        })
     }
 
     /// The busiest other series of the lead's object. A fault states its own share, so it needs none.
@@ -202,7 +248,11 @@ impl Site<'_> {
         let mut others = Vec::from_iter(self.view.series.iter().filter(|it| it.last_minute > 0.0));
         others.retain(|it| it.series.object == *object && cause.symptoms().all(|trend| trend.series != it.series));
         sort::by(&mut others, |one, other| other.last_minute.total_cmp(&one.last_minute));
-        others.iter().take(MEANWHILE_MAX).map(|it| format!("{}: {}", it.text, it.in_words(it.last_minute))).collect()
+        let describe = |it: &&SeriesView| {
+            let period = if it.series.measure == Measure::Count { "" } else { " on average in the last minute" };
+            format!("{}: {}{period}", it.text, it.in_words(it.last_minute))
+        };
+        others.iter().take(MEANWHILE_MAX).map(describe).collect()
     }
 }
 

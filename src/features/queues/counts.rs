@@ -11,12 +11,14 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 
+use super::blocked::BlockedGroup;
 use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -50,6 +52,7 @@ const RESCAN_AFTER_MS: u64 = 3_600_000;
 /// The counts of one partition.
 struct PartitionCounts {
     counts: Counts,
+    blocked: Option<BlockedGroup>,
     /// The counts are valid while the partition has this Merkle root and the cluster time is within `valid_ms`.
     root: Option<u64>,
     valid_ms: Range<u64>,
@@ -184,6 +187,7 @@ impl Queues {
         by_partition: &mut BTreeMap<PartitionId, PartitionCounts>,
     ) -> Result<(Counts, Vec<IndexKey>), NodeError> {
         let mut counts = Counts::default();
+        let mut blocked = None;
         let mut to_advance = Vec::new();
         for partition in partitions.iter() {
             if self.stopping.has_begun() {
@@ -204,8 +208,13 @@ impl Queues {
                 }
             };
             counts.add(part.counts);
+            blocked = blocked.max(part.blocked);
             by_partition.insert(partition, part);
         }
+
+        let mut groups = self.blocked_groups.lock();
+        groups.remove(&queue.name);
+        groups.extend(blocked.map(|group| (queue.name.clone(), group)));
         Ok((counts, to_advance))
     }
 
@@ -217,6 +226,7 @@ impl Queues {
         to_advance: &mut Vec<IndexKey>,
     ) -> Result<PartitionCounts, NodeError> {
         let mut counts = Counts::default();
+        let mut blocked = None;
         let mut valid_ms = time.now_ms..time.now_ms + RESCAN_AFTER_MS;
 
         self.store.scan(partition, queue.id, Bound::Unbounded, &mut |key, object| {
@@ -230,6 +240,7 @@ impl Queues {
                     }
                     row.advance_to(time);
                     counts.add(Counts::of(&row));
+                    blocked = blocked.max(BlockedGroup::of(&row));
                     valid_ms.end = valid_ms.end.min(row.next_change_at_ms().unwrap_or(u64::MAX));
                 }
                 Some(None) => counts.unreadable += 1,
@@ -237,7 +248,7 @@ impl Queues {
             }
             ControlFlow::Continue(())
         })?;
-        Ok(PartitionCounts { counts, root: None, valid_ms })
+        Ok(PartitionCounts { counts, blocked, root: None, valid_ms })
     }
 }
 
@@ -248,6 +259,11 @@ impl Subsystem for Queues {
                 .map(|(result, count)| (Series::new("jobs", ("queue", name), result, Measure::ClusterLevel), count))
         };
         self.latest_counts.lock().iter().flat_map(series_of_queue).collect()
+    }
+
+    fn dependencies(&self) -> Dependencies {
+        let obstacles = self.blocked_groups.lock().iter().map(|(name, group)| group.to_obstacle(name)).collect();
+        Dependencies { obstacles, ..Dependencies::default() }
     }
 
     fn gauges(&self) -> Vec<Gauge> {

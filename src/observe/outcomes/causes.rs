@@ -92,7 +92,7 @@ fn symptoms(traffic: &Traffic, explains: &dyn Fn(&Trend, &Trend) -> bool) -> Vec
         !(has_fault && (trend.series.is_failure() || trend.is_fall()) || is_over(traffic, trend))
     });
     // A change in the requests comes before the work that they cause.
-    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), !it.series.is_request()));
+    sort::by_key(&mut trends, |it| (it.series.meaning(), !it.is_fall(), it.series.stage(), !it.series.is_request()));
     possible.retain(|it| it.change == SLOWED || trends.iter().all(|trend| trend.series != it.series));
     symptoms.extend(trends);
 
@@ -263,7 +263,12 @@ impl Cause {
 
         // When requests fail, the work that they would have caused falls, also in components that nothing links to them.
         let fails_requests = self.symptoms().any(|it| it.change == FAILS && it.series.is_request());
-        if fails_requests && other.symptoms().all(Trend::is_fall) && self.lead.began_with(&other.lead) {
+        // Background work also falls when an earlier stage changes without failing.
+        let is_downstream = own.stage() < theirs.stage() && theirs.stage() >= 2;
+        if (fails_requests || is_downstream)
+            && other.symptoms().all(Trend::is_fall)
+            && self.lead.began_with(&other.lead)
+        {
             return true;
         }
 

@@ -16,12 +16,22 @@ pub struct Dependencies {
     #[serde(default)]
     pub fills: BTreeSet<(Resource, Resource)>,
     pub errors: Vec<RecentError>,
+    #[serde(default)]
+    pub obstacles: Vec<Obstacle>,
 }
 
-/// An error of an export or a server, without data of devices.
+/// A state that keeps a component from working although nothing fails. It is reported only if that work has fallen off.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Obstacle {
+    pub resource: Resource,
+    pub text: String,
+    pub to_do: String,
+}
+
+/// An error of an export, a server or a source, without data of devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecentError {
-    /// The export or server, followed by the components that use it.
+    /// The component that has failed, followed by the components that use it.
     pub resources: Vec<Resource>,
     pub reason: String,
     /// How often it has occurred without a long pause.
@@ -33,9 +43,10 @@ pub struct RecentError {
 impl Dependencies {
     pub fn merge(all: impl IntoIterator<Item = Self>) -> Self {
         let mut merged = Self::default();
-        for Self { uses, fills, errors } in all {
+        for Self { uses, fills, errors, obstacles } in all {
             merged.uses.extend(uses);
             merged.fills.extend(fills);
+            merged.obstacles.extend(obstacles);
             for error in errors {
                 let is_same = |it: &&mut RecentError| {
                     it.reason == error.reason && it.resources.first() == error.resources.first()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{Means, Merged, Point, STEP_S, mean};
 use super::shift::{self, DAY_S, Direction, Shift, ShiftDetector};
-use super::{Meaning, Measure, Series};
+use super::{JOB_TAKES, Meaning, Measure, Series};
 use ringfort_base::sort;
 use ringfort_proto::resource::{CallerName, Resource};
 
@@ -84,6 +84,11 @@ fn series_trend(merged: &Merged, series: &Series, means: &Means) -> Option<Trend
 
 /// Whether the same clients are still served, with a new token or from their own cache.
 fn is_replaced(merged: &Merged, series: &Series, fall: &Shift) -> bool {
+    // A job goes to one worker, so a second one that takes a share of the jobs is no replacement.
+    if series.activity == JOB_TAKES && fall.now > 0.0 {
+        return false;
+    }
+
     let may_replace = |it: &Series| {
         it.has_same_object(series)
             && it.detail == series.detail

@@ -10,7 +10,7 @@ use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
 use ringfort_observe::outcomes::{EXPORT, SERVER, Series, WAITING};
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::resource::{Resource, ResourceKind};
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An error without an alarm is a current problem if it has occurred this often, and this recently.
 const ERROR_COUNT_MIN: u64 = 3;
@@ -21,6 +21,8 @@ const ERRORS_SHOWN_MAX: usize = 5;
 const ENDED_TOGETHER_S: u64 = 10;
 /// The onset of an older cause is known only to five minutes.
 const ONSET_SLACK_MS: u64 = 5 * 60_000;
+/// An app notices a silent device within this time.
+const SILENCE_MS_MAX: u64 = 30 * 60_000;
 
 /// A lasting change, as the bundle has it.
 struct Cause {
@@ -46,6 +48,10 @@ pub(super) fn join(documents: &Documents, now: &mut Vec<Finding>) -> Vec<Finding
             cause.finding.follow.extend(as_effects(alarm));
             cause.is_fault = true;
         }
+
+        let app_alarms = Vec::from_iter(now.extract_if(.., |alarm| cause.may_silence_objects(alarm)));
+        cause.is_fault |= !app_alarms.is_empty();
+        cause.finding.beside.splice(..0, app_alarms.into_iter().map(|alarm| alarm.cause));
 
         match leading.iter_mut().find(|alarm| cause.is_explained_by(alarm)) {
             Some(alarm) => cause.attach_to(alarm),
@@ -249,6 +255,22 @@ impl Cause {
         ];
         (self.is_fault || !self.finding.follow.is_empty())
             && kinds.into_iter().any(|(it, kind)| it == code && covers(kind))
+    }
+
+    /// Whether a fleet's devices were shut out shortly before their objects raised this alarm. The app's own advice
+    /// cannot know that.
+    fn may_silence_objects(&self, alarm: &Finding) -> bool {
+        // One stray device must not take the lead from an alarm about others.
+        let is_shut_out = ["unauthorized", "device_blocked"].contains(&self.series.result.as_str())
+            && (self.impact == Impact::RequestsFail || !self.finding.linked.is_empty())
+            && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
+        let is_of_objects =
+            alarm.code == Some(Code::AppAlarm) && alarm.resources.iter().any(|it| it.kind == ResourceKind::Class);
+
+        let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
+        let is_soon_after =
+            times.is_some_and(|(raised_ms, began_ms)| (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms));
+        is_shut_out && is_of_objects && is_soon_after
     }
 
     fn is_much_older(&self, alarm: &Finding) -> bool {

@@ -21,7 +21,7 @@ fn dependencies() -> Dependencies {
         (Export.named("invoice"), Server.named("erp")),
     ];
     let fills = [(Export.named("fetch"), Bucket.named("invoices"))];
-    Dependencies { uses: uses.into(), fills: fills.into(), errors: Vec::new() }
+    Dependencies { uses: uses.into(), fills: fills.into(), ..Dependencies::default() }
 }
 
 fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Series {
@@ -240,4 +240,37 @@ fn workers_that_have_left_lead_their_backlog() {
 fn occasional_typos_are_no_lasting_failure() {
     let typo = |step| (series("requests", ("", ""), "admin", "no_such_path"), u64::from(step % 360 == 0), 0);
     assert_eq!(leads(&causes(6 * 360 + 2, |step| vec![vec![typo(step)]])), [""; 0]);
+}
+
+#[test]
+fn the_first_stage_of_work_that_has_stopped_leads_the_later_ones() {
+    let found = causes(45, |step| {
+        let count = if step < 30 { 10 } else { 0 };
+        let work = [
+            series(JOB_TAKES, ("queue", "receipts"), "printer", OK),
+            series("deliveries", ("sink", "warehouse"), "", OK),
+            series("new jobs", ("queue", "receipts"), "", OK),
+            series("method calls", (EXPORT, "Till.sell"), "", OK),
+        ];
+        vec![handler(true, 10), work.map(|series| (series, count, 1)).into()]
+    });
+    assert_eq!(leads(&found), ["Successful method calls of export `Till.sell` have stopped. There were 60 a minute."]);
+    assert_eq!(found[0].beside.len(), 3);
+}
+
+#[test]
+fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
+    let found = causes(45, |step| {
+        let takes = |token, count| (series(JOB_TAKES, ("queue", "receipts"), token, OK), count, 1);
+        vec![if step < 30 { vec![takes("printer", 20)] } else { vec![takes("printer", 10), takes("laptop", 10)] }]
+    });
+    assert_eq!(Vec::from_iter(found[0].symptoms().map(|it| it.series.token.as_str())), ["printer", "laptop"]);
+}
+
+#[test]
+fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
+    for (response, is_suspect) in [("server_unavailable", true), ("status 500", false)] {
+        let found = causes(45, |step| vec![worker(if step < 30 { OK } else { response }, 5)]);
+        assert_eq!(found[0].suspects(&dependencies()).contains(&Resource::CALL_SETTINGS), is_suspect, "{response}");
+    }
 }
