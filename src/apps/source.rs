@@ -27,7 +27,7 @@ const BUILT_IN_ERRORS: [&str; 9] = [
 ];
 /// Error messages of QuickJS and of the prelude that are safe to report, as the text before and after their variable
 /// part.
-const KNOWN_MESSAGES: [(&str, &str); 11] = [
+const KNOWN_MESSAGES: [(&str, &str); 14] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),
     ("cannot set property '", "' of undefined"),
@@ -36,6 +36,9 @@ const KNOWN_MESSAGES: [(&str, &str); 11] = [
     ("", "not a function"),
     ("", "value is not iterable"),
     ("", "Maximum call stack size exceeded"),
+    ("the request's body is not JSON: ", ""),
+    ("the response's body is not JSON: ", ""),
+    ("unexpected token: '", "'"),
     ("", "Unexpected end of JSON input"),
     ("", TOO_LARGE_MESSAGE),
     ("Ringfort lacks ", ""),
@@ -207,6 +210,11 @@ mod tests {
             ("Error", "meter 4711 is gone", "Error: meter 4711 is gone"),
             ("RingfortError", "not_found: no key 4711", "RingfortError: not_found: [withheld]"),
             ("Error", "depot: 4711", "Error: [withheld]"),
+            (
+                "SyntaxError",
+                "the request's body is not JSON: unexpected token: 'id4711'",
+                "SyntaxError: the request's body is not JSON: [withheld]",
+            ),
             ("4711", "4711", "a value: [withheld]"),
             ("TypeError", "cannot read property 'total' of null", "TypeError: cannot read property 'total' of null"),
             ("TypeError", "cannot read property 'tot' of null", "TypeError: cannot read property '[withheld]' of null"),

@@ -17,8 +17,15 @@ export const CHECKED = Symbol();
 /** @type {(bytes: Bytes) => string} */
 const asText = (bytes) => withoutBom(typeof bytes === "string" ? bytes : (native.decode("utf-8", bytes, false) ?? ""));
 
-/** @type {(bytes: Bytes) => unknown} */
-const asJson = (bytes) => JSON.parse(asText(bytes));
+/** @type {(bytes: Bytes, whose: string) => unknown} The error tells a report whose data is at fault. */
+const asJson = (bytes, whose) => {
+  try {
+    return JSON.parse(asText(bytes));
+  } catch (error) {
+    if (!(error instanceof SyntaxError)) throw error;
+    throw new SyntaxError(`the ${whose}'s body is not JSON: ${error.message}`, { cause: error });
+  }
+};
 
 /** @type {(body: object) => body is import("./form.js").FormData} Also one of a bundled library. */
 const isForm = (body) => Reflect.get(body, Symbol.toStringTag) === "FormData";
@@ -101,7 +108,7 @@ export class Body {
     return read(this.#content, asText);
   }
   json() {
-    return read(this.#content, asJson);
+    return read(this.#content, (bytes) => asJson(bytes, "method" in this ? "request" : "response"));
   }
   bytes() {
     return read(this.#content, asArray);
