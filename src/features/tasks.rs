@@ -63,6 +63,9 @@ pub struct TaskService {
     waiters: Semaphore,
     /// Each call to a program holds a read lock.
     calls: RwLock<()>,
+    /// When and why this node has last failed to connect to each task's program. A ledger may quote the program, so it
+    /// cannot serve a bundle.
+    connect_errors: parking_lot::Mutex<BTreeMap<String, (SteadyTime, String)>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,6 +99,7 @@ impl TaskService {
             local: Dispatcher::open(runtime.disk.dir().to_owned()),
             waiters: Semaphore::new(TASK_WAITERS_MAX),
             calls: RwLock::default(),
+            connect_errors: Default::default(),
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
             keys,

@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use super::TaskService;
 use super::view::RunView;
+use ringfort_base::time::SteadyTime;
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::shared;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::ResourceKind;
@@ -20,6 +22,13 @@ const NAMED_MAX: usize = 5;
 const BUNDLE_ROWS: usize = 30;
 
 impl TaskService {
+    pub(super) fn record_connection(&self, task: &str, error: Option<&String>) {
+        let state = self.control.state();
+        let mut errors = self.connect_errors.lock();
+        errors.retain(|name, _| name != task && state.tasks.all.contains_key(name));
+        errors.extend(error.map(|error| (task.to_owned(), (SteadyTime::now(), error.clone()))));
+    }
+
     /// The failing tasks with their reasons. Sources have their own alarm.
     fn failing(&self, on: On) -> Vec<(String, String)> {
         let state = self.control.state();
@@ -52,7 +61,7 @@ impl Subsystem for TaskService {
                 all.iter().take(NAMED_MAX).map(|(name, why)| format!("The task `{name}` failed{place}: {why}."));
             let more = (all.len() > NAMED_MAX).then(|| format!("{} more failed.", all.len() - NAMED_MAX));
             let to_do = format!(
-                "Read the program's answer in the task's ledger (`ringfort task runs {first}`). The alarm ends when a run \
+                "See the details of each run with `ringfort task runs {first}`. The alarm ends when a run \
                  succeeds, when a program runs a task that should always run, or when you pause the task."
             );
             let cause = named.chain(more).collect::<Vec<_>>().join(" ");
@@ -62,6 +71,21 @@ impl Subsystem for TaskService {
             )
         };
         kinds.into_iter().filter_map(finding).collect()
+    }
+
+    fn dependencies(&self) -> Dependencies {
+        let failing = [self.failing(On::One), self.failing(On::Each)].concat();
+        let connect_errors = self.connect_errors.lock();
+        let error = |(name, _): &(String, String)| {
+            let (at, error) = connect_errors.get(name)?;
+            Some(RecentError {
+                resources: vec![ResourceKind::Task.named(name)],
+                reason: format!("task `{name}`: {} cannot connect to its program: {error}", self.cluster.who.name),
+                count: 1,
+                age_s: at.elapsed().as_secs(),
+            })
+        };
+        Dependencies { errors: failing.iter().filter_map(error).collect(), ..Dependencies::default() }
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

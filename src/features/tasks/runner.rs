@@ -199,7 +199,9 @@ impl TaskService {
         let connect = async {
             let mut endpoint = self.endpoint(definition.call.as_deref().unwrap_or_default())?;
             let calls = Arc::clone(&self.settings.borrow().calls);
-            let stream = calls.connect(&mut endpoint).await?;
+            let stream = calls.connect(&mut endpoint).await;
+            self.record_connection(name, stream.as_ref().err());
+            let stream = stream?;
             // This node may have been suspended since it got the try.
             self.beat(name, lease.fence).await.map_err(|_over| "it lost its turn before the call")?;
             Ok::<_, String>((endpoint, stream))

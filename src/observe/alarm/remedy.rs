@@ -21,6 +21,7 @@ pub struct Remedy {
 const MACHINE: (&str, &str) = ("/members", "Machines");
 const RING: (&str, &str) = ("/ring", "Machines › Ring");
 const DATA: (&str, &str) = ("/data", "Data");
+const QUEUES: (&str, &str) = ("/data", "App › Queues");
 const BACKUPS: (&str, &str) = ("/settings/backups", "Settings › Backups");
 const CERTIFICATES: (&str, &str) = ("/settings/certificates", "Settings › Certificates");
 const CONNECTIONS: (&str, &str) = ("/settings/connections", "Settings › Connections");
@@ -91,7 +92,7 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         }
         Code::RequestsRefused => (REFUSED, None, "The table of refusals has each reason."),
         Code::TaskFailing => {
-            (("/tasks", "App › Tasks"), Some(ResourceKind::Task), "Read the program's answer in the task's ledger.")
+            (("/tasks", "App › Tasks"), Some(ResourceKind::Task), "The task's ledger has the details of each run.")
         }
         Code::SourceFailed => (
             ("/sources", "Data › Sources"),
@@ -108,7 +109,7 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
             (SITE, None, "Read the link's last error. If the other site is gone for good, remove the link.")
         }
         Code::SavesFenced => (DATA, Some(ResourceKind::Bucket), "The register's page lists such states."),
-        Code::JobsDead | Code::QueueUnattended => (DATA, Some(ResourceKind::Bucket), "See why on the queue's page."),
+        Code::JobsDead | Code::QueueUnattended => (QUEUES, Some(ResourceKind::Bucket), "See why on the queue's page."),
         Code::IndexFailing | Code::FileBucketFailing => {
             (DATA, Some(ResourceKind::Bucket), "The machine tries again by itself.")
         }

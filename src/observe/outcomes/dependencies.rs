@@ -28,7 +28,7 @@ pub struct Obstacle {
     pub to_do: String,
 }
 
-/// An error of an export, a server or a source, without data of devices.
+/// An error of an export, a server, a source or a task, without data of devices.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RecentError {
     /// The component that has failed, followed by the components that use it.
