@@ -23,7 +23,7 @@ impl Alarms {
                 "Give the fleet the pattern that it lacks, or correct what its devices request."
             }
             Some(("forbidden", _)) => "Give that program a token that allows these requests.",
-            Some(_) | None => "Give those clients a valid token. For devices of a fleet, check the fleet's keys.",
+            Some(_) | None => "Give those clients a token that this cluster accepts.",
         };
         let to_do = format!(
             "{remedy} `ringfort audit --access` shows who changed tokens, and `ringfort refused` all refusals."

@@ -82,6 +82,7 @@ fn cause(group: &RefusalView, state: &State) -> String {
         ("too_many_requests", ..) => {
             format!("At least one device{with_token} sends more requests than its fleet allows")
         }
+        ("stale_receipt", ..) => format!("Workers{with_token} report jobs{in_bucket} after losing their lease"),
         ("unauthorized", ..) => format!("Requests{in_bucket} come without a token"),
         ("forbidden", _, Some(token), _) => format!("The {token} does not allow what is asked{in_bucket}"),
         ("no_such_bucket", .., Some(name)) => {

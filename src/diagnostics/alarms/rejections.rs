@@ -85,9 +85,10 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
         ("group_full", _) => {
             "A group of the queue is full. Check that its worker runs, and whether its first job keeps failing."
         }
+        ("stale_receipt", _) => "Give the workers a lease that is longer than their work, or let them extend it.",
         (_, Fault::Ours) => "Look at the other alarms, then at the warnings in the log.",
         (_, Fault::Theirs) => {
-            "Compare what these devices send with the definitions and limits here. The answer that they get names \
+            "Compare what these clients send with the definitions and limits here. The answer that they get names \
              the mistake."
         }
     }

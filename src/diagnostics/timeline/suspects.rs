@@ -43,6 +43,7 @@ pub enum Onset {
 }
 
 /// A timeline entry about a change that a person or a schedule has made.
+#[derive(Clone)]
 pub struct Change {
     /// When the change was made, in RFC 3339 form.
     pub at: String,

@@ -4,7 +4,7 @@ use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER, WAITING,
+    BROKE_OFF, EMPTY, EXPORT, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, SERVER, Series, WAITING,
 };
 
 pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
@@ -29,6 +29,7 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         "too_many_requests" => {
             "The list of devices shows which ones are refused. Compare them with their fleet's rate."
         }
+        "version_needed" => "Let that client send `If-Match`, or cancel the staged version.",
         "device_blocked" => "Check whether those devices are meant to be blocked.",
         "condition_failed" => "Check whether several clients compete for one key, or one keeps an old ETag.",
         BROKE_OFF | "unfinished" => {
@@ -63,6 +64,16 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
         }
         WAITING => "Check whether the workers run, and keep up.",
         _ if matches!(trend.change, "fell" | "stopped") => for_fall(trend, all),
+        _ => "",
+    }
+}
+
+/// What a problem code means, where its name does not say that. Empty for other results.
+pub(super) fn explain_result(series: &Series) -> &'static str {
+    match series.result.as_str() {
+        "version_needed" => "A version of that document is staged, so a change must name it in `If-Match`.",
+        "stale_receipt" => "The lease of those jobs had ended.",
+        "object_unreadable" => "The keys of those objects hold values that the app has not written.",
         _ => "",
     }
 }

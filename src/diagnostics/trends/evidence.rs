@@ -18,6 +18,7 @@ use ringfort_observe::outcomes::{
     DELETES, EXPORT, HANDLER, JOB_PUTS, JOB_REPORTS, JOB_TAKES, JOB_TRIES, Measure, NEW_JOBS, OK, SERVER, Series,
     WAITING, WRITES,
 };
+use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
@@ -100,7 +101,13 @@ impl Site<'_> {
         let code = ["unauthorized", "forbidden"].contains(&lead.series.result.as_str()).then_some(Code::AccessRefused);
 
         let resources = cause.suspects(self.dependencies);
-        let mut suspects = Suspects::of(changes, &resources, code, (&began_ms, onset));
+        // The content of a document makes Ringfort refuse no request. Its last write is only the last one that worked.
+        let is_refused_by_document =
+            lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
+        let is_harmless = |it: &&Change| is_refused_by_document && it.facts.action == Some(AuditAction::WriteData);
+        let changes = Vec::from_iter(changes.iter().filter(|it| !is_harmless(it)).cloned());
+
+        let mut suspects = Suspects::of(&changes, &resources, code, (&began_ms, onset));
         if suspects.linked.is_empty() && code.is_none() {
             self.add_isolated_writes(cause, &resources, &mut suspects);
         }
@@ -177,6 +184,11 @@ impl Site<'_> {
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",
         };
+        let trigger = match changed.is_empty() {
+            true => advice::explain_result(&lead.series).to_owned(),
+            false => format!("This follows a change of {changed}."),
+        };
+
         let change = LastingChange {
             series: lead.series.clone(),
             change: lead.change.to_owned(),
@@ -189,7 +201,7 @@ impl Site<'_> {
             linked,
             shortly_before,
             impact: cause.symptoms().map(|it| impact(it, self.traffic)).max().unwrap_or_default(),
-            trigger: if changed.is_empty() { changed } else { format!("This follows a change of {changed}.") },
+            trigger,
             effects: texts(&cause.effects),
             affected: affected.into_iter().collect(),
             errors,

@@ -245,9 +245,10 @@ impl Cause {
             suspects.extend(used.filter(|it| ResourceKind::parse(&series.kind) == Some(it.kind)));
         }
 
-        // Among changes of rate, the lead need not be the origin.
+        // Among changes of rate, the lead need not be the origin. A fall at a later stage is only an effect.
         if !self.is_fault() {
-            suspects.extend(self.beside.iter().flat_map(|trend| trend.resources.iter().cloned()));
+            let origins = self.beside.iter().filter(|it| !it.is_fall() || it.series.stage() <= series.stage());
+            suspects.extend(origins.flat_map(|trend| trend.resources.iter().cloned()));
         }
         suspects.into_iter().collect()
     }

@@ -8,10 +8,11 @@ use crate::bundle::documents::{Documents, list, text};
 use crate::timeline::suspects::{Change, Onset, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
+use ringfort_observe::outcomes::{OK, Series};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::legacy;
-use ringfort_proto::resource::{Resource, ResourceKind};
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
 const ALARM_LAG_MS: u64 = 30_000;
@@ -44,8 +45,16 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     let began_ms =
         starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
     let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() { Onset::Exact } else { Onset::Noticed };
+    let mut changes = timeline_changes(documents);
+    if matches!(code, Code::AccessRefused | Code::RequestsRefused)
+        && let Some(success_ms) = last_success_ms(documents, &facts.resources)
+    {
+        let worked_ms = success_ms.min(*began_ms.start());
+        changes.retain(|it| time::parse_rfc3339(&it.at).is_some_and(|at_ms| at_ms + ALARM_LAG_MS >= worked_ms));
+    }
+
     let Suspects { linked, shortly_before, .. } =
-        Suspects::of(&timeline_changes(documents), &facts.resources, Some(code), (&began_ms, onset));
+        Suspects::of(&changes, &facts.resources, Some(code), (&began_ms, onset));
     finding.linked = linked;
     finding.shortly_before = shortly_before;
 
@@ -56,6 +65,21 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
     if code == Code::SinkParked {
         finding.evidence.extend(rejected_deliveries(documents, &facts.resources));
     }
+}
+
+/// When a request like the refused ones has last succeeded: of the same caller, and in the same bucket if they name one.
+fn last_success_ms(documents: &Documents, refused: &[Resource]) -> Option<u64> {
+    let names_bucket = refused.iter().any(|it| it.kind == ResourceKind::Bucket);
+    let is_alike = |series: &Series| {
+        series.result == OK
+            && series.is_request()
+            && refused.contains(&CallerName(&series.token).resource())
+            && (!names_bucket || series.component().is_some_and(|it| refused.contains(&it)))
+    };
+
+    let all = list(documents, "outcomes", "/series").iter();
+    let alike = all.filter(|it| parse_at(it, "").is_some_and(|series: Series| is_alike(&series)));
+    alike.filter_map(|it| time::parse_rfc3339(&text(it, "/last"))).max()
 }
 
 /// Tells a rejection by the receiver from an operator's decision, which the alarm cannot.

@@ -183,3 +183,30 @@ fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
     assert_eq!(found[0].evidence, ["No secret is set for this server."]);
     assert_eq!(found[1].evidence, ["The receiver has rejected changes, most recently at about noon."]);
 }
+
+#[test]
+fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
+    let linked = |changed: &str, last_success: &str| {
+        let fleet = json!([{ "kind": "fleet", "object": "tills" }]);
+        let alarm =
+            json!({ "code": "access_refused", "since": "2027-01-03T08:10:00Z", "facts": { "resources": fleet } });
+        let facts = json!({ "action": "change_rights", "resources": fleet });
+        let served = json!({
+            "activity": "calls of the app", "kind": "", "object": "", "token": "fleet:tills", "result": "ok",
+            "detail": "", "measure": "count", "last": format!("2027-01-03T{last_success}Z"),
+        });
+        let documents = [
+            ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
+            ("outcomes", json!({ "series": [served] })),
+            (
+                "timeline",
+                json!({ "entries": [{ "at": format!("2027-01-03T{changed}Z"), "text": "", "facts": facts }] }),
+            ),
+        ];
+        Findings::of(&documents.into()).now[0].linked.len()
+    };
+
+    assert_eq!(linked("08:00:00", "08:12:00"), 0);
+    assert_eq!(linked("08:09:40", "08:12:00"), 1, "other devices may go on working");
+    assert_eq!(linked("08:00:00", "07:59:00"), 1, "a rare caller notices it late");
+}

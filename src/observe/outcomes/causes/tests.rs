@@ -274,3 +274,17 @@ fn only_a_server_that_cannot_be_reached_implicates_the_settings_for_calls() {
         assert_eq!(found[0].suspects(&dependencies()).contains(&Resource::CALL_SETTINGS), is_suspect, "{response}");
     }
 }
+
+#[test]
+fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
+    let found = causes(45, |step| {
+        let served = if step < 30 { 20 } else { 5 };
+        vec![
+            handler(true, served),
+            vec![(series(APP_CALLS, ("", ""), "fleet:tills", "device_blocked"), 20 - served, 1)],
+            vec![(series("fetches", ("document", "tariff"), "app:shop", OK), served, 1)],
+        ]
+    });
+    assert!(found[0].beside.iter().any(|it| it.series.object == "tariff"), "{found:?}");
+    assert!(!found[0].suspects(&dependencies()).contains(&Document.named("tariff")));
+}
