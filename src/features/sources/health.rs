@@ -48,10 +48,18 @@ impl Sources {
                     "Correct the file, or approve it if it is right. The command is `ringfort source approve {first}`."
                 )
             }
-            Trouble::Unreachable => "Check the source's address, and whether the file is there.".to_owned(),
+            Trouble::Unreachable | Trouble::CutOff | Trouble::NoLength => {
+                "Check the source's address, and the server or directory that has the file.".to_owned()
+            }
             Trouble::Denied | Trouble::WebPage => "Check the source's URL and its secret.".to_owned(),
             Trouble::NotReady | Trouble::Interrupted => "Check the other alarms, and run the source again.".to_owned(),
-            _ => "Correct the file, or adapt the source to it.".to_owned(),
+            Trouble::TooLarge
+            | Trouble::Unreadable
+            | Trouble::Empty
+            | Trouble::LastLineCut
+            | Trouble::MostRowsGone
+            | Trouble::RejectedRows
+            | Trouble::TooManyGone => "Correct the file, or adapt the source to it.".to_owned(),
         };
         let to_do = format!("{remedy} See why with `ringfort source show {first}`.");
 
