@@ -95,10 +95,12 @@ impl Servers {
         let server = address.map(|address| self.validate_address(address)).transpose()?;
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
-        self.control
-            .submit(caller, Command::App(AppCommand::SetServer { name: name.to_owned(), server }))
-            .await
-            .map(drop)
+
+        let old = self.control.state().sections.app.servers.get(name).cloned();
+        let text = server.as_ref().map(|new| describe_change(name, old.as_ref(), new));
+        let command = AppCommand::SetServer { name: name.to_owned(), server };
+        let text = text.unwrap_or_else(|| command.in_words());
+        self.control.submit_with_text(caller, text, Command::App(command)).await.map(drop)
     }
 
     fn validate_address(&self, Address { url, header, secret }: Address) -> Result<Server, NodeError> {
@@ -293,6 +295,20 @@ impl Servers {
     }
 }
 
+/// The audit text for a new address. A path may be a secret, so the text only says that there is one, or that it changes.
+fn describe_change(name: &str, old: Option<&Server>, new: &Server) -> String {
+    let path = |server: &Server| server.url.splitn(4, '/').nth(3).unwrap_or_default().trim_end_matches('/').to_owned();
+    let rest = if path(new).is_empty() { "" } else { "/…" };
+    let path_change = if old.is_some_and(|old| path(old) != path(new)) { " (the path changes)" } else { "" };
+
+    let secret = match (old.and_then(|old| old.secret.as_ref()), &new.secret) {
+        (_, Some(_)) => ", and its secret",
+        (Some(_), None) => ", and removes its secret",
+        (None, None) => "",
+    };
+    format!("sets the app's server `{name}` to {}{rest}{path_change}{secret}", new.origin())
+}
+
 fn unavailable(why: String) -> FetchError {
     (503, "server_unavailable", why)
 }
@@ -312,4 +328,26 @@ fn stays_under_base_url(path: &str) -> bool {
     (plain.is_empty() || path.starts_with('/'))
         && plain.split(['/', '\\', ';']).all(|segment| segment != "..")
         && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"#<>\"`".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_audit_tells_a_new_path_and_a_lost_secret_without_showing_them() {
+        let server = |url: &str, secret: Option<&str>| super::Server {
+            url: url.to_owned(),
+            header: "authorization".to_owned(),
+            secret: secret.map(|it| super::Secret::new(it.to_owned())),
+        };
+        let old = server("https://erp.example/hidden", Some("key"));
+
+        assert_eq!(
+            super::describe_change("erp", None, &old),
+            "sets the app's server `erp` to https://erp.example/…, and its secret"
+        );
+        assert_eq!(
+            super::describe_change("erp", Some(&old), &server("https://erp.example/", None)),
+            "sets the app's server `erp` to https://erp.example (the path changes), and removes its secret"
+        );
+    }
 }
