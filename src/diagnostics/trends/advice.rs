@@ -72,6 +72,7 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
 pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => "A version of that document is staged, so a change must name it in `If-Match`.",
+        "forbidden" if series.is_nested() => "The app's manifest does not allow that use.",
         "stale_receipt" => "The lease of those jobs had ended.",
         "object_unreadable" => "The keys of those objects hold values that the app has not written.",
         _ => "",

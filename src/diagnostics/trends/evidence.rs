@@ -100,7 +100,11 @@ impl Site<'_> {
         let onset = if lead.is_fault() { Onset::Exact } else { Onset::Approximate };
         let code = ["unauthorized", "forbidden"].contains(&lead.series.result.as_str()).then_some(Code::AccessRefused);
 
-        let resources = cause.suspects(self.dependencies);
+        // The app's rights come from its manifest, and not from a token.
+        let mut resources = cause.suspects(self.dependencies);
+        resources.extend((code.is_some() && lead.series.is_nested()).then_some(Resource::APP));
+        let code = code.filter(|_| !lead.series.is_nested());
+
         // The content of a document makes Ringfort refuse no request. Its last write is only the last one that worked.
         let is_refused_by_document =
             lead.series.kind == "document" && lead.series.is_request() && lead.series.is_refusal();
@@ -184,10 +188,8 @@ impl Site<'_> {
             false if cause.is_fault() => "Check that change, and undo it if it was a mistake.",
             false => "Check whether that change was meant to have this effect.",
         };
-        let trigger = match changed.is_empty() {
-            true => advice::explain_result(&lead.series).to_owned(),
-            false => format!("This follows a change of {changed}."),
-        };
+        let follows = if changed.is_empty() { changed } else { format!("This follows a change of {changed}.") };
+        let trigger = format!("{} {follows}", advice::explain_result(&lead.series)).trim().to_owned();
 
         let change = LastingChange {
             series: lead.series.clone(),

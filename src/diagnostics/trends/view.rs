@@ -56,7 +56,7 @@ pub struct LastingChange {
     pub shortly_before: Vec<String>,
     #[serde(default)]
     pub impact: Impact,
-    /// A sentence that names what `linked` has changed, or otherwise explains the result. May be empty.
+    /// Sentences that explain the result, and name what `linked` has changed. May be empty.
     #[serde(default)]
     pub trigger: String,
     /// What follows from it in the components that depend on this one.

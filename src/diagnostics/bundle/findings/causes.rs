@@ -257,20 +257,21 @@ impl Cause {
             && kinds.into_iter().any(|(it, kind)| it == code && covers(kind))
     }
 
-    /// Whether a fleet's devices were shut out shortly before their objects raised this alarm. The app's own advice
+    /// Whether the calls of devices began to fail shortly before their objects raised this alarm. The app's own advice
     /// cannot know that.
     fn may_silence_objects(&self, alarm: &Finding) -> bool {
         // One stray device must not take the lead from an alarm about others.
         let is_shut_out = ["unauthorized", "device_blocked"].contains(&self.series.result.as_str())
             && (self.impact == Impact::RequestsFail || !self.finding.linked.is_empty())
             && CallerName(&self.series.token).resource().kind == ResourceKind::Fleet;
+        let fails_app_calls = self.impact == Impact::RequestsFail && self.affected.contains(&Resource::APP);
         let is_of_objects =
             alarm.code == Some(Code::AppAlarm) && alarm.resources.iter().any(|it| it.kind == ResourceKind::Class);
 
         let times = time::parse_rfc3339(&alarm.since).zip(time::parse_rfc3339(&self.finding.since));
         let is_soon_after =
             times.is_some_and(|(raised_ms, began_ms)| (began_ms..began_ms + SILENCE_MS_MAX).contains(&raised_ms));
-        is_shut_out && is_of_objects && is_soon_after
+        (is_shut_out || fails_app_calls) && is_of_objects && is_soon_after
     }
 
     fn is_much_older(&self, alarm: &Finding) -> bool {
