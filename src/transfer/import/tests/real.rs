@@ -14,8 +14,8 @@ fn keyed(key: &str) -> ParseOptions {
 fn imported(text: &str, shape: ParseOptions) -> Result<(Vec<String>, String), String> {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(text.as_bytes()).unwrap();
-    let (shape, survey) = Survey::scan_any_layout(&file, shape).map_err(|error| error.to_string())?;
-    survey.check(&shape).map_err(|error| error.to_string())?;
+    let (shape, survey) = Survey::scan_any_layout(&file, shape).map_err(|it| it.error.to_string())?;
+    survey.check(&shape).map_err(|it| it.error.to_string())?;
     Ok((read(text.as_bytes(), &shape)?, survey.notes().join("; ")))
 }
 
