@@ -46,7 +46,6 @@ pub enum BundleCommand {
         output: Option<PathBuf>,
     },
     /// List which bundle went when to whom
-    #[command(visible_alias = "ls")]
     History,
     /// Check a bundle that came from a site, unpack it and open its report
     Open {
