@@ -264,7 +264,10 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
         let takes = |token, count| (series(JOB_TAKES, ("queue", "receipts"), token, OK), count, 1);
         vec![if step < 30 { vec![takes("printer", 20)] } else { vec![takes("printer", 10), takes("laptop", 10)] }]
     });
-    assert_eq!(Vec::from_iter(found[0].symptoms().map(|it| it.series.token.as_str())), ["printer", "laptop"]);
+    assert_eq!(
+        leads(&found),
+        ["Successful takes of jobs in queue `receipts` by token `printer` fell from 120 to 60 a minute."]
+    );
 }
 
 #[test]
