@@ -63,8 +63,10 @@ impl Command {
             }
             Self::Sink(SinkCommand::Put { name, buckets, definition, .. }) => {
                 let old = state.sections.sinks.by_name.get(name)?;
-                let before = of_sink(&old.definition, old.feeds.keys().cloned().collect());
-                (format!("sink `{name}`"), before, of_sink(definition, buckets.clone()))
+                let before = of_sink(&old.definition, old.feeds.keys().cloned().collect(), "");
+                let has_same_path = old.definition.path_and_query() == definition.path_and_query();
+                let path_note = if has_same_path { "" } else { " (the path changes)" };
+                (format!("sink `{name}`"), before, of_sink(definition, buckets.clone(), path_note))
             }
             Self::Cluster(Change::Alter { node, zone, weight }) => {
                 let old = state.member(*node)?;
@@ -107,11 +109,11 @@ fn of_source(it: &sources::definition::Definition, task: &Definition) -> Fields 
     ]
 }
 
-fn of_sink(it: &sink::Definition, mut buckets: Vec<String>) -> Fields {
+fn of_sink(it: &sink::Definition, mut buckets: Vec<String>, path_note: &str) -> Fields {
     buckets.sort_unstable();
     vec![
         ("buckets", private(&buckets.join(", "))),
-        ("receiver", private(&it.public_to())),
+        ("receiver", private(&it.abridged_to()) + path_note),
         ("single", it.single.to_string()),
         ("keep", short_duration(it.keep_ms)),
         ("behind", short_duration(it.behind_ms)),

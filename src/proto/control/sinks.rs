@@ -222,7 +222,7 @@ impl SinkCommand {
             Self::Put { name, buckets, definition, .. } | Self::PutAuthorized { name, buckets, definition, .. } => {
                 let buckets: Vec<_> = buckets.iter().map(|bucket| format!("bucket `{bucket}`")).collect();
                 let more = if matches!(self, Self::Put { .. }) { "" } else { ", and changes its authorization" };
-                format!("defines sink `{name}` for {}, to {}{more}", buckets.join(", "), definition.public_to())
+                format!("defines sink `{name}` for {}, to {}{more}", buckets.join(", "), definition.abridged_to())
             }
             Self::Remove { name } => format!("removes sink `{name}`"),
             Self::Pause { name, paused } => format!("{} sink `{name}`", if *paused { "pauses" } else { "resumes" }),
@@ -274,6 +274,23 @@ mod tests {
         state.apply(Command::PutBucket { name: "b".to_owned(), definition }).unwrap();
         assert_eq!(state.buckets["~log.1"].numbers, state.buckets["b"].numbers);
         assert!(state.apply(Command::RemoveBucket { name: "b".to_owned() }).is_err());
+    }
+
+    #[test]
+    fn the_audit_marks_a_hidden_path_and_its_change() {
+        let put_to = |url: &str| {
+            let definition = Definition { url: Some(url.to_owned()), single: true, keep_ms: 2, behind_ms: 3 };
+            let buckets = vec!["b".to_owned()];
+            Command::Sink(SinkCommand::Put { name: "x".to_owned(), buckets, definition, secret: None, paused: false })
+        };
+        let mut state = state();
+        assert_eq!(put_to("http://a/one").in_words_at(&state), "defines sink `x` for bucket `b`, to http://a/…");
+
+        state.apply(put_to("http://a/one")).unwrap();
+        assert_eq!(
+            put_to("http://a/two").in_words_at(&state),
+            "changes sink `x`: receiver from “http://a/…” to “http://a/…” (the path changes)"
+        );
     }
 
     #[test]

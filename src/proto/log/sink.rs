@@ -96,6 +96,19 @@ impl Definition {
         };
         format!("{scheme}://{}", rest.split(['/', '?', '#']).next().unwrap_or_default())
     }
+
+    /// What [`Self::public_to`] leaves out. It may hold a secret.
+    #[must_use]
+    pub fn path_and_query(&self) -> &str {
+        let rest = self.url.as_ref().and_then(|url| url.strip_prefix(&self.public_to()));
+        rest.filter(|rest| *rest != "/").unwrap_or_default()
+    }
+
+    /// [`Self::public_to`] for a sentence, with an ellipsis in place of a path.
+    #[must_use]
+    pub fn abridged_to(&self) -> String {
+        self.public_to() + if self.path_and_query().is_empty() { "" } else { "/…" }
+    }
 }
 
 /// One bucket of a sink.
