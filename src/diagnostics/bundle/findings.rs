@@ -95,11 +95,12 @@ impl Findings {
         now.extend(operator_findings(documents));
 
         let mut trends = causes::join(documents, &mut now);
-        let mut columns = changes::column_changes(documents);
-        columns.retain(|it| {
+        let mut silent = changes::column_changes(documents);
+        silent.extend(changes::dropped_feeds(documents));
+        silent.retain(|it| {
             !now.iter().chain(&trends).flat_map(|known| &known.linked).any(|line| line.contains(&it.since))
         });
-        trends.extend(columns);
+        trends.extend(silent);
 
         let mut earlier = crash_findings(documents, &now);
         earlier.extend(loss_findings(documents));

@@ -206,9 +206,11 @@ fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
 fn sink_record(state: &State, command: &SinkCommand) -> AuditRecord {
     match command {
         SinkCommand::Put { name, buckets, .. } | SinkCommand::PutAuthorized { name, buckets, .. } => {
-            create_or_change(state.sections.sinks.by_name.contains_key(name))
+            let old = state.sections.sinks.by_name.get(name);
+            let dropped = old.into_iter().flat_map(|sink| sink.feeds.keys()).filter(|it| !buckets.contains(it));
+            create_or_change(old.is_some())
                 .on(Sink, name)
-                .with_resources(buckets.iter().map(|bucket| Bucket.named(bucket)))
+                .with_resources(buckets.iter().chain(dropped).map(|bucket| Bucket.named(bucket)))
         }
         SinkCommand::Remove { name } => Action::Remove.on(Sink, name),
         SinkCommand::Pause { name, paused: true } => Action::Pause.on(Sink, name),

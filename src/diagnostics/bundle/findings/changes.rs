@@ -1,14 +1,14 @@
-//! The findings of a bundle's report that do not come from alarms: changed columns, what is staged or paused,
-//! and the latest changes to data and settings.
+//! The findings of a bundle's report that do not come from alarms: changed columns, buckets that a sink has lost,
+//! what is staged or paused, and the latest changes to data and settings.
 
 use serde_json::Value;
 
 use super::{Finding, PAST_EVENTS_MAX, alarm_facts, parse_at};
-use crate::bundle::documents::{Documents, list, text};
+use crate::bundle::documents::{Documents, items, list, text};
 use crate::timeline::suspects::{Change, Onset, Suspects};
 use ringfort_base::{time, units};
 use ringfort_observe::alarm::remedy::Remedy;
-use ringfort_observe::outcomes::{OK, Series};
+use ringfort_observe::outcomes::{OK, Series, WRITES};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::legacy;
@@ -126,6 +126,40 @@ pub(super) fn column_changes(documents: &Documents) -> Vec<Finding> {
         ..Finding::default()
     });
     changes.take(PAST_EVENTS_MAX).collect()
+}
+
+/// Reports each bucket that was taken from its last sink and is still written. Its receiver then misses changes, although
+/// nothing fails.
+pub(super) fn dropped_feeds(documents: &Documents) -> Vec<Finding> {
+    let sinks = list(documents, "sinks", "/sinks");
+    let is_carried = |bucket: &str| sinks.iter().flat_map(|sink| items(sink, "/bucket")).any(|it| it == bucket);
+    let is_written = |bucket: &str| {
+        list(documents, "outcomes", "/series").iter().any(|it| {
+            ["/activity", "/object", "/result"].map(|at| text(it, at)) == [WRITES, bucket, OK]
+                && parse_at(it, "/last_minute").is_some_and(|rate: f64| rate > 0.0)
+        })
+    };
+
+    let mut seen = std::collections::BTreeSet::new();
+    let mut found = Vec::new();
+    for change in timeline_changes(documents).into_iter().filter(|it| it.facts.action == Some(AuditAction::Change)) {
+        let [sink @ Resource { kind: ResourceKind::Sink, .. }, buckets @ ..] = &*change.facts.resources else {
+            continue;
+        };
+        if !sinks.iter().any(|it| text(it, "/name") == sink.name) {
+            continue;
+        }
+
+        let dropped = buckets.iter().filter(|it| !is_carried(&it.name) && is_written(&it.name));
+        found.extend(dropped.filter(|it| seen.insert(it.name.clone())).map(|bucket| Finding {
+            cause: format!("Changes of {bucket} no longer reach {sink}, although the bucket is still written."),
+            since: change.at.clone(),
+            evidence: vec![change.text.clone()],
+            to_do: "If that was not intended, add the bucket to the sink again.".to_owned(),
+            ..Finding::default()
+        }));
+    }
+    found
 }
 
 /// Describes staged document versions, and paused tasks, sources and sinks.

@@ -210,3 +210,22 @@ fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
     assert_eq!(linked("08:09:40", "08:12:00"), 1, "other devices may go on working");
     assert_eq!(linked("08:00:00", "07:59:00"), 1, "a rare caller notices it late");
 }
+
+#[test]
+fn a_bucket_that_a_sink_has_lost_is_reported_while_it_is_written() {
+    let causes = |carried: &[&str], writes: f64| {
+        let resources = [("sink", "erp"), ("bucket", "a"), ("bucket", "b")];
+        let resources = resources.map(|(kind, name)| json!({ "kind": kind, "object": name }));
+        let series = json!({ "activity": "writes", "object": "b", "result": "ok", "last_minute": writes });
+        let documents = [
+            ("sinks", json!({ "sinks": [{ "name": "erp", "bucket": carried }] })),
+            ("outcomes", json!({ "series": [series] })),
+            ("timeline", json!({ "entries": [{ "facts": { "action": "change", "resources": resources } }] })),
+        ];
+        Vec::from_iter(Findings::of(&documents.into()).trends.into_iter().map(|it| it.cause))
+    };
+
+    let expected = "Changes of bucket `b` no longer reach sink `erp`, although the bucket is still written.";
+    assert_eq!(causes(&["a"], 3.0), [expected]);
+    assert!(causes(&["a", "b"], 3.0).is_empty() && causes(&["a"], 0.0).is_empty());
+}
