@@ -21,6 +21,7 @@ use crate::presence::Presence;
 use ringfort_base::checksum;
 use ringfort_base::time::WallTime;
 use ringfort_kv::Keys;
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::shared;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::fleet::Device;
@@ -184,6 +185,10 @@ impl Subsystem for Fleets {
                 value: self.last_seen.local_count(),
             },
         ]
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        self.last_seen.finding(me).into_iter().collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

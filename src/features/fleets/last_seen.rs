@@ -9,7 +9,7 @@ use std::fs::{self, File};
 use std::io::{self, BufReader};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -17,7 +17,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use ringfort_base::time;
+use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::fleet::Device;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DeviceSearch, DevicesRequest, DiagnosisResponse, Question};
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered, answer};
@@ -44,6 +46,8 @@ pub struct LastSeen {
     path: PathBuf,
     table: Mutex<Table>,
     has_changed: AtomicBool,
+    /// The saves that have failed since the last successful one.
+    failed_saves: AtomicU32,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
@@ -71,6 +75,7 @@ impl LastSeen {
             path,
             table: Mutex::default(),
             has_changed: false.into(),
+            failed_saves: 0.into(),
         }
     }
 
@@ -86,6 +91,13 @@ impl LastSeen {
 
     pub(super) fn local_count(&self) -> u64 {
         self.table.lock().len() as u64
+    }
+
+    pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
+        (self.failed_saves.load(Ordering::Relaxed) >= 2).then(|| {
+            let cause = "The last contacts of devices cannot be saved, so a restart would lose them.".to_owned();
+            Finding::new(Code::LogDropped, me, cause, "Check the disk. The machine's log has the error.")
+        })
     }
 
     /// The first [`FOUND_MAX`] ids that match on any node. Another node may know a later contact that does not match.
@@ -196,7 +208,7 @@ impl LastSeen {
         (Sample::union(all, now_s), Sample::union(recent, now_s), self.table.lock().len() >= DEVICES_MAX)
     }
 
-    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so errors are only logged.
+    /// Loads the table, and then saves it until the node stops. It only serves diagnosis, so an error stops nothing.
     pub async fn run(self: Arc<Self>) {
         self.run_blocking("loading the device contacts", Self::load).await;
 
@@ -286,8 +298,11 @@ impl LastSeen {
 
         write().inspect_err(|_| {
             self.has_changed.store(true, Ordering::Relaxed);
+            self.failed_saves.fetch_add(1, Ordering::Relaxed);
             let _may_not_exist = fs::remove_file(&next);
-        })
+        })?;
+        self.failed_saves.store(0, Ordering::Relaxed);
+        Ok(())
     }
 
     fn age(&self) -> io::Result<()> {

@@ -111,7 +111,7 @@ pub enum Code {
     LogFull,
     /// A new release failed on a node.
     UpdateFailed,
-    /// Lines of the log were dropped.
+    /// Lines of the log were dropped, or the device contacts cannot be saved.
     LogDropped,
 }
 
@@ -304,7 +304,7 @@ impl Code {
             }
             // Counted over a minute.
             Self::RequestsRefused => {
-                warning(28, "requests_refused", "refuses requests of devices").patience_ms(0, 10_000).causes(&[
+                warning(28, "requests_refused", "refuses many requests").patience_ms(0, 10_000).causes(&[
                     Self::FilesGone,
                     Self::DiskFull,
                     Self::IndexFailed,
@@ -421,7 +421,7 @@ impl Code {
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
             // Drops are counted only now and then, so the alarm clears after a minute without any.
-            Self::LogDropped => warning(27, "log_dropped", "drops lines of its log")
+            Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
                 .patience_ms(0, 60_000)
                 .causes(&[Self::DiskFull, Self::SlowDisk]),
         }
@@ -445,7 +445,7 @@ impl Code {
             (Self::MemberVanished, Some(name)) => format!("{name} is down"),
             (Self::VoterLost, Some(name)) => format!("{name} cannot take part in changes of settings"),
             (Self::AccessRefused, _) => "Requests are refused because of their token".to_owned(),
-            (Self::RequestsRefused, _) => "Requests of devices are refused".to_owned(),
+            (Self::RequestsRefused, _) => "Many requests are refused".to_owned(),
             (Self::TaskFailing, None) => "A task fails".to_owned(),
             (_, Some(name)) => format!("{name} {}", self.says()),
             (Self::NoQuorum, None) => "Some requests are refused: too few machines with their data are up".to_owned(),

@@ -89,6 +89,29 @@ async fn devices_are_listed_with_their_state_without_a_write_and_survive_a_resta
     assert_eq!(get(&owner, "devices").await["devices"], json!([]));
 }
 
+#[tokio::test]
+async fn contacts_that_cannot_be_saved_raise_an_alarm() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path()).await;
+    let factory = factory();
+    set_up(&node, definition(&factory)).await;
+    write(&device(&node, &factory, "a").await, "a").await;
+
+    // The removal of a fleet saves the table at once.
+    let has_alarm_after_save = async || {
+        ask(&node.owner(), "PUT", "fleets/other", definition(&factory)).await;
+        ask(&node.owner(), "DELETE", "fleets/other", Value::Null).await;
+        node.status().await["alarms"].to_string().contains("contacts of devices cannot be saved")
+    };
+    assert!(!has_alarm_after_save().await);
+
+    let obstacle = node.data.join("blackbox/devices.next");
+    eventually("the first save", async || node.data.join("blackbox/devices").exists().then_some(())).await;
+    std::fs::create_dir(obstacle).unwrap();
+    write(&device(&node, &factory, "b").await, "b").await;
+    eventually("the alarm", async || has_alarm_after_save().await.then_some(())).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_latest_contact_on_any_machine_counts_and_pages_miss_no_device() {
     let dir = tempfile::tempdir().unwrap();
