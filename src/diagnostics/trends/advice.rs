@@ -23,7 +23,7 @@ pub(super) fn for_trend(trend: &Trend, all: &[SeriesView]) -> &'static str {
             "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
              Check where the keys come from."
         }
-        "failed" if series.kind == EXPORT => "Read the app's log at the site: it has the full errors.",
+        "failed" if series.kind == EXPORT => "Start from its error. The app's log at the site has the full text.",
         _ if series.kind == EXPORT || (series.is_nested() && series.result == OK) => "",
         "status" => "The app sends this status itself. Check what those clients send, and the app's log.",
         "too_many_requests" => {
@@ -73,6 +73,7 @@ pub(super) fn explain_result(series: &Series) -> &'static str {
     match series.result.as_str() {
         "version_needed" => "A version of that document is staged, so a change must name it in `If-Match`.",
         "forbidden" if series.is_nested() => "The app's manifest does not allow that use.",
+        "range_not_satisfiable" => "Those ranges begin after the last byte.",
         "stale_receipt" => "The lease of those jobs had ended.",
         "object_unreadable" => "The keys of those objects hold values that the app has not written.",
         _ => "",

@@ -147,13 +147,16 @@ impl Site<'_> {
             periods.retain(|it| it.calls > 0.0 && it.age_s <= ages_s.end() + QUIET_S);
 
             if let Some(first) = periods.last().filter(|_| periods.iter().all(|it| ages_s.contains(&it.age_s))) {
-                suspects.linked.push(format!(
-                    "It began with {}: {:.0} at about {}, and none since.",
-                    series.lowercase_subject(),
-                    periods.iter().map(|it| it.calls).sum::<f64>(),
-                    time::rfc3339(self.time_ms(first.began_s()) / 1000 * 1000)
-                ));
-                suspects.changed.insert(bucket);
+                let writes = series.lowercase_subject();
+                let count: f64 = periods.iter().map(|it| it.calls).sum();
+                let at = time::rfc3339(self.time_ms(first.began_s()) / 1000 * 1000);
+
+                if may_cause(series, &cause.lead.series) {
+                    suspects.linked.push(format!("It began with {writes}: {count:.0} at about {at}, and none since."));
+                    suspects.changed.insert(bucket);
+                } else {
+                    suspects.shortly_before.push(format!("About {at}: {writes}: {count:.0}"));
+                }
             }
         }
     }
@@ -270,6 +273,13 @@ impl Site<'_> {
     }
 }
 
+/// Whether writes can be evidence for a symptom in their bucket. Their keys are unknown. An upload may have added a file
+/// that nobody reads, and the timeline has those that replace a fleet's file.
+fn may_cause(writes: &Series, symptom: &Series) -> bool {
+    let is_refused = symptom.is_request() && symptom.kind == "bucket" && symptom.is_refusal();
+    writes.activity != "uploads" && !is_refused
+}
+
 /// How long ago a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
     // A fault began within its first slot. Slots are longer than a step only after about half an hour.
@@ -308,4 +318,21 @@ fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) 
     trend.change == "rose"
         && trend.series.result != WAITING
         && times.any(|at_ms| at_ms.abs_diff(since_ms) <= (trend.uncertainty_s + 60) * 1000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{DELETES, Measure, OK, Series, WRITES, may_cause};
+
+    #[test]
+    fn neither_a_new_file_nor_a_write_is_blamed_for_refused_requests() {
+        let series = |activity, result| Series {
+            token: "t".to_owned(),
+            ..Series::new(activity, ("bucket", "b"), result, Measure::Count)
+        };
+
+        assert!(!may_cause(&series("uploads", OK), &series("downloads", "unfinished")));
+        assert!(!may_cause(&series(WRITES, OK), &series("reads", "range_not_satisfiable")));
+        assert!(may_cause(&series(DELETES, OK), &series("reads", "no_such_key")));
+    }
 }

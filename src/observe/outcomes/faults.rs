@@ -174,8 +174,14 @@ fn failing_run(periods: &[Period]) -> Option<Run> {
         worked_s = before.began_s();
     }
 
+    // In a complete outage, the successes of the first period came before the fault.
+    let mut total: Period = run.iter().sum();
+    if run.len() > 3 && run.iter().rev().skip(1).all(|period| period.failures >= period.calls) {
+        total.calls = total.failures;
+    }
+
     let found = Run {
-        total: run.iter().sum(),
+        total,
         steps: run.iter().filter(|period| period.failures > 0.0).count(),
         age_s,
         uncertainty_s: worked_s.saturating_sub(age_s),

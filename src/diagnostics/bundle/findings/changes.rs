@@ -46,6 +46,15 @@ pub(super) fn explain_alarm(documents: &Documents, alarm: &Value, finding: &mut 
         starts.clone().min().unwrap_or(since_ms.saturating_sub(ALARM_LAG_MS))..=starts.fold(since_ms, u64::max) + 1000;
     let onset = if code == Code::AppFailing && !facts.onsets_ms.is_empty() { Onset::Exact } else { Onset::Noticed };
     let mut changes = timeline_changes(documents);
+
+    // Only the alarm about a rollback is the whole cluster's. It names both versions, and the rollback is not its cause.
+    if code == Code::AppFailing
+        && facts.machine.is_none()
+        && alarm.get("node").is_none_or(Value::is_null)
+        && facts.resources == [Resource::APP]
+    {
+        changes.clear();
+    }
     if matches!(code, Code::AccessRefused | Code::RequestsRefused)
         && let Some(success_ms) = last_success_ms(documents, &facts.resources)
     {

@@ -291,3 +291,13 @@ fn a_document_that_is_fetched_less_because_devices_are_blocked_is_no_suspect() {
     assert!(found[0].beside.iter().any(|it| it.series.object == "tariff"), "{found:?}");
     assert!(!found[0].suspects(&dependencies()).contains(&Document.named("tariff")));
 }
+
+#[test]
+fn a_complete_outage_counts_no_successes_from_before_it() {
+    let found = causes(36, |step| match step {
+        ..30 => vec![worker(OK, 5)],
+        30 => vec![worker(OK, 5), worker("status 401", 5)],
+        _ => vec![worker("status 401", 5)],
+    });
+    assert_eq!(leads(&found), ["Outgoing calls to server `erp` get the status 401: 60 of 60 (100 %)."]);
+}
