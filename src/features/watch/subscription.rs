@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::event::Change;
 use super::{Clients, Watched, Watches};
@@ -103,7 +104,9 @@ impl Subscription {
     /// The id of the last event.
     #[must_use]
     pub fn id(&self) -> EventId {
-        EventId { watch: self.joined.as_ref().map_or(0, |(watched, _)| watched.id), number: self.seen.unwrap_or(0) }
+        // An id must not resume a stream of another prefix, whose earlier keys the client has not read.
+        let watch = self.joined.as_ref().map_or(0, |(watched, _)| xxh3_64_with_seed(&self.prefix, watched.id));
+        EventId { watch, number: self.seen.unwrap_or(0) }
     }
 
     /// The next event, if it is there already.
