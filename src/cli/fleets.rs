@@ -68,6 +68,9 @@ pub enum FleetCommand {
         /// How long the tokens are valid, such as 365d [default: for ever]
         #[arg(long, value_name = "DURATION", value_parser = units::parse_duration_ms)]
         ttl: Option<u64>,
+        /// A text that the app reads in `ctx.device.claims`; may be repeated
+        #[arg(long = "claim", value_name = "NAME=TEXT", value_parser = parse_claim)]
+        claims: Vec<(String, String)>,
     },
     /// List all fleets
     #[command(visible_alias = "list")]
@@ -183,7 +186,7 @@ fn path(name: &str) -> String {
 pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
     let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
-        FleetCommand::Token { devices, key, ttl } => return tokens(devices, key, *ttl, as_json),
+        FleetCommand::Token { devices, key, ttl, claims } => return tokens(devices, key, *ttl, claims, as_json),
         FleetCommand::Create { name, key, read, write, rate, volume } => {
             let document = Document {
                 keys: public_keys(key)?,
@@ -268,12 +271,18 @@ fn keygen(private: &Path, public: &Path) -> Done {
     Ok(())
 }
 
-fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, as_json: bool) -> Done {
+fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write it as NAME=TEXT")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, claims: &[(String, String)], as_json: bool) -> Done {
+    let claims = claims.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
     let factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_one = devices.id.len() == 1;
     for id in devices.read()? {
-        let token = factory.token(&devices.name, &id, expires_ms).map_err(|why| bad(&id, &why))?;
+        let token = factory.token_with_claims(&devices.name, &id, expires_ms, &claims).map_err(|why| bad(&id, &why))?;
         let line = match (as_json, is_one) {
             (true, _) => format!("{}\n", json!({ "id": id, "token": token })),
             (false, true) => format!("{token}\n"),

@@ -10,6 +10,7 @@ use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use super::keys;
 use ringfort_base::codec;
@@ -186,7 +187,30 @@ impl Factory {
 
     /// Fails if the id is invalid.
     pub fn token(&self, fleet: &str, id: &str, expires_ms: Option<u64>) -> Result<String, String> {
+        self.token_with_claims(fleet, id, expires_ms, &Map::new())
+    }
+
+    /// Like [`Self::token`], with further claims for the app.
+    pub fn token_with_claims(
+        &self,
+        fleet: &str,
+        id: &str,
+        expires_ms: Option<u64>,
+        custom: &Map<String, Value>,
+    ) -> Result<String, String> {
+        #[derive(Serialize)]
+        struct AllClaims<'c> {
+            #[serde(flatten)]
+            claims: Claims,
+            #[serde(flatten)]
+            custom: &'c Map<String, Value>,
+        }
+
         fleet::check_id(id)?;
+        if let Some(name) = ["iss", "sub", "exp", "nbf", "aud"].into_iter().find(|name| custom.contains_key(*name)) {
+            return Err(format!("the claim `{name}` is reserved"));
+        }
+
         let claims = Claims {
             iss: fleet.to_owned(),
             sub: id.to_owned(),
@@ -194,7 +218,7 @@ impl Factory {
             nbf: None,
             aud: None,
         };
-        jsonwebtoken::encode(&self.header, &claims, &self.key).map_err(|error| error.to_string())
+        jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key).map_err(|error| error.to_string())
     }
 }
 
