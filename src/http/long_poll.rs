@@ -13,6 +13,7 @@ use crate::problem::Problem;
 use crate::query::Query;
 use ringfort_base::{rng, units};
 use ringfort_node::Node;
+use ringfort_runtime::admission::share::Owner;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -55,7 +56,9 @@ pub fn answer(
 ) -> Response {
     let place = match node.permits.enter_long_poll(caller) {
         Ok(place) if !node.cluster.sends_away() => place,
-        Err(error @ NodeError::ShareUsedUp { is_device: true, .. }) => return Problem::from(error).into_response(),
+        Err(error @ NodeError::ShareUsedUp { owner: Owner::Device(_), .. }) => {
+            return Problem::from(error).into_response();
+        }
         Ok(_) | Err(_) => {
             now.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("5"));
             return now;

@@ -19,6 +19,7 @@ use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::key::KeyError;
 use ringfort_proto::kv::object::apply::Refusal;
 use ringfort_proto::tasks::TaskError;
+use ringfort_runtime::admission::share::Owner;
 use ringfort_runtime::error::NodeError;
 
 /// The code with which the rescue console refuses devices.
@@ -211,8 +212,10 @@ impl Problem {
         let not_done = |code| new(StatusCode::SERVICE_UNAVAILABLE, code).outcome("failed");
         match error {
             // For the devices that share a token this node is full, but another may have room.
-            NodeError::Busy | NodeError::ShareUsedUp { is_device: false, .. } => not_done(BUSY).retry_after(1),
-            NodeError::ShareUsedUp { is_device: true, .. } => used_up("share_used_up", detail, 1),
+            NodeError::Busy | NodeError::ShareUsedUp { owner: Owner::Token(_) | Owner::AllVisitors, .. } => {
+                not_done(BUSY).retry_after(1)
+            }
+            NodeError::ShareUsedUp { .. } => used_up("share_used_up", detail, 1),
             NodeError::VolumeUsedUp { wait_s, .. } => used_up("volume_used_up", detail, wait_s),
             NodeError::Forbidden(_) => new(StatusCode::FORBIDDEN, "forbidden"),
             NodeError::NoSuchBucket { .. } | NodeError::NoSuchQueue { .. } => {

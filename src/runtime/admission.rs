@@ -163,6 +163,10 @@ impl Permits {
         take_place(&self.uploads, caller, Pool::Uploads)
     }
 
+    pub fn waits_now(&self) -> usize {
+        waits_max(self.connections.all) - self.long_polls.available_permits()
+    }
+
     pub fn downloads_now(&self) -> usize {
         downloads_max(self.connections.all) - self.downloads.available_permits()
     }
@@ -195,7 +199,7 @@ impl Permits {
         [
             ("Connections (`connections_max`)", self.connections_now(), all),
             ("Requests at once", self.inside_now(), REQUESTS_MAX),
-            ("Waiting requests and streams", waits_max(all) - self.long_polls.available_permits(), waits_max(all)),
+            ("Waiting requests and streams", self.waits_now(), waits_max(all)),
             ("Downloads", self.downloads_now(), downloads_max(all)),
             ("Uploads", self.uploads_now(), UPLOADS_MAX),
         ]

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::admission::share::Owner;
 use ringfort_base::id::NodeId;
 use ringfort_base::message;
 use ringfort_base::units::lasting;
@@ -26,18 +27,15 @@ pub enum NodeError {
     Busy,
     /// A device or token has reached its share: the part of this node's capacity that one caller may use. `has`
     /// describes what it is using.
-    #[error(
-        "this {} has {has} at this machine, which is its share; nothing was changed",
-        if *is_device { "device" } else { "token" }
-    )]
-    ShareUsedUp { is_device: bool, has: String },
+    #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.in_words())]
+    ShareUsedUp { owner: Owner, has: String },
     /// A device or token has used up its volume: its quota of bytes written per hour.
     #[error(
-        "this {} has written the {volume} that it may write in an hour; nothing was changed; {} sets that",
-        if *is_device { "device" } else { "token" },
-        if *is_device { "its fleet's `volume`" } else { "`token_volume` in the configuration" }
+        "{} has written the {volume} that it may write in an hour; nothing was changed{}",
+        owner.in_words(),
+        owner.volume_advice()
     )]
-    VolumeUsedUp { is_device: bool, volume: String, wait_s: u64 },
+    VolumeUsedUp { owner: Owner, volume: String, wait_s: u64 },
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
     #[error("there is no queue `{name}`; nothing was changed; make it with `ringfort queue create {name}`")]

@@ -1,11 +1,13 @@
 //! Limits each caller to a share of a node's pools, so that one device cannot starve the others.
 //!
 //! A device of a fleet gets a small share. A token with only `device:` scopes may stand for a million devices, so it
-//! gets most of each pool, and leaves the rest to other callers. Programs and people are not limited, because an admin
-//! has trusted them with more.
+//! gets most of each pool, and leaves the rest to other callers. Programs and users of the console are not limited,
+//! because an admin has trusted them with more. A user or a visitor of the app's pages counts as a device, and all
+//! visitors together get a quarter of each pool.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::IpAddr;
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -29,12 +31,22 @@ pub const WRITE_WEIGHT: usize = 256;
 const WRITERS_MAX: usize = 16_384;
 /// A caller is a heavy writer once it has used this fraction of its volume.
 const WRITER_FROM_ONE_IN: u64 = 64;
+/// The leading 24 bits of a visitor's [`Share::number`], by which other nodes recognise it too.
+const VISITOR_PREFIX: u64 = 0x76_6973;
+const VISITOR_BITS: u32 = 40;
+/// What all visitors together may write through one node in an hour.
+const ALL_VISITORS_VOLUME: u64 = 1 << 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
     /// The hash of its fleet and id, so that all tokens of a device have one share.
     Device(u64),
     Token(u64),
+    /// A signed-in user of the app's pages.
+    User(u64),
+    /// A network address that calls the app's public paths.
+    Visitor(u64),
+    AllVisitors,
 }
 
 impl Owner {
@@ -42,6 +54,45 @@ impl Owner {
     pub fn device(fleet: &str, id: &str) -> Self {
         Self::Device(checksum::sha256_u64(&[fleet.as_bytes(), b"/", id.as_bytes()]))
     }
+
+    #[must_use]
+    pub fn user(id: &str) -> Self {
+        Self::User(checksum::sha256_u64(&[id.as_bytes()]))
+    }
+
+    /// An IPv6 client counts by its /64 network, within which it can change its address at will.
+    #[must_use]
+    pub fn visitor(address: IpAddr) -> Self {
+        let hash = match address.to_canonical() {
+            IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
+            IpAddr::V6(address) => checksum::sha256_u64(&[address.octets().split_at(8).0]),
+        };
+        Self::Visitor(VISITOR_PREFIX << VISITOR_BITS | hash >> (u64::BITS - VISITOR_BITS))
+    }
+
+    pub(crate) fn in_words(self) -> &'static str {
+        match self {
+            Self::Device(_) => "this device",
+            Self::Token(_) => "this token",
+            Self::User(_) => "this user",
+            Self::Visitor(_) => "this visitor's address",
+            Self::AllVisitors => "the group of all visitors",
+        }
+    }
+
+    pub(crate) fn volume_advice(self) -> &'static str {
+        match self {
+            Self::Device(_) => "; its fleet's `volume` sets that",
+            Self::Token(_) => "; `token_volume` in the configuration sets that",
+            Self::User(_) | Self::Visitor(_) | Self::AllVisitors => "",
+        }
+    }
+}
+
+/// Whether a [`Share::number`] is a visitor's. One device in 16 million passes for one too.
+#[must_use]
+pub fn is_number_of_visitor(number: u64) -> bool {
+    number.saturating_sub(1) >> VISITOR_BITS == VISITOR_PREFIX
 }
 
 /// The resources that a share limits.
@@ -120,6 +171,27 @@ impl Limits {
         }
     }
 
+    /// A device's limits, except those with which one address could use up the share of all visitors.
+    fn of_visitor(waits_of_all: usize) -> Self {
+        Self { bodies: 4 * MIB, answers: 4 * MIB, ..Self::of_device(waits_of_all / 4) }
+    }
+
+    fn of_all_visitors(connections: usize, waits_of_all: usize) -> Self {
+        Self {
+            requests: REQUESTS_MAX,
+            // Unused: a call gives its slot back as soon as it is queued.
+            at_work: 0,
+            waits: waits_of_all.div_ceil(4),
+            watches: 16,
+            small_bodies: SMALL_BODY_BYTES_IN_FLIGHT_MAX / 4,
+            bodies: BODY_BYTES_IN_FLIGHT_MAX / 4,
+            answers: ANSWER_BYTES_IN_FLIGHT_MAX / 4,
+            downloads: super::downloads_max(connections).div_ceil(4),
+            uploads: super::UPLOADS_MAX / 4,
+            app_calls: 1024,
+        }
+    }
+
     fn of_token(connections: usize, waits_of_all: usize) -> Self {
         let most = |all: usize| all - all / 8;
         Self {
@@ -162,6 +234,8 @@ pub struct Shares {
 struct Table {
     of_device: Limits,
     of_token: Limits,
+    of_visitor: Limits,
+    of_all_visitors: Limits,
     by_owner: Mutex<BTreeMap<Owner, Weak<Share>>>,
     refusals: AtomicU64,
 }
@@ -171,6 +245,8 @@ impl Shares {
         let table = Table {
             of_device: Limits::of_device(waits),
             of_token: Limits::of_token(connections, waits),
+            of_visitor: Limits::of_visitor(waits),
+            of_all_visitors: Limits::of_all_visitors(connections, waits),
             by_owner: Mutex::default(),
             refusals: AtomicU64::new(0),
         };
@@ -179,12 +255,16 @@ impl Shares {
 
     #[must_use]
     pub fn of(&self, owner: Owner) -> Arc<Share> {
+        let group = matches!(owner, Owner::Visitor(_)).then(|| self.of(Owner::AllVisitors));
+        group.iter().for_each(|group| group.set_volume(ALL_VISITORS_VOLUME));
+
         let mut by_owner = self.table.by_owner.lock();
         if let Some(share) = by_owner.get(&owner).and_then(Weak::upgrade) {
             return share;
         }
         let share = Arc::new(Share {
             owner,
+            group,
             table: Arc::clone(&self.table),
             writers: Arc::downgrade(&self.writers),
             held: Held::default(),
@@ -198,7 +278,9 @@ impl Shares {
     /// Finds a device by its [`Share::number`]. Returns `None` if it has not used this node lately.
     #[must_use]
     pub fn of_active_device(&self, number: u64) -> Option<Arc<Share>> {
-        self.table.by_owner.lock().get(&Owner::Device(number.checked_sub(1)?))?.upgrade()
+        let number = number.checked_sub(1)?;
+        let by_owner = self.table.by_owner.lock();
+        [Owner::Device, Owner::User, Owner::Visitor].iter().find_map(|owner| by_owner.get(&owner(number)))?.upgrade()
     }
 
     pub fn gauge(&self) -> Gauge {
@@ -213,7 +295,9 @@ impl Shares {
 impl Table {
     fn limits(&self, owner: Owner) -> &Limits {
         match owner {
-            Owner::Device(_) => &self.of_device,
+            Owner::Device(_) | Owner::User(_) => &self.of_device,
+            Owner::Visitor(_) => &self.of_visitor,
+            Owner::AllVisitors => &self.of_all_visitors,
             Owner::Token(_) => &self.of_token,
         }
     }
@@ -222,6 +306,8 @@ impl Table {
 /// What one owner holds at this node. It lasts as long as a caller or a [`Part`] refers to it.
 pub struct Share {
     owner: Owner,
+    /// A share that is charged for everything too.
+    group: Option<Arc<Self>>,
     table: Arc<Table>,
     writers: Weak<OnceLock<Cache<Owner, Arc<Share>>>>,
     held: Held,
@@ -254,15 +340,18 @@ struct Rates {
 }
 
 impl Share {
+    /// Whether it stands for one client, unlike that of a token.
     #[must_use]
     pub fn is_of_device(&self) -> bool {
-        matches!(self.owner, Owner::Device(_))
+        matches!(self.owner, Owner::Device(_) | Owner::User(_) | Owner::Visitor(_))
     }
 
     /// A compact id of the owner, for large tables.
     pub fn number(&self) -> NonZeroU64 {
-        let (Owner::Device(number) | Owner::Token(number)) = self.owner;
-        NonZeroU64::MIN.saturating_add(number)
+        NonZeroU64::MIN.saturating_add(match self.owner {
+            Owner::Device(number) | Owner::Token(number) | Owner::User(number) | Owner::Visitor(number) => number,
+            Owner::AllVisitors => 0,
+        })
     }
 
     fn held(&self, pool: Pool) -> &AtomicUsize {
@@ -279,6 +368,17 @@ impl Share {
         }
     }
 
+    fn try_hold(&self, pool: Pool, amount: usize) -> Result<(), NodeError> {
+        let limit = self.table.limits(self.owner).of(pool);
+        let within_limit = |held: usize| Some(held + amount).filter(|sum| *sum <= limit);
+        let grown = self.held(pool).fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
+        grown.map(drop).map_err(|_held| self.refuse(&pool.in_words(limit)))
+    }
+
+    fn release(&self, pool: Pool, amount: usize) {
+        self.held(pool).fetch_sub(amount, Ordering::Relaxed);
+    }
+
     pub fn take(self: &Arc<Self>, pool: Pool, amount: usize) -> Result<Part, NodeError> {
         let mut part = self.overdraw(pool, 0);
         part.grow(amount).map(|()| part)
@@ -288,6 +388,9 @@ impl Share {
     #[must_use]
     pub fn overdraw(self: &Arc<Self>, pool: Pool, amount: usize) -> Part {
         self.held(pool).fetch_add(amount, Ordering::Relaxed);
+        if let Some(group) = &self.group {
+            group.held(pool).fetch_add(amount, Ordering::Relaxed);
+        }
         Part { share: Arc::clone(self), pool, amount }
     }
 
@@ -298,7 +401,7 @@ impl Share {
     /// Counts a refusal and returns its error. `has` describes what the owner already holds.
     pub fn refuse(&self, has: &str) -> NodeError {
         self.count_refusal();
-        NodeError::ShareUsedUp { is_device: self.is_of_device(), has: has.to_owned() }
+        NodeError::ShareUsedUp { owner: self.owner, has: has.to_owned() }
     }
 
     pub(super) fn refuse_turn(&self) -> NodeError {
@@ -369,7 +472,8 @@ impl Share {
         drop(rates);
 
         self.remember_if_heavy_writer();
-        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))
+        admitted.map_err(|wait_s| self.refuse_volume(per_hour, wait_s))?;
+        self.group.as_ref().map_or(Ok(()), |group| group.use_volume(bytes))
     }
 
     /// Counts bytes that are written already, even beyond the volume. Later writes are refused until they are paid for.
@@ -387,7 +491,7 @@ impl Share {
         drop(rates);
 
         self.remember_if_heavy_writer();
-        wait_s
+        wait_s.max(self.group.as_ref().map_or(0, |group| group.overdraw_volume(bytes)))
     }
 
     fn remember_if_heavy_writer(self: &Arc<Self>) {
@@ -405,7 +509,7 @@ impl Share {
 
     fn refuse_volume(&self, per_hour: u64, wait_s: u64) -> NodeError {
         self.count_refusal();
-        NodeError::VolumeUsedUp { is_device: self.is_of_device(), volume: size::limit_in_words(per_hour), wait_s }
+        NodeError::VolumeUsedUp { owner: self.owner, volume: size::limit_in_words(per_hour), wait_s }
     }
 }
 
@@ -448,10 +552,10 @@ impl Part {
     /// Keeps its previous amount if the share is used up.
     pub fn grow(&mut self, more: usize) -> Result<(), NodeError> {
         let Self { share, pool, amount } = self;
-        let limit = share.table.limits(share.owner).of(*pool);
-        let within_limit = |held: usize| Some(held + more).filter(|sum| *sum <= limit);
-        let grown = share.held(*pool).fetch_update(Ordering::Relaxed, Ordering::Relaxed, within_limit);
-        grown.map_err(|_held| share.refuse(&pool.in_words(limit)))?;
+        share.try_hold(*pool, more)?;
+        if let Some(group) = &share.group {
+            group.try_hold(*pool, more).inspect_err(|_| share.release(*pool, more))?;
+        }
         *amount += more;
         Ok(())
     }
@@ -459,7 +563,10 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        self.share.held(self.pool).fetch_sub(self.amount, Ordering::Relaxed);
+        self.share.release(self.pool, self.amount);
+        if let Some(group) = &self.share.group {
+            group.release(self.pool, self.amount);
+        }
     }
 }
 
@@ -479,6 +586,20 @@ mod tests {
             assert!(wait(owner).is_some());
         }
         assert_eq!(shares.gauge().value, 2);
+        assert!(shares.table.by_owner.lock().is_empty());
+    }
+
+    #[test]
+    fn all_visitors_together_get_a_quarter() {
+        let shares = Shares::new(1000, 800);
+        let visitor = |address: String| shares.of(Owner::visitor(address.parse().unwrap()));
+        let streams = |address: fn(u16) -> String| {
+            Vec::from_iter((0..500).filter_map(|number| visitor(address(number)).take(Pool::Waits, 1).ok())).len()
+        };
+
+        assert_eq!(streams(|number| format!("2001:db8::{number}")), 50);
+        assert_eq!(streams(|number| format!("2001:db8:{number}::1")), 200);
+        assert!(super::is_number_of_visitor(visitor("192.0.2.1".to_owned()).number().get()));
         assert!(shares.table.by_owner.lock().is_empty());
     }
 
