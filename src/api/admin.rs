@@ -165,6 +165,9 @@ pub struct PutUserRequest {
     #[schemars(with = "Vec<Scope>")]
     #[schemars(length(min = 1))]
     pub scopes: Option<Vec<Scope>>,
+    /// Replaces the groups that the app sees.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub groups: Option<Vec<String>>,
 }
 
 /// Deserializes a field that may be missing but must not be `null`.
@@ -259,6 +262,10 @@ pub async fn put_user(
     let name = USER_PARAM.extract(&parts.uri)?;
     let document: PutUserRequest = body::document(&node, &parts.headers, body).await?;
     let scopes = document.scopes.map(normalize_scopes).transpose()?;
+    let groups = document.groups.map(std::collections::BTreeSet::from_iter);
+    if let Some(groups) = &groups {
+        node.access.check_groups(&caller, groups).await?;
+    }
 
     let is_new = match (document.password.map(Redacted::new), scopes) {
         (Some(password), Some(scopes)) => node.access.put_user(&caller, &name, password, scopes).await?,
@@ -267,11 +274,15 @@ pub async fn put_user(
             node.access.set_password(&caller, &name, password).await?;
             false
         }
+        (None, None) if groups.is_some() => false,
         (None, None) => {
-            let detail = "name a password, scopes, or both; nothing was changed";
+            let detail = "name a password, scopes or groups; nothing was changed";
             return Err(Problem::unprocessable("out_of_range", detail.to_owned()));
         }
     };
+    if let Some(groups) = groups {
+        node.access.set_groups(&caller, &name, groups).await?;
+    }
 
     let scopes = node.control.state().users.get(&name).map(|user| user.scopes.clone()).unwrap_or_default();
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };

@@ -78,6 +78,8 @@ pub struct BackupHeader {
 pub struct SavedConfiguration {
     /// The users by name, with their password hashes.
     pub users: BTreeMap<String, User>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub user_groups: BTreeMap<String, BTreeSet<String>>,
     /// The tokens, with the hashes of their secrets.
     pub tokens: Vec<Token>,
     pub layout_commit: LayoutCommit,

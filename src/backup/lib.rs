@@ -443,6 +443,7 @@ fn configuration_to_save(state: &State) -> SavedConfiguration {
     let tasks = state.tasks.all.iter().filter(|(name, _)| !state.sections.sources.contains_key(*name));
     SavedConfiguration {
         users: (*state.users).clone(),
+        user_groups: (*state.sections.user_groups).clone(),
         tokens: state.tokens.values().cloned().collect(),
         layout_commit: state.layout_commit,
         app_outputs: state.sections.app_site.outputs.clone(),

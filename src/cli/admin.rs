@@ -59,9 +59,12 @@ pub enum UserCommand {
     Create {
         /// The name
         name: String,
-        /// What the user may do: admin, data, data:read (sees data, changes nothing), operate, support
+        /// What the user may do: admin, data, data:read (sees data, changes nothing), operate, support; app and app:read open the app's pages
         #[arg(long = "scope", default_value = "admin", value_delimiter = ',')]
         scopes: Vec<String>,
+        /// The groups that the app sees in `ctx.user.groups`
+        #[arg(long = "group", value_delimiter = ',', requires = "scopes")]
+        groups: Option<Vec<String>>,
         /// A file whose first line is the password
         #[arg(long)]
         password_file: Option<PathBuf>,
@@ -77,14 +80,17 @@ pub enum UserCommand {
         /// The name
         name: String,
     },
-    /// Change a user's scopes, password or both
-    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(["scopes", "password_file"]))]
+    /// Change a user's scopes, groups or password
+    #[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(["scopes", "groups", "password_file"]))]
     Set {
         /// The name
         name: String,
-        /// Replace the list of what the user may do: admin, data, data:read, operate, support
+        /// Replace the list of what the user may do: admin, data, data:read, operate, support, app, app:read
         #[arg(long = "scope", value_delimiter = ',')]
         scopes: Option<Vec<String>>,
+        /// Replace the groups that the app sees; "" removes all
+        #[arg(long = "group", value_delimiter = ',')]
+        groups: Option<Vec<String>>,
         /// A file whose first line is the new password; `user passwd` prompts for it
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
@@ -147,7 +153,7 @@ fn print_tokens(Tokens { tokens }: Tokens) {
 
 pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done {
     match command {
-        UserCommand::Create { name, scopes, password_file, no_password } => {
+        UserCommand::Create { name, scopes, groups, password_file, no_password } => {
             if find_user(client, name).await?.is_some() {
                 let way = "`ringfort user passwd` gives it another password";
                 return Err(Failure::new(
@@ -156,12 +162,14 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
                 ));
             }
             let password = (!no_password).then(|| read_password(password_file.as_ref())).transpose()?;
-            let document = PutUserRequest { password, scopes: choice("--scope", scopes)? };
+            let document =
+                PutUserRequest { password, scopes: choice("--scope", scopes)?, groups: groups.as_deref().map(trimmed) };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} is there"));
         }
         UserCommand::Passwd { name, password_file } => {
-            let document = PutUserRequest { password: Some(read_password(password_file.as_ref())?), scopes: None };
+            let document =
+                PutUserRequest { password: Some(read_password(password_file.as_ref())?), scopes: None, groups: None };
             client.tell(Method::PUT, &path(name), &document).await?;
             output::note(format_args!("user {name} has a new password"));
         }
@@ -170,14 +178,15 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
             let user = find_user(client, name).await?.ok_or_else(|| Failure::not_found("user", name))?;
             output::answer(&json!(user), as_json, |user| print_users(Users { users: vec![user] }))?;
         }
-        UserCommand::Set { name, scopes, password_file } => {
+        UserCommand::Set { name, scopes, groups, password_file } => {
             // The request would create a missing user.
             if find_user(client, name).await?.is_none() {
                 return Err(Failure::not_found("user", name));
             }
 
             let password = password_file.as_ref().map(|file| read_password(Some(file))).transpose()?;
-            let document = PutUserRequest { password, scopes: choice("--scope", scopes)? };
+            let document =
+                PutUserRequest { password, scopes: choice("--scope", scopes)?, groups: groups.as_deref().map(trimmed) };
             let response = client.tell(Method::PUT, &path(name), &document).await?;
             output::answer(&response, as_json, |user: PutUserResponse| {
                 output::note(format_args!("user {} is updated", user.name));
@@ -192,15 +201,19 @@ pub async fn user(client: &Client, command: &UserCommand, as_json: bool) -> Done
     Ok(())
 }
 
+fn trimmed(names: &[String]) -> Vec<String> {
+    names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect()
+}
+
 async fn find_user(client: &Client, name: &str) -> Result<Option<UserView>, Failure> {
     let Users { users } = client.get("/v1/users").await?;
     Ok(users.into_iter().find(|user| user.name == name))
 }
 
 fn print_users(Users { users }: Users) {
-    print_fields(users, &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS"], |it| {
+    print_fields(users, &["NAME", "SCOPES", "MADE", "PASSWORD", "SESSIONS", "GROUPS"], |it| {
         let password = if it.single_sign_on { "single sign-on".to_owned() } else { it.password.to_string() };
-        (it.name, it.scopes, it.made, password, it.sessions)
+        (it.name, it.scopes, it.made, password, it.sessions, it.groups)
     });
 }
 

@@ -28,6 +28,8 @@ pub fn about(scope: &Scope) -> &'static str {
         Scope::Data => "Read and write values and buckets, list, import, export; see how the cluster is.",
         Scope::DataRead => "Read values and buckets, list, export; see how the cluster is. Changes nothing.",
         Scope::Routes => "Read and replace the routing table, and nothing else. For a dispatch system.",
+        Scope::App => "Use the app's web pages, and nothing of the console.",
+        Scope::AppRead => "Read the app's web pages. Changes nothing.",
         Scope::Operate => "See and change how the cluster runs.",
         Scope::Support => "See how the cluster runs and take diagnostics.",
         Scope::Admin => "Everything, users and tokens included.",

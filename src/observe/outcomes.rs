@@ -15,7 +15,7 @@ pub mod trends;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
+use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS};
 
 // The activity names that some rule depends on. Histories store these names and programs match them, so they must not
 // change.
@@ -77,7 +77,7 @@ pub struct Series {
     /// What `object` is, such as `bucket` or `sink`.
     pub kind: String,
     pub object: String,
-    /// A token's name, `fleet:NAME` or `app:NAME`.
+    /// A token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
     pub token: String,
     /// `ok`, the code of a problem, or another word such as `empty`.
     pub result: String,
@@ -213,6 +213,8 @@ impl Series {
     #[must_use]
     pub fn is_failure(&self) -> bool {
         match self.result.as_str() {
+            // Anybody can send these.
+            _ if self.token == VISITORS && (self.is_client_error() || self.result == BROKE_OFF) => false,
             "failed" => true,
             // A source may reject some rows of every file.
             "rejected" => self.kind == "sink",

@@ -220,6 +220,8 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         trust,
         app_site,
         stamp_floors,
+        app_secrets,
+        user_groups,
         // Counted as settings.
         format: _,
         settings: _,
@@ -231,7 +233,8 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         (Id::Buckets, bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors)),
         (Id::Tokens, bytes_if_used(removed_tokens)),
         (Id::Members, bytes_if_used(trust)),
-        (Id::App, bytes_if_used(app) + bytes_if_used(app_site)),
+        (Id::App, bytes_if_used(app) + bytes_if_used(app_site) + bytes_if_used(app_secrets)),
+        (Id::Users, bytes_if_used(user_groups)),
         (Id::Documents, bytes_if_used(documents)),
         (Id::Sources, bytes_if_used(sources)),
         (Id::Sinks, bytes_if_used(sinks) + bytes_if_used(sink_authorizations)),

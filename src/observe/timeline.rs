@@ -476,6 +476,7 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
         | Code::BackupFailed
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::WebPortFailing
         | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing
@@ -569,6 +570,7 @@ fn rules_for_cleared(code: Code) -> Vec<Rule> {
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing
+        | Code::WebPortFailing
         | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing

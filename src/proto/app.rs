@@ -21,6 +21,9 @@ pub const VERSIONS_MAX: usize = 5;
 pub const PACKAGE_BYTES_MAX: usize = 8 << 20;
 pub const ALARMS_MAX: usize = 32;
 pub const SERVERS_MAX: usize = 16;
+pub const SECRETS_MAX: usize = 32;
+/// An RSA key of 8,192 bits fits in PEM form.
+pub const SECRET_BYTES_MAX: usize = 8 << 10;
 /// The prefix that marks a sink's name in [`DeployedVersion::jobs`].
 pub const SINK_JOB_PREFIX: &str = "sink:";
 /// How long after its deployment a failing version is rolled back automatically.
@@ -149,6 +152,11 @@ pub enum AppCommand {
     Hold(bool),
     /// Adds to [`AppStateV3::outputs`].
     AddOutputs(BTreeSet<String>),
+    /// Sets or removes a value of `ctx.secret`.
+    SetSecret {
+        name: String,
+        value: Option<Secret>,
+    },
 }
 
 /// Requests about the app between nodes. Variants are appended, never reordered.
@@ -205,6 +213,8 @@ impl AppCommand {
                 let secret = if server.secret.is_some() { ", and its secret" } else { "" };
                 format!("sets the app's server `{name}` to {}{secret}", server.origin())
             }
+            Self::SetSecret { name, value: Some(_) } => format!("sets the app's secret `{name}`"),
+            Self::SetSecret { name, value: None } => format!("removes the app's secret `{name}`"),
             Self::Hold(true) => "holds the app".to_owned(),
             Self::Hold(false) => "starts the app".to_owned(),
             Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),

@@ -35,7 +35,7 @@ use ringfort_base::id::{BucketId, ClusterId, NodeId};
 use ringfort_base::redact::Redacted;
 use ringfort_base::shared::Shared;
 
-mod access;
+pub mod access;
 mod app;
 mod audit_record;
 mod audit_text;
@@ -340,6 +340,11 @@ pub enum Command {
         record: Box<AuditRecord>,
         command: Box<Self>,
     },
+    /// Replaces the groups of a user, which only the app interprets.
+    SetGroups {
+        name: String,
+        groups: BTreeSet<String>,
+    },
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
@@ -482,6 +487,7 @@ impl State {
                 }
             }
             Command::SetScopes { name, scopes } => self.set_scopes(name, scopes),
+            Command::SetGroups { name, groups } => self.set_groups(name, groups),
             Command::AddSession { key, session } => self.add_session(key, session),
             Command::SetPassword { name, password_hash } => self.set_password(name, password_hash),
             Command::SignIn { key, session, password_hash } => {

@@ -116,7 +116,12 @@ impl fmt::Display for Resource {
     }
 }
 
-/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, or the name of a token.
+/// Labels the calls of all users who are signed in to the app's pages.
+pub const USERS: &str = "web:users";
+/// Labels the calls of the app's public paths without a sign-in.
+pub const VISITORS: &str = "web:visitors";
+
+/// A caller's label in the request counters: `fleet:NAME`, `app:NAME`, [`USERS`], [`VISITORS`], or the name of a token.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerName<'n>(pub &'n str);
 
@@ -127,6 +132,10 @@ impl CallerName<'_> {
 
     #[must_use]
     pub fn resource(self) -> Resource {
+        if [USERS, VISITORS].contains(&self.0) {
+            return ResourceKind::User.named("");
+        }
+
         let (kind, name) = self.split();
         ResourceKind::parse(kind).unwrap_or(ResourceKind::Token).named(name)
     }
@@ -135,7 +144,11 @@ impl CallerName<'_> {
 impl fmt::Display for CallerName<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = self.split();
-        write!(f, "{kind} `{name}`")
+        match self.0 {
+            USERS => f.write_str("signed-in users"),
+            VISITORS => f.write_str("visitors"),
+            _ => write!(f, "{kind} `{name}`"),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Manages the users who sign in to the console.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,8 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::password;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
+use ringfort_proto::control::format::Level;
+use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User, access};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -28,6 +29,12 @@ pub struct UserView {
     #[serde(default)]
     pub single_sign_on: bool,
     pub sessions: usize,
+    /// The app's `ctx.user.id`.
+    #[serde(default)]
+    pub id: String,
+    /// The app's `ctx.user.groups`.
+    #[serde(default)]
+    pub groups: BTreeSet<String>,
 }
 
 impl Access {
@@ -73,6 +80,27 @@ impl Access {
         Ok(applied == Applied::Made)
     }
 
+    /// Fails if [`Self::set_groups`] would refuse these groups, so that a request can check them before its other
+    /// changes.
+    pub async fn check_groups(&self, caller: &Caller, groups: &BTreeSet<String>) -> Result<(), NodeError> {
+        access::check_groups(groups)?;
+        if groups.is_empty() { Ok(()) } else { self.control.require_level(caller, Level::THREE).await }
+    }
+
+    pub async fn set_groups(&self, caller: &Caller, name: &str, groups: BTreeSet<String>) -> Result<(), NodeError> {
+        // The command would raise the format level even if it changed nothing.
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        if !state.users.contains_key(name) {
+            return Err(NodeError::NotFound { what: "user", name: name.to_owned() });
+        }
+
+        if *state.groups_of(name) != groups {
+            self.control.submit(caller, Command::SetGroups { name: name.to_owned(), groups }).await?;
+        }
+        Ok(())
+    }
+
     /// Removes a user with all its sessions and sign-in links.
     pub async fn remove_user(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
         self.control.submit(caller, Command::RemoveUser { name: name.to_owned() }).await?;
@@ -98,6 +126,8 @@ impl Access {
         let view = |(name, user): (&String, &User)| UserView {
             name: name.clone(),
             scopes: user.scopes.clone(),
+            id: user.id(name),
+            groups: state.groups_of(name).clone(),
             made: time::rfc3339(user.made_ms),
             password: user.has_password(),
             single_sign_on: user.is_of_provider(),

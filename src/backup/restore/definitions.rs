@@ -161,12 +161,17 @@ impl Backups {
             self.control.recheck_access(caller)?;
             match current.users.get(&name) {
                 // An earlier attempt restored it.
-                Some(known) if *known == user => report.users += 1,
-                Some(_) => report.kept.push(format!("user {name}")),
-                None => {
-                    self.control.submit(caller, Command::PutUser { name, user }).await?;
-                    report.users += 1;
+                Some(known) if *known == user => {}
+                Some(_) => {
+                    report.kept.push(format!("user {name}"));
+                    continue;
                 }
+                None => drop(self.control.submit(caller, Command::PutUser { name: name.clone(), user }).await?),
+            }
+
+            report.users += 1;
+            if let Some(groups) = access.user_groups.get(&name).filter(|_| current.groups_of(&name).is_empty()) {
+                self.control.submit(caller, Command::SetGroups { name, groups: groups.clone() }).await?;
             }
         }
 

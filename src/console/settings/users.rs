@@ -30,7 +30,8 @@ pub const LINK: &str = "/settings/users/{name}/link";
 pub const REMOVE: &str = "/settings/users/{name}/remove";
 
 /// What people may do; `device:*` is for devices.
-pub const FOR_PEOPLE: [Scope; 5] = [Scope::Admin, Scope::Data, Scope::DataRead, Scope::Operate, Scope::Support];
+pub const FOR_PEOPLE: [Scope; 7] =
+    [Scope::Admin, Scope::Data, Scope::DataRead, Scope::Operate, Scope::Support, Scope::App, Scope::AppRead];
 
 #[derive(Template)]
 #[template(path = "settings/users.html")]
@@ -148,16 +149,26 @@ pub async fn change_scopes(State(node): State<Node>, visit: Visit, request: Requ
     let (parts, body) = request.into_parts();
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let user = one(&node, &parts.uri)?;
-    let changed = match settings::scopes(&form) {
-        // The form has its own order of scopes, which would count as a change.
-        Ok(scopes) if Scope::ALL.iter().all(|it| scopes.contains(it) == user.scopes.contains(it)) => Ok(false),
-        Ok(scopes) => node.access.set_scopes(&visit.caller, &user.name, scopes).await.map_err(Problem::from),
-        Err(problem) => Err(problem),
-    };
-    match changed {
-        Ok(_) => Ok(page::see_other(&format!("/settings/users/{}?done=scopes", show::escaped(&user.name)))),
+    match save_rights(&node, &visit, &user, &form).await {
+        Ok(()) => Ok(page::see_other(&format!("/settings/users/{}?done=scopes", show::escaped(&user.name)))),
         Err(problem) => again(&node, &visit, user, &problem),
     }
+}
+
+async fn save_rights(node: &Node, visit: &Visit, user: &UserView, form: &Form) -> Result<(), Problem> {
+    let scopes = settings::scopes(form)?;
+
+    // Before the scopes, because admins may demote themselves.
+    if let Some(typed) = form.all("groups").next() {
+        let groups = typed.split(',').map(str::trim).filter(|it| !it.is_empty()).map(str::to_owned).collect();
+        node.access.set_groups(&visit.caller, &user.name, groups).await?;
+    }
+
+    // The form has its own order of scopes, which would count as a change.
+    if Scope::ALL.iter().any(|it| scopes.contains(it) != user.scopes.contains(it)) {
+        node.access.set_scopes(&visit.caller, &user.name, scopes).await?;
+    }
+    Ok(())
 }
 
 /// `POST /settings/users/{name}/link`: the page shows it once.

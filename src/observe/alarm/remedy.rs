@@ -85,7 +85,9 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         Code::MailFailing => {
             (("/settings/mail", "Settings › Mail"), None, "Correct the settings for mail, and test them.")
         }
-        Code::SnmpFailing | Code::SyslogFailing => (CONNECTIONS, None, "Correct the settings, and test them."),
+        Code::SnmpFailing | Code::SyslogFailing | Code::WebPortFailing => {
+            (CONNECTIONS, None, "Correct the settings, and test them.")
+        }
         Code::SignOnFailing => (("/settings/sign-on", "Settings › Single sign-on"), None, "Correct that, and test it."),
         Code::AccessRefused => {
             (("/settings/tokens", "Settings › Tokens"), None, "The audit shows who changed tokens and fleets.")

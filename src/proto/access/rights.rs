@@ -120,6 +120,13 @@ impl Rights {
 
     /// Checks that the areas suit the scopes and are within their limits.
     pub fn check(&self) -> Result<(), String> {
+        if let Some(scope) = self.scopes.iter().find(|scope| scope.is_for_pages()) {
+            return Err(format!(
+                "the scope {} is for users; a program calls the app with a fleet's token, or with the scope data",
+                scope.name()
+            ));
+        }
+
         let bytes: usize = self.only.iter().map(|area| area.bucket.len() + area.prefix.len()).sum();
         if self.only.len() > TOKEN_AREAS_MAX || bytes > TOKEN_AREAS_BYTES_MAX {
             return Err(format!(
@@ -162,6 +169,8 @@ enum Right {
     DataRead,
     Only(Area),
     Routes,
+    App,
+    AppRead,
 }
 
 impl From<Rights> for Vec<Right> {
@@ -175,6 +184,8 @@ impl From<Rights> for Vec<Right> {
             Scope::Admin => Right::Admin,
             Scope::DataRead => Right::DataRead,
             Scope::Routes => Right::Routes,
+            Scope::App => Right::App,
+            Scope::AppRead => Right::AppRead,
         };
         rights.scopes.into_iter().map(scope).chain(rights.only.into_iter().map(Right::Only)).collect()
     }
@@ -193,6 +204,8 @@ impl From<Vec<Right>> for Rights {
                 Right::Admin => rights.scopes.push(Scope::Admin),
                 Right::DataRead => rights.scopes.push(Scope::DataRead),
                 Right::Routes => rights.scopes.push(Scope::Routes),
+                Right::App => rights.scopes.push(Scope::App),
+                Right::AppRead => rights.scopes.push(Scope::AppRead),
                 Right::Only(area) => rights.only.push(area),
             }
         }
@@ -257,8 +270,10 @@ mod tests {
             scopes: scopes.to_vec(),
             only: only.iter().map(|text| area(text)).collect(),
         };
-        assert_eq!(rights(&Scope::ALL, &[]).check(), Ok(()));
-        for scope in Scope::ALL {
+        let (of_users, of_tokens): (Vec<_>, Vec<_>) = Scope::ALL.into_iter().partition(|scope| scope.is_for_pages());
+        assert!(of_users.iter().all(|scope| rights(&[*scope], &[]).check().is_err()));
+        assert_eq!(rights(&of_tokens, &[]).check(), Ok(()));
+        for scope in of_tokens {
             let limited = rights(&[Scope::DeviceRead, scope], &["a"]).check();
             let data = !matches!(scope, Scope::Routes | Scope::Operate | Scope::Support | Scope::Admin);
             assert_eq!(limited.is_ok(), data, "{scope:?}");

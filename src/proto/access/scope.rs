@@ -31,16 +31,24 @@ pub enum Scope {
     /// Read and replace the routing table, and nothing else.
     #[serde(rename = "routes")]
     Routes,
+    /// Use the app's web pages. Only for users.
+    #[serde(rename = "app")]
+    App,
+    /// As [`Scope::App`], with `GET` and `HEAD` only.
+    #[serde(rename = "app:read")]
+    AppRead,
 }
 
 impl Scope {
     /// In the order in which users see them.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 10] = [
         Self::DeviceRead,
         Self::DeviceWrite,
         Self::DataRead,
         Self::Data,
         Self::Routes,
+        Self::AppRead,
+        Self::App,
         Self::Operate,
         Self::Support,
         Self::Admin,
@@ -58,6 +66,8 @@ impl Scope {
             Self::Admin => "admin",
             Self::DataRead => "data:read",
             Self::Routes => "routes",
+            Self::App => "app",
+            Self::AppRead => "app:read",
         }
     }
 
@@ -66,8 +76,14 @@ impl Scope {
     pub fn is_about_data(self) -> bool {
         match self {
             Self::DeviceRead | Self::DeviceWrite | Self::Data | Self::DataRead => true,
-            Self::Routes | Self::Operate | Self::Support | Self::Admin => false,
+            Self::Routes | Self::App | Self::AppRead | Self::Operate | Self::Support | Self::Admin => false,
         }
+    }
+
+    /// Whether it opens only the app's pages. No token may have it, because the app would not know who calls.
+    #[must_use]
+    pub fn is_for_pages(self) -> bool {
+        matches!(self, Self::App | Self::AppRead)
     }
 
     /// The format level that a cluster needs to store it.
@@ -82,6 +98,7 @@ impl Scope {
             | Self::Support
             | Self::Admin => Level::BASE,
             Self::Routes => Level::ONE,
+            Self::App | Self::AppRead => Level::THREE,
         }
     }
 
@@ -147,6 +164,12 @@ impl Need {
     pub fn met_by(self, scopes: &[Scope]) -> bool {
         self == Self::Nothing || self.scopes().iter().any(|scope| scopes.contains(scope))
     }
+}
+
+/// The scopes of which a user needs one for a request to the app's pages.
+#[must_use]
+pub fn for_pages(is_read: bool) -> &'static [Scope] {
+    if is_read { &[Scope::AppRead, Scope::App, Scope::Admin] } else { &[Scope::App, Scope::Admin] }
 }
 
 #[must_use]

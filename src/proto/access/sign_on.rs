@@ -39,6 +39,14 @@ pub fn scopes(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> Vec<Scop
     Scope::ALL.into_iter().filter(is_granted).collect()
 }
 
+/// The groups that the app sees: those that a grant names. All others stay at the provider, because a person may have
+/// hundreds. Empty unless a grant opens the app's pages.
+#[must_use]
+pub fn groups_for_app(grants: &[(String, Scope)], groups: &BTreeSet<String>) -> BTreeSet<String> {
+    let uses_pages = grants.iter().any(|(_, scope)| scope.is_for_pages());
+    grants.iter().map(|(group, _)| group).filter(|group| uses_pages && groups.contains(*group)).cloned().collect()
+}
+
 /// `claim` is a name, or a path such as `realm_access.roles`. `None` if it is missing or has no names.
 #[must_use]
 pub fn groups(claims: &Value, claim: &str) -> Option<BTreeSet<String>> {
@@ -104,6 +112,17 @@ pub fn mark(issuer: &str, subject: &str) -> String {
 }
 
 impl User {
+    /// Identifies the user to the app. It survives a restore, and a later user of the same name gets another.
+    #[must_use]
+    pub fn id(&self, name: &str) -> String {
+        let hash = if self.is_of_provider() {
+            checksum::sha256(&[self.password_hash.as_bytes()])
+        } else {
+            checksum::sha256(&[&self.made_ms.to_le_bytes(), name.as_bytes()])
+        };
+        codec::hex(hash.split_at(12).0)
+    }
+
     #[must_use]
     pub fn has_password(&self) -> bool {
         !self.password_hash.starts_with(crate::control::NO_PASSWORD)
@@ -161,6 +180,14 @@ mod tests {
                 .iter()
                 .all(|wrong| parse_grants(wrong).is_err())
         );
+    }
+
+    #[test]
+    fn the_id_of_a_user_never_changes() {
+        let id = |hash: &str, made_ms| User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms }.id("a");
+        assert_eq!([id("$old", 1), id("$new", 1)], ["ae6121c88ba555f64c3d8121"; 2]);
+        assert_ne!(id("$old", 1), id("$old", 2));
+        assert_eq!(id(&mark("issuer", "1"), 1), id(&mark("issuer", "1"), 2));
     }
 
     #[test]

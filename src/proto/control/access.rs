@@ -1,5 +1,7 @@
 //! Applies the commands that change tokens, users and sessions.
 
+use std::collections::BTreeSet;
+
 use super::format::Level;
 use crate::access::scope::Scope;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
@@ -11,6 +13,8 @@ const TOKENS_MAX: usize = 10_000;
 const REMOVED_TOKENS_MAX: usize = 1000;
 /// Sessions of one user; the oldest ends when another begins. Enough for every browser of a person.
 pub(crate) const USER_SESSIONS_MAX: usize = 16;
+/// The size of one user's groups. It keeps those of all users at 4 MiB.
+const GROUPS_BYTES_MAX: usize = 4096;
 
 impl User {
     fn is_admin(&self) -> bool {
@@ -37,6 +41,7 @@ impl State {
             | Command::PutUser { .. }
             | Command::AddFirstUser { .. }
             | Command::SetScopes { .. }
+            | Command::SetGroups { .. }
             | Command::AddSession { .. }
             | Command::SetPassword { .. }
             | Command::SignIn { .. }
@@ -136,7 +141,31 @@ impl State {
             return Err(Refused::NotFound { what: "user", name });
         }
         self.sessions.retain(|_, session| session.user != name);
+        self.sections.user_groups.remove(&name);
         Ok(Applied::Removed)
+    }
+
+    #[must_use]
+    pub fn groups_of(&self, user: &str) -> &BTreeSet<String> {
+        static NONE: BTreeSet<String> = BTreeSet::new();
+        self.sections.user_groups.get(user).unwrap_or(&NONE)
+    }
+
+    pub(super) fn set_groups(&mut self, name: String, groups: BTreeSet<String>) -> Result<Applied, Refused> {
+        check_groups(&groups)?;
+        if !self.users.contains_key(&name) {
+            return Err(Refused::NotFound { what: "user", name });
+        }
+        if *self.groups_of(&name) == groups {
+            return Ok(Applied::Unchanged);
+        }
+
+        if groups.is_empty() {
+            self.sections.user_groups.remove(&name);
+        } else {
+            self.sections.user_groups.insert(name, groups);
+        }
+        Ok(Applied::Changed)
     }
 
     pub(super) fn set_scopes(&mut self, name: String, scopes: Vec<Scope>) -> Result<Applied, Refused> {
@@ -184,6 +213,17 @@ impl State {
             None => Err(Refused::NotFound { what: "token", name: id.to_string() }),
         }
     }
+}
+
+pub fn check_groups(groups: &BTreeSet<String>) -> Result<(), Refused> {
+    let is_name = |it: &String| !it.is_empty() && it.trim() == it && !it.contains(|c: char| c == ',' || c.is_control());
+    if groups.iter().all(is_name) && groups.iter().map(String::len).sum::<usize>() <= GROUPS_BYTES_MAX {
+        return Ok(());
+    }
+    Err(Refused::BadName(format!(
+        "groups: a name is one line without commas or outer spaces, and all of a user's have at most \
+         {GROUPS_BYTES_MAX} bytes"
+    )))
 }
 
 /// A node's name may not be a number, which would be mistaken for a node id.

@@ -1,7 +1,11 @@
 //! Applies the commands that deploy an app and roll it back.
 
-use crate::app::{App, AppCommand, BUCKET, DeployedVersion, SERVERS_MAX, SINK_JOB_PREFIX, Server, VERSIONS_MAX};
+use crate::app::{
+    App, AppCommand, BUCKET, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, Server,
+    VERSIONS_MAX,
+};
 use crate::control::rejection::Reason;
+use crate::control::secret::Secret;
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::log::sink::SinkCommand;
@@ -9,7 +13,8 @@ use crate::tasks::state::Change;
 use ringfort_base::id::BucketId;
 
 impl State {
-    pub(super) fn apply_to_app(&mut self, command: AppCommand) -> Result<Applied, Refused> {
+    /// Does not check the format level, unlike [`Self::apply`].
+    pub fn apply_to_app(&mut self, command: AppCommand) -> Result<Applied, Refused> {
         let mut app = App::clone(&self.sections.app);
         match command {
             AppCommand::Prepare => Ok(self.add_packages_bucket()),
@@ -44,6 +49,7 @@ impl State {
                 let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
                 self.switch_app(rest, revision, 0)?;
                 self.sections.app_site = Default::default();
+                self.sections.app_secrets = Default::default();
                 Ok(Applied::Removed)
             }
             AppCommand::Hold(is_held) => {
@@ -57,6 +63,7 @@ impl State {
                 Ok(Applied::Changed)
             }
             AppCommand::SetServer { name, server } => self.set_server(name, server),
+            AppCommand::SetSecret { name, value } => self.set_secret(name, value),
             AppCommand::SetAlarms(mut alarms) => {
                 alarms.retain(|name, _| app.current().is_some_and(|current| current.alarms.contains(name)));
                 self.sections.app.alarms.extend(alarms);
@@ -109,6 +116,25 @@ impl State {
         }
         server.secret.take_if(|secret| secret.reveal().is_empty());
         Ok(servers.insert(name, server).map_or(Applied::Made, |_| Applied::Changed))
+    }
+
+    fn set_secret(&mut self, name: String, value: Option<Secret>) -> Result<Applied, Refused> {
+        self.current_app()?;
+        let secrets = &mut self.sections.app_secrets;
+        let Some(value) = value else {
+            let removed = secrets.remove(&name).map(|_| Applied::Removed);
+            return removed.ok_or_else(|| Reason::NotFound.because(format!("the app's secret `{name}` is not set")));
+        };
+
+        if !(1..=SECRET_BYTES_MAX).contains(&value.reveal().len()) {
+            return Err(Reason::Invalid.because(format!("value: a secret has 1 to {SECRET_BYTES_MAX} bytes")));
+        }
+        if secrets.len() >= SECRETS_MAX && !secrets.contains_key(&name) {
+            return Err(Reason::Full.because(format!("an app has at most {SECRETS_MAX} secrets")));
+        }
+
+        // The same value counts as a change too, or the audit would confirm a guess.
+        Ok(secrets.insert(name, value).map_or(Applied::Made, |_| Applied::Changed))
     }
 
     /// Whether a task, source or sink consumer is paused. `None` if it no longer exists.

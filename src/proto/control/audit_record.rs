@@ -54,6 +54,8 @@ impl Command {
                 action.on(User, name)
             }
             Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => Action::Grant.on(User, name),
+            Self::SetGroups { name, groups } if state.groups_of(name).is_subset(groups) => Action::Grant.on(User, name),
+            Self::SetGroups { name, .. } => Action::ChangeRights.on(User, name),
             Self::RemoveUser { name } => Action::Remove.on(User, name),
             Self::ChangePassword { session, .. } => Action::Grant.on(User, &session.user),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => Action::Session.on(User, &session.user),
@@ -260,6 +262,8 @@ fn app_action(command: &AppCommand) -> Action {
         AppCommand::Activate { .. } | AppCommand::RollBack { .. } | AppCommand::Hold(_) => Action::Deploy,
         AppCommand::Remove { .. } | AppCommand::SetServer { server: None, .. } => Action::Remove,
         AppCommand::SetServer { server: Some(_), .. } => Action::Change,
+        AppCommand::SetSecret { value: Some(_), .. } => Action::Change,
+        AppCommand::SetSecret { value: None, .. } => Action::Remove,
         AppCommand::Prepare | AppCommand::AddOutputs(_) | AppCommand::SetAlarms(_) => Action::Internal,
     }
 }

@@ -40,6 +40,11 @@ impl Command {
             Self::SetScopes { name, scopes } => {
                 format!("sets what user `{name}` may do to {}", scope::in_words(scopes))
             }
+            Self::SetGroups { name, groups } if groups.is_empty() => format!("removes user `{name}` from all groups"),
+            Self::SetGroups { name, groups } => {
+                let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
+                format!("sets the groups of user `{name}` to {}", super::difference::private(&groups))
+            }
             Self::SetPassword { name, .. } => format!("gives user `{name}` another password"),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => {
                 format!("signs in as `{}`", session.user)
@@ -94,6 +99,7 @@ impl Command {
             | Self::RemoveUser { .. }
             | Self::AddFirstUser { .. }
             | Self::SetScopes { .. }
+            | Self::SetGroups { .. }
             | Self::SetPassword { .. }
             | Self::NoteAccess
             | Self::Site(_)

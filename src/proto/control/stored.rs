@@ -7,7 +7,7 @@
 //! Unused parts at the end are left out, so an older release can read the state as long as no newer part is in use.
 //! Every new part is a section. Bytes that do not decode, and an unknown tag, are errors.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
@@ -59,6 +59,8 @@ const APP_SITE: u32 = 19;
 const STAMP_FLOORS: u32 = 20;
 /// The section for the records of both audit chains, because the stored form of an entry cannot gain a field.
 const AUDIT_RECORDS: u32 = 21;
+const APP_SECRETS: u32 = 22;
+const USER_GROUPS: u32 = 23;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -89,6 +91,10 @@ pub struct Sections {
     pub app_site: Shared<AppStateV3>,
     /// See [`State::stamp_floor`].
     pub stamp_floors: Shared<BTreeMap<BucketId, Stamp>>,
+    /// The values of `ctx.secret`.
+    pub app_secrets: Shared<BTreeMap<String, Secret>>,
+    /// See [`State::groups_of`].
+    pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
 }
 
 impl Sections {
@@ -113,6 +119,8 @@ impl Sections {
             trust,
             app_site,
             stamp_floors,
+            app_secrets,
+            user_groups,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let records = [state.audit.records(), state.access_audit.records()];
@@ -139,6 +147,8 @@ impl Sections {
             (**app_site != AppStateV3::default()).then(|| (APP_SITE, postcard::to_stdvec(app_site))),
             (!stamp_floors.is_empty()).then(|| (STAMP_FLOORS, postcard::to_stdvec(stamp_floors))),
             records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_stdvec(&records))),
+            (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_stdvec(app_secrets))),
+            (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_stdvec(user_groups))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -167,6 +177,8 @@ impl Sections {
                 TRUST => sections.trust = decode_exact(bytes)?,
                 APP_SITE => sections.app_site = decode_exact(bytes)?,
                 STAMP_FLOORS => sections.stamp_floors = decode_exact(bytes)?,
+                APP_SECRETS => sections.app_secrets = decode_exact(bytes)?,
+                USER_GROUPS => sections.user_groups = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
                     state.audit.attach_records(all);

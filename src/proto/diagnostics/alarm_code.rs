@@ -97,6 +97,8 @@ pub enum Code {
     AppAlarm,
     /// Timers of the app's objects are late or keep failing.
     AppBehind,
+    /// A machine cannot listen on the port of the app's pages.
+    WebPortFailing,
     /// A queue has dead jobs.
     JobsDead,
     /// Jobs wait, and no worker asks for them.
@@ -116,7 +118,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 61] = [
+pub const CODES: [Code; 62] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -170,6 +172,7 @@ pub const CODES: [Code; 61] = [
     Code::AppFailing,
     Code::AppAlarm,
     Code::AppBehind,
+    Code::WebPortFailing,
     Code::JobsDead,
     Code::QueueUnattended,
     Code::CopiesDiffer,
@@ -397,6 +400,7 @@ impl Code {
             Self::FileBucketFailing => warning(49, "file_bucket_failing", "has a problem with a file bucket"),
             Self::AppFailing => warning(50, "app_failing", "has an app that fails"),
             Self::AppBehind => warning(52, "app_behind", "has an app that is held, or whose timers are late"),
+            Self::WebPortFailing => warning(61, "web_port_failing", "cannot serve the app's pages"),
             Self::JobsDead => warning(53, "jobs_dead", "has a queue with dead jobs"),
             Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),
             Self::CopiesDiffer => warning(58, "copies_differ", "has data that stays different from its other copies")

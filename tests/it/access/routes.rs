@@ -112,7 +112,9 @@ impl Keys {
         let mut sessions = Vec::new();
         for scope in Scope::ALL {
             let name = scope.name().replace(':', "-");
-            tokens.push((scope, bearer(&token(node, &name, scope, None).await)));
+            if !scope.is_for_pages() {
+                tokens.push((scope, bearer(&token(node, &name, scope, None).await)));
+            }
             sessions.push((scope, cookie(node, &user(node, &name, scope).await)));
         }
         let left = user(node, "left", Scope::Admin).await;
@@ -244,8 +246,10 @@ impl House {
         let path = row.path();
         let method = row.route.method;
         for scope in Scope::ALL.into_iter().filter(|scope| !opens(row.route.need).contains(scope)) {
-            let got = self.ask(method, &path, &[of(&self.keys.tokens, scope)], "").await;
-            self.check("a token of another scope", row, &got, 403);
+            if !scope.is_for_pages() {
+                let got = self.ask(method, &path, &[of(&self.keys.tokens, scope)], "").await;
+                self.check("a token of another scope", row, &got, 403);
+            }
             let got = self.ask(method, &path, &[of(&self.keys.sessions, scope), same_origin()], "").await;
             self.check("another user's session", row, &got, 403);
         }

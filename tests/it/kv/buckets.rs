@@ -286,7 +286,7 @@ async fn every_route_asks_for_the_right_token_and_is_there_for_an_admin() {
     let url = node.url().await;
     let admin = node.client("all", &["admin"]).await;
     let mut by_scope = Vec::new();
-    for scope in Scope::ALL {
+    for scope in Scope::ALL.into_iter().filter(|scope| !scope.is_for_pages()) {
         by_scope.push((scope, node.client(&scope.name().replace(':', "-"), &[scope.name()]).await));
     }
     for route in routes::route_set().rows {

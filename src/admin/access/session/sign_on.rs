@@ -262,6 +262,8 @@ impl SignOn {
             self.change_user(&caller, command.in_words(), command).await?;
             self.access.close_claim();
         }
+
+        self.access.set_groups(&caller, &name, sign_on::groups_for_app(&options.grants, groups)).await?;
         self.access.begin_session(&name, from, "signs in with single sign-on", Some(mark)).await
     }
 

@@ -214,3 +214,27 @@ fn level_three_has_these_bytes() {
     assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
+
+#[test]
+fn secrets_groups_and_the_scopes_for_pages_have_these_bytes_and_need_level_three() {
+    use crate::access::scope::Scope;
+    use crate::app::AppCommand::SetSecret;
+    use crate::control::secret::Secret;
+
+    let secret = || Secret::new("s".to_owned());
+    let commands = [
+        Command::App(SetSecret { name: "a".to_owned(), value: Some(secret()) }),
+        Command::SetGroups { name: "u".to_owned(), groups: ["g".to_owned()].into() },
+        Command::SetScopes { name: "u".to_owned(), scopes: vec![Scope::App, Scope::AppRead] },
+    ];
+    assert!(commands.iter().all(|command| command.level() == Level::THREE));
+    let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9];
+    assert_eq!(postcard::to_stdvec(&commands).unwrap(), expected);
+
+    let mut state = State::default();
+    state.sections.app_secrets.insert("a".to_owned(), secret());
+    state.sections.user_groups.insert("u".to_owned(), ["g".to_owned()].into());
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    assert!(bytes.ends_with(&[22, 5, 1, 1, b'a', 1, b's', 23, 6, 1, 1, b'u', 1, 1, b'g']), "{bytes:?}");
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
