@@ -54,6 +54,33 @@ pub(super) fn check_origins(value: &str) -> Result<(), String> {
     wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not an origin; {form}")))
 }
 
+pub(super) fn check_web_port(value: &str) -> Result<(), String> {
+    let is_valid = ["", "any"].contains(&value) || value.parse::<u16>().is_ok_and(|port| port > 0);
+    is_valid.then_some(()).ok_or_else(|| format!("`{value}` is neither a port from 1 to 65535 nor `any`"))
+}
+
+pub(super) fn check_web_url(value: &str) -> Result<(), String> {
+    let origin = value.strip_suffix('/').unwrap_or(value).to_ascii_lowercase();
+    let is_web = origin.starts_with("https://") || origin.starts_with("http://");
+    let is_plain = origin.bytes().all(|byte| byte.is_ascii_alphanumeric() || b":/.-_[]".contains(&byte));
+    let form = "write https://HOST or https://HOST:PORT, without a default port";
+    (value.is_empty() || (is_web && is_plain && is_origin(&origin))).then_some(()).ok_or_else(|| form.to_owned())
+}
+
+/// A proxy may serve the console below a path.
+pub(super) fn check_web_console_url(value: &str) -> Result<(), String> {
+    let (origin, path) = value.split_at(value.match_indices('/').nth(2).map_or(value.len(), |(at, _)| at));
+    if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte)) {
+        return Err("its path may have only letters, digits and / - _ . ~".to_owned());
+    }
+    check_web_url(origin)
+}
+
+pub(super) fn check_web_proxies(value: &str) -> Result<(), String> {
+    let wrong = words(value).find(|word| word.parse::<std::net::IpAddr>().is_err());
+    wrong.map_or(Ok(()), |word| Err(format!("`{word}` is not an IP address")))
+}
+
 /// Whether a browser would write it this way in `Origin`. Any other spelling would never match.
 fn is_origin(text: &str) -> bool {
     let Ok(uri) = text.parse::<http::Uri>() else { return false };

@@ -21,7 +21,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 62] = [
+pub(super) const KEYS: [KeyDefinition; 66] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -105,6 +105,34 @@ pub(super) const KEYS: [KeyDefinition; 62] = [
         help: "origins of web pages that may use the data routes with a token, such as https://panel.example; comma-separated",
         live: true,
         check: check_origins,
+    },
+    KeyDefinition {
+        name: "web_port",
+        default: "",
+        help: "the port of the app's web pages, on the addresses of `listen`; `any` takes a free one",
+        live: true,
+        check: check::check_web_port,
+    },
+    KeyDefinition {
+        name: "web_url",
+        default: "",
+        help: "where browsers find the app's pages, if a proxy changes the port; such as https://site.example",
+        live: true,
+        check: check::check_web_url,
+    },
+    KeyDefinition {
+        name: "web_console_url",
+        default: "",
+        help: "where browsers find the console's sign-in, if a proxy changes the port; such as https://site.example:8443",
+        live: true,
+        check: check::check_web_console_url,
+    },
+    KeyDefinition {
+        name: "web_proxies",
+        default: "",
+        help: "IP addresses of proxies whose X-Forwarded-For names the visitors of the app's pages; comma-separated",
+        live: true,
+        check: check::check_web_proxies,
     },
     KeyDefinition {
         name: "peer_listen",

@@ -6,6 +6,7 @@ use crate::keys::KEYS;
 use crate::{Config, Source};
 use ringfort_base::redact;
 use ringfort_base::{checksum, codec};
+use ringfort_proto::access::sign_on;
 use ringfort_proto::control::difference;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
@@ -28,7 +29,7 @@ pub const GUARDS: Group = Group {
     keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
 };
 
-pub const GROUPS: [Group; 12] = [
+pub const GROUPS: [Group; 13] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key", "backup_without"] },
     Group { name: "s3", keys: &[S3_URL, "backup_s3_folder", "backup_s3_region", "backup_s3_access_key", S3_SECRET] },
     Group {
@@ -48,6 +49,7 @@ pub const GROUPS: [Group; 12] = [
     Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca"] },
     Group { name: "snmp", keys: &["snmp_master"] },
     Group { name: "address", keys: &["cluster_names"] },
+    Group { name: "web", keys: &["web_port", "web_url", "web_console_url", "web_proxies"] },
     Group { name: "cors", keys: &["cors_origins"] },
     Group { name: "calls", keys: &["call_ca"] },
     Group { name: "syslog", keys: &["syslog_url", "syslog_ca", "syslog_framing", "syslog_resend_from"] },
@@ -101,9 +103,14 @@ pub fn why_not_shared(name: &str) -> String {
     format!("there is no such setting; the most similar one is `{nearest}`")
 }
 
-/// The format level at which every machine heeds this key.
+/// The format level at which every machine heeds this setting.
 #[must_use]
-pub fn level(key: &str) -> Level {
+pub fn level(key: &str, value: &str) -> Level {
+    let grants_pages = || sign_on::parse_grants(value).is_ok_and(|all| all.iter().any(|(_, it)| it.is_for_pages()));
+    if key.starts_with("web_") || (key == "oidc_scopes" && grants_pages()) {
+        return Level::THREE;
+    }
+
     let of_three = [
         "backup_without",
         "cluster_names",

@@ -19,6 +19,7 @@ use ringfort_config::shared;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::diagnosis::Question;
+use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::app_alarms::AppAlarms;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -41,6 +42,7 @@ pub struct Trial {
 }
 
 pub struct Trials {
+    addresses: Arc<Addresses>,
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
@@ -63,6 +65,7 @@ impl Trials {
         app_alarms: Arc<dyn AppAlarms>,
     ) -> Self {
         Self {
+            addresses: runtime.addresses.clone(),
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
@@ -125,6 +128,18 @@ impl Trials {
         }
     }
 
+    async fn try_web(&self, settings: &Settings) -> Result<String, String> {
+        settings.web.check_urls()?;
+
+        // The port may have changed a moment ago.
+        let mut listeners = self.addresses.web.subscribe();
+        let tried = listeners.wait_for(|it| it.port == settings.web.port).await.map(|it| it.problem.clone());
+        if let Some(problem) = tried.map_err(|error| error.to_string())? {
+            return Err(problem);
+        }
+        Ok(format!("it listens for the app's pages at {}", self.addresses.web_url().ok_or("`web_port` is not set")?))
+    }
+
     async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
         let missing = |key: &str| format!("`{key}` is not set");
         let listed = |items: &[String]| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
@@ -156,6 +171,7 @@ impl Trials {
             "calls" => self.contacts.test(settings).await,
             "address" if settings.cluster_names.is_empty() => Err(missing("cluster_names")),
             "address" => self.try_cluster_names().await,
+            "web" => self.try_web(settings).await,
             "cors" => Ok(format!("it allows web pages of {}", listed(&settings.cors_origins))),
             _ => {
                 let dir = settings.import_dir.clone();

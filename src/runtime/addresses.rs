@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use tokio::sync::watch;
+
 use crate::settings::Configuration;
 use ringfort_base::listen::{self, Listen};
 use ringfort_net::interfaces;
@@ -11,11 +13,29 @@ pub struct Addresses {
     configuration: Arc<Configuration>,
     /// Empty until the listeners are bound.
     listening: OnceLock<Vec<String>>,
+    pub web: watch::Sender<WebListeners>,
+}
+
+/// The state of the listeners for the app's pages.
+#[derive(Debug, Clone, Default)]
+pub struct WebListeners {
+    /// The value of `web_port` that was last tried.
+    pub port: Option<u16>,
+    pub bound: Vec<WebListener>,
+    /// Why they are not bound.
+    pub problem: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct WebListener {
+    pub listen: Listen,
+    /// The console's port on the same address.
+    pub console_port: u16,
 }
 
 impl Addresses {
     pub fn new(configuration: Arc<Configuration>) -> Self {
-        Self { configuration, listening: OnceLock::new() }
+        Self { configuration, listening: OnceLock::new(), web: watch::Sender::default() }
     }
 
     /// The addresses that any node may hold, and that none announces.
@@ -38,12 +58,23 @@ impl Addresses {
     /// The listeners' URLs in a form that a client can open.
     #[must_use]
     pub fn to_open(&self) -> Vec<String> {
+        self.openable(self.listening())
+    }
+
+    /// Where a browser finds the app's pages on this node.
+    #[must_use]
+    pub fn web_url(&self) -> Option<String> {
+        let first = self.web.borrow().bound.first()?.listen.to_string();
+        self.configuration.now().web.url.clone().or_else(|| self.openable(&[first]).pop())
+    }
+
+    fn openable(&self, listening: &[String]) -> Vec<String> {
         let settings = self.configuration.now();
         let shared = self.shared();
         let mine = interfaces::announced(&shared);
 
         let mut urls =
-            Vec::from_iter(self.listening().iter().map(|url| match (Listen::parse(url), &settings.advertised_host) {
+            Vec::from_iter(listening.iter().map(|url| match (Listen::parse(url), &settings.advertised_host) {
                 (Ok(Listen { address, .. }), Some(host))
                     if address.ip().is_unspecified() && (address.is_ipv6() || !host.contains(':')) =>
                 {

@@ -9,6 +9,7 @@ pub mod secrets;
 pub mod shared;
 pub mod sign_on;
 pub mod support;
+pub mod web;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -69,6 +70,7 @@ pub struct Settings {
     pub log_bytes_max: Option<u64>,
     /// Origins of web pages that may use the data routes.
     pub cors_origins: Vec<String>,
+    pub web: web::WebSettings,
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
     pub token_volume: u64,
     pub backups: Option<Schedule>,
@@ -273,6 +275,7 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         import_dir: config.import_dir(),
         log_bytes_max: config.log_bytes_max(),
         cors_origins: config.cors_origins(),
+        web: web::WebSettings::of(&config),
         token_volume: config.token_volume(),
         backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
         s3_backups: s3::S3Folder::of(&config, shared).and_then(|folder| config.backup_schedule(folder)),

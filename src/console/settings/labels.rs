@@ -14,7 +14,7 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 12] = [
+pub static GROUPS: [GroupLabel; 13] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
@@ -65,6 +65,13 @@ pub static GROUPS: [GroupLabel; 12] = [
         about: "Each machine answers walks and sends traps through its own snmpd. The test opens a session there.",
     },
     GroupLabel {
+        name: "web",
+        path: CONNECTIONS,
+        page: "Connections",
+        title: "The app's pages",
+        about: "Every machine serves the app's own web pages on a second port, with the console's addresses and certificate.",
+    },
+    GroupLabel {
         name: "cors",
         path: CONNECTIONS,
         page: "Connections",
@@ -102,7 +109,7 @@ pub static GROUPS: [GroupLabel; 12] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 45] = [
+const FIELDS: [(&str, &str, &str); 49] = [
     (
         "backup_dir",
         "Directory",
@@ -156,6 +163,14 @@ const FIELDS: [(&str, &str, &str); 45] = [
         "Shared names and addresses",
         "Such as ringfort.example.com, 192.0.2.10. List a floating address even if it has a name.",
     ),
+    ("web_port", "Port", "Such as 7443. Empty: no pages."),
+    ("web_url", "Address of the pages", "Only if a proxy changes the port. Such as https://site.example."),
+    (
+        "web_console_url",
+        "Address of the console",
+        "Only if a proxy changes the port. The same host with another port, such as https://site.example:8443.",
+    ),
+    ("web_proxies", "Proxies", "Their IP addresses, with commas. They must set X-Forwarded-For."),
     ("cors_origins", "Origins", "Such as https://app.example.com, with commas. Empty: none."),
     ("may_call", "Servers that jobs may call", "HOST:PORT,HOST:PORT"),
     ("call_proxy", "Proxy for these servers", "http://USER:PASSWORD@HOST:PORT"),

@@ -22,7 +22,7 @@ struct Card {
     keys: &'static [&'static str],
 }
 
-static CARDS: [Card; 9] = [
+static CARDS: [Card; 10] = [
     Card {
         title: "Automatic backups",
         about: "Saves the whole cluster by a schedule.",
@@ -78,6 +78,13 @@ static CARDS: [Card; 9] = [
         path: "/settings/connections#snmp",
         need: Need::Observe,
         keys: &["snmp_master"],
+    },
+    Card {
+        title: "The app's pages",
+        about: "The port on which staff and visitors open them.",
+        path: "/settings/connections#web",
+        need: Need::Observe,
+        keys: &["web_port"],
     },
     Card {
         title: "Web pages (CORS)",

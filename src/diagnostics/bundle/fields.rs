@@ -13,7 +13,7 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 29] = [
+const OF_CUSTOMER: [&str; 32] = [
     "backup_s3_url",
     "backup_s3_folder",
     "backup_s3_access_key",
@@ -27,6 +27,9 @@ const OF_CUSTOMER: [&str; 29] = [
     "call_direct",
     "call_proxy",
     "cors_origins",
+    "web_url",
+    "web_console_url",
+    "web_proxies",
     "names",
     "cluster_names",
     "mail_alarms",
