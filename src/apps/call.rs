@@ -1,11 +1,14 @@
 //! A call into the app's code: the work that is queued for an engine process, and its outcome.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{Method, Response};
+use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::blame::Attempt;
@@ -13,6 +16,8 @@ use crate::failure::Failure;
 use ringfort_engine::wire::{Content, ToEngine};
 use ringfort_observe::outcomes::METHOD_CALLS;
 use ringfort_proto::access::fleet::Device;
+use ringfort_proto::access::scope::Scope;
+use ringfort_proto::control::State;
 use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
@@ -29,6 +34,8 @@ pub const DEVICE_BAN_DURATION: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     Handlers,
+    /// The handler's calls without a sign-in. Anybody can send them, so they share no process with other callers.
+    Visitors,
     Methods,
     Tasks,
     Consumers,
@@ -38,6 +45,24 @@ pub(crate) enum Role {
 impl Role {
     pub(crate) fn runs_jobs(self) -> bool {
         matches!(self, Self::Tasks | Self::Consumers | Self::Workers)
+    }
+}
+
+/// A request extension that marks a call from the app's pages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WebCaller {
+    User { id: String, name: String, scopes: Vec<Scope>, groups: BTreeSet<String> },
+    Visitor { address: IpAddr },
+}
+
+impl WebCaller {
+    /// `None` if the user no longer exists.
+    #[must_use]
+    pub fn user(state: &State, name: &str) -> Option<Self> {
+        let user = state.users.get(name)?;
+        let groups = state.groups_of(name).clone();
+        Some(Self::User { id: user.id(name), name: name.to_owned(), scopes: user.scopes.clone(), groups })
     }
 }
 
@@ -113,6 +138,9 @@ pub(crate) enum Work {
         headers: String,
         body: Bytes,
         device: Option<Arc<Device>>,
+        /// See [`ToEngine::Fetch`].
+        identity: String,
+        role: Role,
         share: Option<Arc<Share>>,
         _permits: (OwnedSemaphorePermit, Option<Part>),
     },
@@ -135,9 +163,8 @@ pub(crate) enum Work {
 impl Work {
     pub(crate) fn role(&self) -> Role {
         match self {
-            Self::Fetch { .. } => Role::Handlers,
             Self::Method { .. } => Role::Methods,
-            Self::Job { role, .. } => *role,
+            Self::Fetch { role, .. } | Self::Job { role, .. } => *role,
         }
     }
 
@@ -152,7 +179,7 @@ impl Work {
     /// The activity label under which the outcome statistics count this work.
     pub(crate) fn activity(&self) -> &'static str {
         match self.role() {
-            Role::Handlers => "handler calls",
+            Role::Handlers | Role::Visitors => "handler calls",
             Role::Methods if self.is_timer() => "timers",
             Role::Methods => METHOD_CALLS,
             Role::Tasks => "task runs",
@@ -187,7 +214,7 @@ impl Call {
     pub(crate) fn to_engine_message(&self, call: u64) -> ToEngine<'_> {
         let sender = self.sender;
         match &self.work {
-            Work::Fetch { method, url, headers, body, device, .. } => {
+            Work::Fetch { method, url, headers, body, device, identity, .. } => {
                 let device = device.as_ref().map(|device| (&*device.fleet, &*device.id));
                 ToEngine::Fetch {
                     call,
@@ -195,6 +222,7 @@ impl Call {
                     method: method.as_str(),
                     url,
                     device,
+                    identity,
                     content: Content { headers, body },
                 }
             }

@@ -241,10 +241,16 @@ impl Deployments {
         }
         if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
             notes.push(
-                "`partition_by` needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
+                "this package needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
             );
         } else if state.level() < Level::TWO {
             notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
+        }
+        if manifest.web.is_some() && self.configuration.now().web.port.is_none() {
+            notes.push("its pages are off until `ringfort config set web_port 7443`".to_owned());
+        }
+        for name in manifest.secrets.keys().filter(|name| !state.sections.app_secrets.contains_key(*name)) {
+            notes.push(format!("calls that read secret `{name}` fail until `ringfort app secrets set {name}`"));
         }
         if let Err(error) = &previous {
             notes.push(format!("the version in force is not compared: {}", without_outcome(error)));
@@ -374,14 +380,24 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
 
 /// Describes each permission that the package's code gets, for display in a plan.
 fn rights_of(package: &Package) -> BTreeSet<String> {
+    let Manifest { buckets, documents, fleets, servers, secrets, web, .. } = &package.manifest;
+    let mut rights = BTreeSet::new();
+    if let Some(web) = web {
+        rights.insert("show web pages to signed-in users".to_owned());
+        rights.extend(web.public.iter().map(|path| format!("serve `{path}` to anybody, without a sign-in")));
+        rights.extend(
+            web.content_security_policy.iter().map(|_| format!("give its pages the policy `{}`", web.policy())),
+        );
+    }
     if package.source.is_none() {
-        return BTreeSet::new();
+        return rights;
     }
 
-    let Manifest { buckets, documents, fleets, servers, .. } = &package.manifest;
     let buckets = buckets.keys().map(|name| format!("read and write bucket `{name}`"));
     let documents = documents.keys().map(|name| format!("read and write document `{name}`"));
     let fleets = fleets.keys().map(|name| format!("answer the devices of fleet `{name}`"));
     let servers = servers.keys().map(|name| format!("call server `{name}`"));
-    buckets.chain(documents).chain(fleets).chain(servers).collect()
+    let secrets = secrets.keys().map(|name| format!("read secret `{name}`"));
+    rights.extend(buckets.chain(documents).chain(fleets).chain(servers).chain(secrets));
+    rights
 }

@@ -12,11 +12,12 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, Work};
+use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
 use crate::failure::{Failure, NativeStack, RedactedFailure};
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
+use crate::pages::{EARLIER_VERSIONS_MAX, Pages, VersionFiles};
 use crate::servers::Servers;
 use crate::store::PackageStore;
 use crate::version::process::Process;
@@ -31,6 +32,7 @@ use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::app::{App, AppAlarmState, AppCommand, AppRequest, PackageId, Rollback};
 use ringfort_proto::control::Command;
+use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::share::Pool;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
@@ -49,6 +51,8 @@ const BYTES_PER_PERMIT: usize = 8 << 10;
 /// each proposal is a command for the control group.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long a start waits for the previous package, whose scripts open tabs may still request.
+const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If all failures come from one device, no rollback happens until this long after the deployment. Calls from other
 /// devices may show meanwhile that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
@@ -62,6 +66,7 @@ pub(crate) struct RunningApp {
     pub(crate) revision: u64,
     pub(crate) version: Option<Arc<Version>>,
     calls: Arc<Queues>,
+    pub(crate) pages: Option<Arc<Pages>>,
     /// The call and failure counts of the previous version, as the baseline for an automatic rollback.
     before: Tallies,
     /// The call and failure counts of the last complete [`ALARM_PERIOD`].
@@ -73,6 +78,7 @@ pub(crate) struct RunningApp {
 }
 
 pub struct Host {
+    pub(crate) addresses: Arc<Addresses>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) control: Arc<Control>,
     pub(crate) packages: Arc<PackageStore>,
@@ -81,6 +87,7 @@ pub struct Host {
     pub(crate) objects: ObjectStats,
     closing: Stopping,
     permits: Arc<Semaphore>,
+    visitor_permits: Arc<Semaphore>,
     unreported: tokio::sync::Mutex<mpsc::Receiver<UnreportedFailure>>,
 }
 
@@ -98,9 +105,18 @@ impl RunningApp {
     }
 
     /// Checks that the caller may call the app, and returns the maximum body size in bytes.
-    fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
+    pub(crate) fn admit(&self, caller: &Caller, web: Option<&WebCaller>, path: &str) -> Result<usize, CallError> {
         let manifest = &self.version.as_ref().ok_or(CallError::NotRunning)?.package.manifest;
         self.calls.get(&Role::Handlers).ok_or(CallError::NoApp)?;
+
+        // The version may have changed since the web port has admitted the request.
+        if let Some(web) = web {
+            let is_user = matches!(web, WebCaller::User { .. });
+            return match &manifest.web {
+                Some(section) if is_user || section.is_public(path) => Ok(manifest.body_bytes_max),
+                Some(_) | None => Err(NodeError::Forbidden("the app no longer serves this path".to_owned()).into()),
+            };
+        }
 
         // Console sessions are refused, because any page that an admin opens could otherwise call the app.
         let is_program = || caller.may(Need::Data) && !caller.is_limited() && caller.via != Via::Session;
@@ -118,13 +134,16 @@ impl Host {
         let (failures, unreported) = mpsc::channel(CRASH_REPORTS_MAX);
         let cluster = runtime.cluster.clone();
         let control = runtime.control.clone();
+        let secrets = runtime.control.clone();
         Self {
+            addresses: runtime.addresses.clone(),
             cluster: runtime.cluster.clone(),
             control: runtime.control.clone(),
             packages,
             shared: Arc::new(HostServices {
                 time_ms: Box::new(move || cluster.time_ms()),
                 has_closed_buckets: Box::new(move || control.state().has_closed_buckets()),
+                secrets: Box::new(move || Arc::clone(secrets.state().sections.app_secrets.arc())),
                 servers: Some(servers),
                 outcomes: runtime.outcomes.clone(),
                 failures,
@@ -134,6 +153,7 @@ impl Host {
             current: watch::Sender::default(),
             closing: runtime.closing.clone(),
             permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX)),
+            visitor_permits: Arc::new(Semaphore::new(QUEUE_CALLS_MAX / 4)),
             unreported: unreported.into(),
         }
     }
@@ -144,11 +164,11 @@ impl Host {
     }
 
     /// Authorizes a caller before its request body is read, and returns the maximum body size in bytes.
-    pub fn admit(&self, caller: &Caller) -> Result<usize, CallError> {
+    pub fn admit(&self, caller: &Caller, head: &Parts) -> Result<usize, CallError> {
         if self.is_held() {
             return Err(CallError::NotRunning);
         }
-        self.current.borrow().admit(caller)
+        self.current.borrow().admit(caller, head.extensions.get(), head.uri.path())
     }
 
     /// Whether a restore has put the app on hold until an admin starts it. A held app is still loaded, so that its
@@ -179,19 +199,28 @@ impl Host {
     }
 
     /// Queues a request for the app's `fetch` handler. A handler that has started keeps running even if the returned
-    /// future is dropped.
+    /// future is dropped. `claims` is the payload of a device's token.
     pub fn fetch(
         &self,
         caller: &Caller,
         head: &Parts,
         url: String,
         body: Bytes,
+        claims: &str,
     ) -> Result<impl Future<Output = Result<Response<Bytes>, CallError>> + use<>, CallError> {
+        let web = head.extensions.get::<WebCaller>();
+        let identity = web.map_or_else(|| claims.to_owned(), |web| serde_json::json!(web).to_string());
+        let (role, pool) = match web {
+            Some(WebCaller::Visitor { .. }) => (Role::Visitors, &self.visitor_permits),
+            Some(WebCaller::User { .. }) | None => (Role::Handlers, &self.permits),
+        };
+
         let headers = messages::headers_for_engine(&head.headers);
         let device_permit = caller.share.as_ref().map(|share| share.take(Pool::AppCalls, 1)).transpose()?;
         let permits =
-            u32::try_from((url.len() + headers.len() + body.len()).div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
-        let permits = Arc::clone(&self.permits).try_acquire_many_owned(permits).map_err(|_full| CallError::Busy)?;
+            u32::try_from((url.len() + headers.len() + identity.len() + body.len()).div_ceil(BYTES_PER_PERMIT))
+                .unwrap_or(u32::MAX);
+        let permits = Arc::clone(pool).try_acquire_many_owned(permits).map_err(|_full| CallError::Busy)?;
 
         let work = Work::Fetch {
             method: head.method.clone(),
@@ -199,12 +228,14 @@ impl Host {
             headers,
             body,
             device: caller.device.clone(),
+            identity,
+            role,
             share: caller.share.clone(),
             _permits: (permits, device_permit),
         };
 
         let current = self.current.borrow();
-        current.admit(caller)?;
+        current.admit(caller, web, head.uri.path())?;
         let outcome = current.enqueue(work, caller.share.as_ref().map(|share| share.number().get()))?;
         Ok(async { timeout(QUEUE_TIMEOUT + CALL_TIMEOUT, outcome).await.unwrap_or(Err(CallError::Unknown)) })
     }
@@ -280,12 +311,18 @@ impl Host {
             return drop(self.current.send_replace(RunningApp { revision, ..RunningApp::default() }));
         };
 
-        let started = self.start(wanted.package).await;
+        let started = async {
+            let (version, calls) = self.start(wanted.package).await?;
+            let pages = self.load_pages(&version.package, app).await.map_err(without_outcome)?;
+            Ok::<_, String>((version, calls, pages))
+        }
+        .await;
         self.current.send_modify(|current| match started {
-            Ok((version, calls)) => {
+            Ok((version, calls, pages)) => {
                 tracing::info!(app = wanted.name, version = wanted.version, "the app runs");
                 let before = current.version.as_ref().map(|old| old.record.lock().total).unwrap_or_default();
-                *current = RunningApp { revision, version: Some(version), calls, before, ..RunningApp::default() };
+                *current =
+                    RunningApp { revision, version: Some(version), calls, pages, before, ..RunningApp::default() };
             }
             Err(why) => {
                 if current.problem.as_ref().is_none_or(|(known, _)| *known != why) {
@@ -303,6 +340,27 @@ impl Host {
             Version::new(self.packages.open_stored(id).await.map_err(without_outcome)?, Arc::clone(&self.shared));
         let calls = version.start().await.map_err(|failure| load_error_message(&failure, &version.package))?;
         Ok((version, Arc::new(calls)))
+    }
+
+    async fn load_pages(&self, package: &Arc<Package>, app: &App) -> Result<Option<Arc<Pages>>, NodeError> {
+        let Some(current) = prepare_pages(Arc::clone(package)).await? else { return Ok(None) };
+
+        // After a rollback, only this node's memory knows the version that it has replaced.
+        let before = self.current.borrow().pages.clone();
+        let known = before.iter().flat_map(|pages| [&pages.current].into_iter().chain(&pages.earlier));
+        let mut earlier = Vec::from_iter(known.filter(|it| it.package != package.id).cloned());
+        earlier.truncate(EARLIER_VERSIONS_MAX);
+
+        if let Some(previous) = app.previous().filter(|it| earlier.iter().all(|known| known.package != it.package)) {
+            match timeout(PREVIOUS_PACKAGE_TIMEOUT, self.packages.open_stored(previous.package)).await {
+                Ok(Ok(previous)) => {
+                    earlier.truncate(EARLIER_VERSIONS_MAX - 1);
+                    earlier.extend(prepare_pages(previous).await?);
+                }
+                Ok(Err(_)) | Err(_) => tracing::info!("the pages of the app's previous version are not available"),
+            }
+        }
+        Ok(Some(Arc::new(Pages { current, earlier })))
     }
 
     async fn monitor_health(&self) {
@@ -392,6 +450,12 @@ impl Host {
         }
         Ok(())
     }
+}
+
+async fn prepare_pages(package: Arc<Package>) -> Result<Option<Arc<VersionFiles>>, NodeError> {
+    let doing = "preparing the app's pages";
+    let prepare = move || VersionFiles::prepare(&package).map_err(|source| NodeError::Io { doing, source });
+    Ok(worker::block(doing, prepare).await?.map(Arc::new))
 }
 
 /// Checks that the code loads, in a temporary engine process. This works without a running node.

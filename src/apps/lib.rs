@@ -18,6 +18,9 @@ mod messages;
 mod object_stats;
 pub mod objects;
 pub mod package;
+pub mod pages;
+pub mod secrets;
+pub mod served;
 pub mod servers;
 pub mod setup;
 mod source;
@@ -26,6 +29,7 @@ pub mod store;
 pub mod testing;
 mod version;
 pub mod view;
+pub mod web;
 pub mod workers;
 
 fn unsuitable_error(why: impl std::fmt::Display) -> NodeError {

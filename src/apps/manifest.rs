@@ -1,5 +1,7 @@
 //! Parses and validates `app.toml`. Its entries have the same fields as the HTTP API, and errors name their line.
 
+pub mod web;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Read;
@@ -13,7 +15,7 @@ use toml_edit::{Document, Item};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::app::{ALARMS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name};
+use ringfort_proto::app::{ALARMS_MAX, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name};
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
@@ -51,7 +53,9 @@ pub struct Manifest {
     pub(crate) alarms: BTreeMap<String, Alarm>,
     pub(crate) objects: BTreeMap<String, ObjectClass>,
     pub(crate) queues: BTreeMap<String, Queue>,
-    pub(crate) servers: BTreeMap<String, Server>,
+    pub(crate) servers: BTreeMap<String, SiteValue>,
+    pub(crate) secrets: BTreeMap<String, SiteValue>,
+    pub web: Option<web::WebSection>,
     #[serde(skip)]
     pub(crate) body_bytes_max: usize,
     #[serde(skip)]
@@ -139,10 +143,11 @@ fn first_format() -> u32 {
     1
 }
 
+/// A server's address or a secret, which each site sets.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
-pub(crate) struct Server {
-    /// A description of the server, from which the admin knows which address to configure.
+pub(crate) struct SiteValue {
+    /// A description, from which the admin knows what to set.
     pub(crate) about: String,
 }
 
@@ -181,6 +186,7 @@ impl Manifest {
         manifest.check_classes()?;
         manifest.add_buckets_of_classes();
         manifest.add_buckets_of_queues()?;
+        manifest.check_web_and_secrets()?;
         manifest.check().map(|()| manifest)
     }
 
@@ -233,6 +239,16 @@ impl Manifest {
         self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::Queue))
     }
 
+    pub(crate) fn holds_files(&self, bucket: &str) -> bool {
+        self.buckets.get(bucket).is_some_and(|it| it.kind == Some(Kind::File))
+    }
+
+    /// Whether `ctx.live` may stream this bucket. The rows of objects and jobs are private.
+    pub(crate) fn allows_live(&self, bucket: &str) -> bool {
+        self.buckets.get(bucket).is_some_and(|it| !matches!(it.kind, Some(Kind::File | Kind::Queue)))
+            && self.object_buckets().all(|it| it != bucket)
+    }
+
     pub(crate) fn task_exports(&self) -> impl Iterator<Item = &str> {
         self.tasks.values().filter_map(|task| export_of(task.call.as_ref()?))
     }
@@ -254,6 +270,16 @@ impl Manifest {
     /// The buckets that a stored object's method may write to with `me.put` or `me.enqueue`.
     pub(crate) fn output_buckets(&self) -> BTreeSet<String> {
         self.buckets.keys().filter(|name| self.accepts_puts(name) || self.is_queue(name)).cloned().collect()
+    }
+
+    fn check_web_and_secrets(&self) -> Result<(), String> {
+        if self.secrets.len() > SECRETS_MAX {
+            return Err(self.error_at(&["secrets"], format!("an app has at most {SECRETS_MAX}")));
+        }
+        if let Some(name) = self.secrets.keys().find(|name| check_bucket_name(name).is_err()) {
+            return Err(self.error_at(&["secrets", name], NAME_RULE));
+        }
+        self.web.iter().try_for_each(|web| web.check().map_err(|why| self.error_at(&["web"], why)))
     }
 
     fn check_classes(&self) -> Result<(), String> {

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode};
 
+use crate::served;
 use ringfort_engine::wire::Content;
 
 /// Marks a response from an external server, to distinguish it from an error that the node generated.
@@ -43,7 +44,7 @@ fn is_reserved_for_node(name: &str) -> bool {
 
 pub(crate) fn headers_for_engine(headers: &HeaderMap) -> String {
     let mut text = String::with_capacity(256);
-    for (name, value) in headers.iter().filter(|(name, _)| !is_credential(name.as_str())) {
+    for (name, value) in headers.iter().filter(|(name, _)| !is_credential(name.as_str()) && **name != served::HEADER) {
         text.push_str(name.as_str());
         text.push('\n');
         text.extend(value.as_bytes().iter().copied().map(char::from));

@@ -5,6 +5,7 @@
 //! app.js       one ES module, never bytecode; absent if the app only sets a site up
 //! app.js.map   its source map, if any
 //! files/NAME   each file that the manifest names
+//! web/PATH     each file of the directory in `[web]`
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,7 +25,8 @@ use ringfort_base::compressed::{self, GZIP_MAGIC, GunzipError, LAYERS_MAX};
 use ringfort_proto::app::{DeployedVersion, PACKAGE_BYTES_MAX, PackageId};
 use ringfort_runtime::signature::{self, SignatureStatus};
 
-const UNPACKED_BYTES_MAX: usize = 32 << 20;
+pub const WEB_DIRECTORY: &str = "web";
+pub const UNPACKED_BYTES_MAX: usize = 32 << 20;
 /// This context is signed together with the content, so that no other file that the vendor has signed is accepted as an
 /// app.
 const SIGNATURE_CONTEXT: &[u8] = b"ringfort-app";
@@ -46,6 +48,8 @@ pub struct Package {
     pub manifest: Manifest,
     pub(crate) is_signed: bool,
     pub(crate) source: Option<Source>,
+    /// The files of the pages, by their paths in a URL.
+    pub(crate) web_files: BTreeMap<String, Bytes>,
     files: Entries,
 }
 
@@ -97,7 +101,12 @@ impl Package {
         if source.is_none() && (!manifest.objects.is_empty() || manifest.job_exports().next().is_some()) {
             return Err(manifest.error_at(&["main"], "objects and `app:` need code"));
         }
-        Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, files })
+
+        let web_files = files
+            .extract_if(.., |path, _| path.split_once('/').is_some_and(|(first, _)| first == WEB_DIRECTORY))
+            .map(|(mut path, content)| (path.split_off(WEB_DIRECTORY.len()), content.into_boxed_slice().into()))
+            .collect();
+        Ok(Self { id: checksum::sha256(&[&bytes]), bytes, manifest, is_signed, source, web_files, files })
     }
 
     /// A file that the manifest names.

@@ -45,11 +45,9 @@ pub fn check(package: &Package) -> Result<(), String> {
 
 /// The format level at which every machine can read this package's manifest.
 pub(crate) fn required_level(package: &Package) -> Level {
-    if package.manifest.buckets.values().any(|bucket| bucket.partition_by.is_some()) {
-        Level::THREE
-    } else {
-        Level::TWO
-    }
+    let manifest = &package.manifest;
+    let has_prefix_bucket = manifest.buckets.values().any(|bucket| bucket.partition_by.is_some());
+    if has_prefix_bucket || manifest.web.is_some() || !manifest.secrets.is_empty() { Level::THREE } else { Level::TWO }
 }
 
 impl<'p> Setup<'p> {

@@ -27,7 +27,7 @@ const BUILT_IN_ERRORS: [&str; 9] = [
 ];
 /// Error messages of QuickJS and of the prelude that are safe to report, as the text before and after their variable
 /// part.
-const KNOWN_MESSAGES: [(&str, &str); 14] = [
+const KNOWN_MESSAGES: [(&str, &str); 15] = [
     ("cannot read property '", "' of undefined"),
     ("cannot read property '", "' of null"),
     ("cannot set property '", "' of undefined"),
@@ -38,6 +38,7 @@ const KNOWN_MESSAGES: [(&str, &str); 14] = [
     ("", "Maximum call stack size exceeded"),
     ("the request's body is not JSON: ", ""),
     ("the response's body is not JSON: ", ""),
+    ("server '", "' has sent a body that is not JSON"),
     ("unexpected token: '", "'"),
     ("", "Unexpected end of JSON input"),
     ("", TOO_LARGE_MESSAGE),
@@ -150,7 +151,8 @@ impl Source {
             .or_else(|| self.find_identifier(class));
         let known = KNOWN_MESSAGES.iter().find_map(|(before, after)| {
             let variable = message.strip_prefix(before)?.strip_suffix(after)?;
-            let shown = if variable.is_empty() { "" } else { self.find_identifier(variable).unwrap_or(WITHHELD) };
+            let in_code = || self.find_identifier(variable).or_else(|| self.find_literal(variable));
+            let shown = if variable.is_empty() { "" } else { in_code().unwrap_or(WITHHELD) };
             Some(format!("{before}{shown}{after}"))
         });
 

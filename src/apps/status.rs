@@ -10,8 +10,9 @@ use serde_json::json;
 use crate::host::{Host, RunningApp};
 use crate::log::{Cursor, LogView};
 use crate::package::Package;
+use crate::secrets;
 use crate::setup::Setup;
-use crate::view::{AppClass, AppFailure, AppMachineStatus, AppServer, AppStatus, AppVersion, HandlerStats};
+use crate::view::{AppClass, AppFailure, AppMachineStatus, AppPages, AppServer, AppStatus, AppVersion, HandlerStats};
 use ringfort_base::message::without_outcome;
 use ringfort_base::{checksum, codec, sort, time};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -48,10 +49,16 @@ pub(crate) fn alarm_subject(alarm: &str) -> Subject {
 }
 
 /// The steps that an admin must still take before the whole app runs, in order.
-fn remaining_admin_steps(state: &State, Package { manifest, .. }: &Package) -> Vec<String> {
+fn remaining_admin_steps(state: &State, Package { manifest, .. }: &Package, has_web_port: bool) -> Vec<String> {
     let mut steps = Vec::new();
     for name in manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name)) {
         steps.push(format!("give server `{name}` its address: `ringfort app server {name} URL`"));
+    }
+    for name in manifest.secrets.keys().filter(|name| !state.sections.app_secrets.contains_key(*name)) {
+        steps.push(format!("set secret `{name}`: `ringfort app secrets set {name}`"));
+    }
+    if manifest.web.is_some() && !has_web_port {
+        steps.push("give its pages a port: `ringfort config set web_port 7443`".to_owned());
     }
     for name in manifest.sources.keys().filter(|name| state.tasks.all.get(*name).is_some_and(|task| task.paused)) {
         steps.push(format!("resume source `{name}`: `ringfort source resume {name}`"));
@@ -93,18 +100,29 @@ impl Host {
         };
         let package = self.package();
         let classes = package.iter().flat_map(|package| &package.manifest.objects);
+        let has_web_port = self.packages.configuration.now().web.port.is_some();
+        let pages = package.as_ref().and_then(|package| {
+            let public = package.manifest.web.as_ref()?.public.clone();
+            Some(AppPages { url: self.addresses.web_url(), files: package.web_files.len(), public })
+        });
+
         AppStatus {
             classes: classes
                 .map(|(name, it)| AppClass { name: name.clone(), bucket: it.bucket.clone(), format: it.format })
                 .collect(),
             servers: servers_of(app, package.as_deref()),
+            secrets: secrets::list(&state, package.as_ref().map(|package| &package.manifest)),
+            pages,
             name: Some(current.name.clone()),
             revision: app.revision,
             versions: app.versions.iter().rev().map(view).collect(),
             on_trial_until: app.is_on_trial_at(self.cluster.time_ms()).then(|| time::rfc3339(current.at_ms + TRIAL_MS)),
             rolled_back: app.rolled_back.as_ref().map(|it| it.why.clone()),
             held: self.is_held(),
-            to_do: package.as_ref().map(|package| remaining_admin_steps(&state, package)).unwrap_or_default(),
+            to_do: package
+                .as_ref()
+                .map(|package| remaining_admin_steps(&state, package, has_web_port))
+                .unwrap_or_default(),
             differences: self.differences_from_manifest(&state, current),
             alarms: self.raised_alarms(app),
             machines,
@@ -264,6 +282,13 @@ impl Subsystem for Host {
         }
 
         let Some(record) = version.as_ref().map(|version| version.record.lock()) else { return Vec::new() };
+        let state = self.control.state();
+        if let Some(name) = record.missing_secrets.iter().find(|it| !state.sections.app_secrets.contains_key(*it)) {
+            let cause = format!("The app needs the secret `{name}`, which this site has not set.");
+            let to_do = format!("Set it on the console's page App, or with `ringfort app secrets set {name}`.");
+            return vec![Finding::new(Code::AppFailing, me, cause, to_do)];
+        }
+
         let failure_reason = |tally: &Tally| tally.failure_reason(&Tally::default());
         if let Some(why) = [record.recent, last_period].iter().find_map(failure_reason) {
             // The current period may be only seconds old.

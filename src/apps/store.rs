@@ -205,6 +205,7 @@ impl AppPackages for PackageStore {
                 return Ok(current.package == package.id);
             }
 
+            self.control.require_level(caller, crate::setup::required_level(&package)).await?;
             self.put(caller, &package).await?;
             let activate = AppCommand::Activate {
                 revision: app.revision,

@@ -38,7 +38,7 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::resource::{Resource, ResourceKind};
-use ringfort_runtime::admission::share::WRITE_WEIGHT;
+use ringfort_runtime::admission::share::{WRITE_WEIGHT, is_number_of_visitor};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::{outcomes, worker};
 
@@ -103,6 +103,8 @@ pub(crate) struct VersionStats {
     /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
     pub(crate) uses: Uses,
+    /// The secrets that a call has read while they were not set.
+    pub(crate) missing_secrets: BTreeSet<String>,
     /// Each text is a key of `failures` or of `unreported`.
     pub(crate) errors: RecentErrors,
 }
@@ -115,13 +117,16 @@ impl VersionStats {
     }
 
     /// The tallies that a call counts towards. Jobs count towards none, because they mostly fail due to an external
-    /// server or one bad event, which a rollback does not fix.
+    /// server or one bad event, which a rollback does not fix. Visitors count only towards the alarm, or anybody could
+    /// undo a deployment.
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [call_tally, timer_tally] = &mut self.total;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
-        [if is_timer { timer_tally } else { call_tally }, &mut self.recent]
-            .into_iter()
-            .filter(move |_| !role.runs_jobs())
+        let is_of_visitor =
+            role == Role::Visitors || call.and_then(|call| call.sender).is_some_and(is_number_of_visitor);
+
+        let for_rollback = (!is_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
+        for_rollback.into_iter().chain([&mut self.recent]).filter(move |_| !role.runs_jobs())
     }
 }
 
@@ -160,8 +165,10 @@ impl Version {
         // One role uses at most half of the cores, so that the rest stay free for the store.
         let pool_size =
             std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, PROCESSES_MAX));
+        let has_visitors = manifest.web.as_ref().is_some_and(|web| web.has_public_calls());
         let roles = [
             (Role::Handlers, pool_size, self.package.source.is_some()),
+            (Role::Visitors, 1, has_visitors && self.package.source.is_some()),
             (Role::Methods, pool_size, !manifest.objects.is_empty()),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
@@ -261,6 +268,9 @@ impl Version {
             "outputs": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.accepts_puts(bucket))),
             "queues": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.is_queue(bucket))),
             "servers": Vec::from_iter(manifest.servers.keys()),
+            "secrets": Vec::from_iter(manifest.secrets.keys()),
+            "live": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.allows_live(bucket))),
+            "files": Vec::from_iter(manifest.buckets.keys().filter(|bucket| manifest.holds_files(bucket))),
             "is_test": self.shared.runs_tests,
             "jobs": Vec::from_iter(manifest.job_exports()),
         })
@@ -486,6 +496,18 @@ impl Version {
     /// Counts a call that has got the stored result of its `once` key.
     pub(crate) fn record_repeated_call(&self, export: &str) {
         self.shared.outcomes.add(&outcomes::Outcome::new(METHOD_CALLS, (EXPORT, export), "duplicate"), 1);
+    }
+
+    /// Returns the reason for the call's failure.
+    fn record_missing_secret(&self, export: &str, name: &str) -> String {
+        let reason = format!("{export} needs the secret `{name}`, which this site has not set");
+        self.log("warn", &[&reason]);
+
+        let mut record = self.record.lock();
+        record.missing_secrets.insert(name.to_owned());
+        record.errors.record(ResourceKind::Export.named(export), reason.clone());
+        record.count_unreported(reason.clone());
+        reason
     }
 
     pub(crate) fn record_put(&self, export: &str, bucket: &str) {

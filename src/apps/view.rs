@@ -6,6 +6,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::secrets::AppSecret;
 use ringfort_base::schema;
 use ringfort_runtime::cluster::questions::Unanswered;
 
@@ -34,8 +35,22 @@ pub struct AppStatus {
     pub alarms: Vec<String>,
     pub classes: Vec<AppClass>,
     pub servers: Vec<AppServer>,
+    #[serde(default)]
+    pub secrets: Vec<AppSecret>,
+    /// Null if the app has no web pages.
+    #[serde(default)]
+    pub pages: Option<AppPages>,
     pub machines: Vec<AppMachineStatus>,
     pub unanswered: Vec<Unanswered>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct AppPages {
+    /// Where this machine serves them; null while it does not listen on `web_port`.
+    pub url: Option<String>,
+    pub files: usize,
+    /// The paths and prefixes that need no sign-in.
+    pub public: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

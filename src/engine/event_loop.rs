@@ -6,6 +6,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use rquickjs::function::Args;
 use rquickjs::{Context, Ctx, Function, IntoJs, Module, Object, Result, Runtime, TypedArray, Value};
 
 use crate::backlog::{Backlog, Origin};
@@ -15,7 +16,7 @@ use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
 /// The JavaScript modules that are loaded before the app. Each module is listed after the modules that it imports.
-pub const PRELUDE: [(&str, &str); 29] = [
+pub const PRELUDE: [(&str, &str); 30] = [
     ("native.js", include_str!("prelude/native.js")),
     ("missing.js", include_str!("prelude/missing.js")),
     ("text.js", include_str!("prelude/text.js")),
@@ -40,6 +41,7 @@ pub const PRELUDE: [(&str, &str); 29] = [
     ("clone.js", include_str!("prelude/clone.js")),
     ("console.js", include_str!("prelude/console.js")),
     ("lanes.js", include_str!("prelude/lanes.js")),
+    ("served.js", include_str!("prelude/served.js")),
     ("context.js", include_str!("prelude/context.js")),
     ("object.js", include_str!("prelude/object.js")),
     ("exports.js", include_str!("prelude/exports.js")),
@@ -161,7 +163,11 @@ impl<'js> EventLoop<'js> {
                 Some(Origin { sender: (*sender)?, call: *call })
             }
             ToEngine::Reply { request, .. } => origin_of(self.calls.borrow().call_of_request(*request)?),
-            ToEngine::Load { .. } | ToEngine::Cancel { .. } | ToEngine::Ping | ToEngine::MoveClock { .. } => None,
+            ToEngine::Load { .. }
+            | ToEngine::Cancel { .. }
+            | ToEngine::Ping
+            | ToEngine::MoveClock { .. }
+            | ToEngine::SetSecrets { .. } => None,
         }
     }
 
@@ -215,6 +221,9 @@ impl<'js> EventLoop<'js> {
             ToEngine::MoveClock { by_ms } => {
                 self.run_turn(Rc::default(), || self.host_function("moveClock")?.call((by_ms,)))
             }
+            ToEngine::SetSecrets { json } => {
+                self.run_turn(Rc::default(), || self.host_function("setSecrets")?.call((json,)))
+            }
             ToEngine::Load { runs_jobs, code, about } => self.start_call(wire::LOAD_CALL_NUMBER, None, || {
                 self.calls.borrow_mut().runs_jobs = runs_jobs;
                 if let Err(error) = self.load(code, about) {
@@ -223,10 +232,17 @@ impl<'js> EventLoop<'js> {
                 }
                 Ok(())
             }),
-            ToEngine::Fetch { call, sender, method, url, device, content } => self.start_call(call, sender, || {
-                let (fleet, id) = device.unzip();
-                self.fetch.call((call, method, url, content.headers, self.body_to_js(content.body)?, fleet, id))
-            }),
+            ToEngine::Fetch { call, sender, method, url, device, identity, content } => {
+                self.start_call(call, sender, || {
+                    let (fleet, id) = device.unzip();
+                    let mut arguments = Args::new(self.ctx.clone(), 8);
+                    arguments.push_arg(call)?;
+                    arguments.push_args([method, url, content.headers])?;
+                    arguments.push_arg(self.body_to_js(content.body)?)?;
+                    arguments.push_args([fleet, id, Some(identity)])?;
+                    self.fetch.call_arg(arguments)
+                })
+            }
             ToEngine::Reply { request, status, content } => {
                 let Some(call) = self.calls.borrow_mut().take_request(request, status) else { return };
                 let status = (!call.is_stopped()).then_some(status);

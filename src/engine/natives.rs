@@ -141,6 +141,11 @@ pub(crate) fn create_bindings<'js>(ctx: &Ctx<'js>, shared: &Rc<RefCell<Calls>>) 
     native.set("alarm", Func::from(alarm))?;
 
     let calls = Rc::clone(shared);
+    let missing_secret =
+        move |call: u64, name: Text| calls.borrow_mut().output.send(&ToNode::MissingSecret { call, name: &name.0 });
+    native.set("missingSecret", Func::from(missing_secret))?;
+
+    let calls = Rc::clone(shared);
     let set_timer =
         move |ms: f64| calls.borrow_mut().set_timer(Duration::try_from_secs_f64(ms / 1000.0).unwrap_or_default());
     native.set("setTimer", Func::from(set_timer))?;

@@ -65,6 +65,8 @@ pub enum ToEngine<'m> {
         method: &'m str,
         url: &'m str,
         device: Option<(&'m str, &'m str)>,
+        /// For a device, its token's claims in base64url. For a user or a visitor, JSON. Otherwise empty.
+        identity: &'m str,
         content: Content<'m>,
     },
     /// Runs a method or a job. `input` and the response are JSON; see `prelude/exports.js`.
@@ -79,6 +81,10 @@ pub enum ToEngine<'m> {
     },
     /// A liveness check, which the node needs because a job may send nothing for a long time.
     Ping,
+    /// Replaces the values of `ctx.secret` by those of a JSON object.
+    SetSecrets {
+        json: &'m str,
+    },
     /// Fault injection or `ringfort app test` has moved the node's wall clock.
     MoveClock {
         by_ms: i64,
@@ -140,6 +146,11 @@ pub enum ToNode<'m> {
     Alarm {
         name: &'m str,
         is_on: bool,
+    },
+    /// The call has read a secret that this site has not set.
+    MissingSecret {
+        call: u64,
+        name: &'m str,
     },
     /// Sent just before a signal ends the process, and before [`Self::Stuck`]. The stack may hold device data.
     Snapshot {

@@ -16,6 +16,7 @@ use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
 use ringfort_apps::store::PackageStore;
+use ringfort_apps::web::Web;
 use ringfort_apps::workers::Workers;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
@@ -155,6 +156,7 @@ pub(crate) fn assemble(
     let packages = Arc::new(PackageStore::new(runtime, files.clone()));
     let app_servers = Arc::new(Servers::new(runtime));
     let app = Arc::new(Host::new(runtime, packages.clone(), app_servers.clone()));
+    let web = Arc::new(Web::new(runtime, app.clone()));
     let tasks = Arc::new(TaskService::open(runtime, keys.clone(), sources.clone(), app.clone()));
     let documents = Arc::new(DocumentService::open(runtime, keys.clone()));
     let watches = Arc::new(Watches::new(runtime, keys.clone()));
@@ -216,6 +218,7 @@ pub(crate) fn assemble(
         registers.clone(),
         files.clone(),
         app.clone(),
+        web.clone(),
         objects.clone(),
         queues.clone(),
         fleets.clone(),
@@ -354,6 +357,7 @@ pub(crate) fn assemble(
         file_changes: FileChanges::new(runtime, files.clone(), timeline.clone()),
         app,
         app_servers,
+        web,
         objects,
         queues,
         app_workers,

@@ -18,6 +18,7 @@ use ringfort_apps::devices::Devices;
 use ringfort_apps::host::Host;
 use ringfort_apps::objects::Objects;
 use ringfort_apps::servers::Servers;
+use ringfort_apps::web::Web;
 use ringfort_apps::workers::Workers;
 use ringfort_backup::Backups;
 use ringfort_backup::s3::S3Backups;
@@ -148,6 +149,7 @@ pub struct Parts {
     pub cache: Arc<Cache>,
     pub app: Arc<Host>,
     pub app_servers: Arc<Servers>,
+    pub web: Arc<Web>,
     pub objects: Arc<Objects>,
     pub queues: Arc<Queues>,
     pub app_workers: Arc<Workers>,

@@ -25,8 +25,9 @@ use tokio::time::{Interval, MissedTickBehavior, timeout};
 use crate::blame::Obstacle;
 use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
 use crate::failure::{Failure, NativeStack};
-use crate::messages;
+use crate::secrets::{self, SecretValues};
 use crate::version::{Queue, Version};
+use crate::{messages, served};
 use ringfort_base::{program, time};
 use ringfort_engine::wire::{
     self, CALL_TIMEOUT, Cause, Content, FRAME_TO_NODE_BYTES_MAX, NESTED_REQUESTS_MAX, ThrownError, ToEngine, ToNode,
@@ -69,6 +70,8 @@ pub(crate) struct Process {
     silent_ticks: u64,
     /// The wall clock offset that was last sent to the process; see [`time::move_wall`].
     clock_moved_ms: i64,
+    /// The secrets that were last sent to the process.
+    secrets: SecretValues,
     /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
     has_cancelled: bool,
     /// False while too many replaced processes still finish their jobs.
@@ -149,6 +152,7 @@ impl Process {
             ticks,
             silent_ticks: 0,
             clock_moved_ms: 0,
+            secrets: SecretValues::default(),
             has_cancelled: false,
             is_replaceable: true,
             obstacles: VecDeque::new(),
@@ -323,12 +327,49 @@ impl Process {
             wire::write(&mut self.output, &ToEngine::MoveClock { by_ms });
         }
 
+        self.send_secrets_if_changed();
+
         self.last_call += 1;
         wire::write(&mut self.output, &call.to_engine_message(self.last_call));
         self.calls.insert(
             self.last_call,
             OpenCall { call, may_have_written: false, effects: 0, obstacle: None, was_abandoned: false },
         );
+    }
+
+    fn send_secrets_if_changed(&mut self) {
+        let declared = &self.version.package.manifest.secrets;
+        if declared.is_empty() {
+            return;
+        }
+
+        let secrets = (self.version.shared.secrets)();
+        if !Arc::ptr_eq(&secrets, &self.secrets) {
+            let readable = BTreeMap::from_iter(secrets.iter().filter(|(name, _)| declared.contains_key(*name)));
+            wire::write(&mut self.output, &ToEngine::SetSecrets { json: &serde_json::json!(readable).to_string() });
+            self.secrets = secrets;
+        }
+    }
+
+    /// A missing secret is the site's to fix, so it causes no rollback and uses none of a job's tries.
+    fn handle_missing_secret(&mut self, call: u64, name: &str) {
+        let is_declared = self.version.package.manifest.secrets.contains_key(name);
+        if let Some(open) = self.calls.get_mut(&call).filter(|_| is_declared) {
+            let detail = self.version.record_missing_secret(open.call.work.export(), name);
+            open.record_obstacle(Obstacle::Refusal { status: 503, detail });
+        }
+    }
+
+    fn handle_response(&mut self, call: u64, status: u16, content: Content<'_>) {
+        let response = messages::response_from_engine(status, content);
+        match response.and_then(|response| served::resolve(response, &self.version.package.manifest)) {
+            Some(response) => self.finish_call(call, Ok(response)),
+            None => {
+                self.version
+                    .record_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
+                self.finish_call(call, Err(CallError::Failed(String::new())));
+            }
+        }
     }
 
     fn send_reply(&mut self, NestedRequest { request, call, is_write }: NestedRequest, response: &Response<Bytes>) {
@@ -367,7 +408,10 @@ impl Process {
     fn handle(&mut self, message: ToNode<'_>) -> Result<(), Failure> {
         let is_loading = self.phase == Phase::Loading;
         match message {
-            ToNode::Log { level, parts } => self.version.log(level, &parts),
+            ToNode::Log { level, parts } => {
+                let parts = Vec::from_iter(parts.iter().map(|part| secrets::mask(&self.secrets, part)));
+                self.version.log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
+            }
             ToNode::Unconfined { why } if is_loading => {
                 return Err(Failure::Process(format!("this machine cannot confine its process with seccomp: {why}")));
             }
@@ -391,15 +435,12 @@ impl Process {
             ToNode::Returned { call } => {
                 self.calls.remove(&call).into_iter().for_each(|it| self.version.requeue(it.call))
             }
-            ToNode::Responded { call, status, content } => match messages::response_from_engine(status, content) {
-                Some(response) => self.finish_call(call, Ok(response)),
-                None => {
-                    self.version
-                        .record_failure(Failure::Process("its response has an invalid header, or too many".to_owned()));
-                    self.finish_call(call, Err(CallError::Failed(String::new())));
-                }
-            },
-            ToNode::Failed { call, cause, thrown } => self.fail_call(call, cause, thrown),
+            ToNode::Responded { call, status, content } => self.handle_response(call, status, content),
+            ToNode::Failed { call, cause, thrown } => {
+                let [message, stack] = [&thrown.message, &thrown.stack].map(|text| secrets::mask(&self.secrets, text));
+                self.fail_call(call, cause, ThrownError { message, stack, ..thrown });
+            }
+            ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
             ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
             ToNode::Alarm { name, is_on } => self.version.set_alarm(name, is_on),
             ToNode::Request { request, call, method, path, content }
@@ -427,7 +468,7 @@ impl Process {
     }
 
     fn fail_call(&mut self, call: u64, cause: Cause, thrown: ThrownError) {
-        let open = if self.role == Role::Handlers { None } else { self.calls.get(&call) };
+        let open = if matches!(self.role, Role::Handlers | Role::Visitors) { None } else { self.calls.get(&call) };
         let failure =
             Failure::Call(cause, ThrownError { export: open.map(|it| it.call.work.export().to_owned()), ..thrown });
         let why = failure.summary_line(&self.version.package);

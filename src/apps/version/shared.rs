@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::failure::Failure;
 use crate::log::{Entry, Log};
+use crate::secrets::SecretValues;
 use crate::servers::Servers;
 use crate::version::Version;
 use ringfort_base::time::WallTime;
@@ -33,6 +34,7 @@ pub(crate) type UnreportedFailure = (Arc<Version>, Failure, Vec<Entry>);
 pub(crate) struct HostServices {
     pub(crate) time_ms: Box<dyn Fn() -> u64 + Send + Sync>,
     pub(crate) has_closed_buckets: Box<dyn Fn() -> bool + Send + Sync>,
+    pub(crate) secrets: Box<dyn Fn() -> SecretValues + Send + Sync>,
     pub(crate) api: RwLock<Option<Api>>,
     /// `None` if the code runs without a node, as in a trial load or a test.
     pub(crate) servers: Option<Arc<Servers>>,
@@ -50,6 +52,7 @@ impl HostServices {
         Self {
             time_ms: Box::new(|| WallTime::now().as_millis()),
             has_closed_buckets: Box::new(|| false),
+            secrets: Box::new(SecretValues::default),
             servers: None,
             api: RwLock::default(),
             log: Log::default(),

@@ -17,12 +17,19 @@ export const CHECKED = Symbol();
 /** @type {(bytes: Bytes) => string} */
 const asText = (bytes) => withoutBom(typeof bytes === "string" ? bytes : (native.decode("utf-8", bytes, false) ?? ""));
 
-/** @type {(bytes: Bytes, whose: string) => unknown} The error tells a report whose data is at fault. */
-const asJson = (bytes, whose) => {
+/** @type {WeakMap<object, string>} The server that has sent a response. */
+export const serverOf = new WeakMap();
+
+/** @type {(bytes: Bytes, message: object) => unknown} The error tells a report whose data is at fault. */
+const asJson = (bytes, message) => {
   try {
     return JSON.parse(asText(bytes));
   } catch (error) {
     if (!(error instanceof SyntaxError)) throw error;
+
+    const server = serverOf.get(message);
+    if (server) throw new SyntaxError(`server '${server}' has sent a body that is not JSON`, { cause: error });
+    const whose = "method" in message ? "request" : "response";
     throw new SyntaxError(`the ${whose}'s body is not JSON: ${error.message}`, { cause: error });
   }
 };
@@ -108,7 +115,7 @@ export class Body {
     return read(this.#content, asText);
   }
   json() {
-    return read(this.#content, (bytes) => asJson(bytes, "method" in this ? "request" : "response"));
+    return read(this.#content, (bytes) => asJson(bytes, this));
   }
   bytes() {
     return read(this.#content, asArray);

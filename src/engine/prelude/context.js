@@ -1,14 +1,15 @@
-// The `ctx` of a handler, task or consumer. All its methods but `alarm` are requests to the node.
+// The `ctx` of a handler, task or consumer. Its asynchronous methods are requests to the node.
 
-import { hasBytes } from "./body.js";
+import { hasBytes, serverOf } from "./body.js";
 import { wireOf, withDefaultType } from "./headers.js";
 import { Lane } from "./lanes.js";
 import { missingMember } from "./missing.js";
 import { native } from "./native.js";
 import { Response, incomingResponse, responseParts } from "./response.js";
+import * as served from "./served.js";
 import { URLSearchParams } from "./url.js";
 
-/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], queues: string[], classes: Record<string, number>, jobs: string[], servers: string[], is_test: boolean }} About */
+/** @typedef {{ name: string, version: string, alarms: string[], outputs: string[], queues: string[], classes: Record<string, number>, jobs: string[], servers: string[], secrets: string[], live: string[], files: string[], is_test: boolean }} About */
 /** @typedef {import("./events.js").AbortSignal} Signal */
 /** @typedef {{ ttl?: string, ifMatch?: string, ifAbsent?: boolean, contentType?: string, idempotencyKey?: string }} WriteOptions */
 
@@ -17,6 +18,42 @@ const OBJECTS = new Lane(native.requestsMax[1]);
 /** @type {Map<string, Lane>} */
 const serverLanes = new Map();
 let lastNumber = 0;
+/** @type {Map<string, string>} */
+let secrets = new Map();
+
+/** @type {(json: string) => void} */
+export function setSecrets(json) {
+  secrets = new Map(Object.entries(/** @type {Record<string, string>} */ (JSON.parse(json))));
+}
+
+/** Most handlers never read the claims, so they are parsed on demand. */
+export class Device {
+  #encoded;
+  /** @type {unknown} */
+  #claims;
+
+  /**
+   * @param {string} fleet
+   * @param {string} id
+   * @param {string} encoded
+   */
+  constructor(fleet, id, encoded) {
+    this.fleet = fleet;
+    this.id = id;
+    this.#encoded = encoded;
+  }
+
+  get claims() {
+    const base64 = () => this.#encoded.replaceAll("-", "+").replaceAll("_", "/");
+    this.#claims ??= JSON.parse(String(native.decode("utf-8", Uint8Array.fromBase64(base64()), false)));
+    return this.#claims;
+  }
+
+  // Older apps may store their own data under this name.
+  set claims(claims) {
+    this.#claims = claims;
+  }
+}
 
 /** A refusal of the store. */
 export class RingfortError extends Error {
@@ -233,12 +270,15 @@ export class Context {
   /**
    * @param {number} call
    * @param {About} about
-   * @param {{ fleet: string, id: string } | null} device
+   * @param {Device | null} device
+   * @param {{ user?: object, visitor?: object }} [browser]
    */
-  constructor(call, about, device) {
+  constructor(call, about, device, browser) {
     this.#call = call;
     this.#about = about;
     this.device = device;
+    this.user = browser?.user ?? null;
+    this.visitor = browser?.visitor ?? null;
   }
 
   /** @returns {string} */
@@ -338,7 +378,10 @@ export class Context {
       content,
       signal,
     );
-    return checked(pending, undefined, (response) => response.headers.has("ringfort-server"));
+
+    const response = await checked(pending, undefined, ({ headers }) => headers.has("ringfort-server"));
+    if (response) serverOf.set(response, server);
+    return response;
   }
 
   /**
@@ -464,6 +507,31 @@ export class Context {
     if (!found) return null;
     const version = Number(found.headers.get("etag")?.slice(1, -1));
     return { value: await valueOf(found), version, final: found.headers.get("ringfort-final") === "true" };
+  }
+
+  /** @type {(bucket: string, prefix: unknown) => Response} */
+  live(bucket, prefix) {
+    return served.live(this.#about, bucket, prefix);
+  }
+
+  /** @type {(bucket: string, key: unknown, options?: { download?: unknown }) => Response} */
+  file(bucket, key, options = {}) {
+    return served.file(this.#about, bucket, key, options);
+  }
+
+  /**
+   * Synchronous, because a forgotten `await` would make "[object Promise]" the key.
+   * @param {string} name
+   * @returns {string}
+   */
+  secret(name) {
+    if (!this.#about.secrets.includes(name)) throw new TypeError("app.toml declares no such secret");
+    const value = secrets.get(name);
+    if (value !== undefined) return value;
+
+    native.missingSecret(this.#call, name);
+    const message = `secret_missing: this site has not set the secret \`${name}\``;
+    throw Object.assign(new RingfortError(), { status: 503, code: "secret_missing", message });
   }
 
   /**

@@ -19,6 +19,7 @@ interface Native {
   /** A bundle keeps a part only if it is a string literal of the app. */
   log(level: "debug" | "info" | "warn" | "error", parts: string[]): void;
   alarm(name: string, on: boolean): void;
+  missingSecret(call: number, name: string): void;
   /** Undefined if the timer will never fire. */
   setTimer(ms: number): number | undefined;
   clearTimer(timer: number): void;

@@ -3,7 +3,7 @@
 import { Blob, File } from "./blob.js";
 import { structuredClone } from "./clone.js";
 import { console } from "./console.js";
-import { Context, RingfortError } from "./context.js";
+import { Context, Device, RingfortError } from "./context.js";
 import { crypto } from "./crypto.js";
 import { Date } from "./date.js";
 import { AbortController, AbortSignal, CustomEvent, Event, EventTarget } from "./events.js";
@@ -20,6 +20,7 @@ import { TextDecoder, TextEncoder } from "./text.js";
 import { clearTimeout, setTimeout } from "./timers.js";
 import { URL, URLSearchParams } from "./url.js";
 
+export { setSecrets } from "./context.js";
 export { moveClock } from "./date.js";
 export { reply } from "./lanes.js";
 export { fire } from "./timers.js";
@@ -126,11 +127,15 @@ export async function start(call, evaluated, exports, json) {
  * @param {Bytes} body
  * @param {string | undefined} fleet
  * @param {string} id
+ * @param {string} identity
  * @returns {Promise<void>}
  */
-export async function fetch(call, method, url, headers, body, fleet, id) {
+export async function fetch(call, method, url, headers, body, fleet, id, identity) {
   try {
-    const ctx = new Context(call, about, fleet === undefined ? null : { fleet, id });
+    const ctx =
+      fleet === undefined
+        ? new Context(call, about, null, identity ? /** @type {object} */ (JSON.parse(identity)) : undefined)
+        : new Context(call, about, new Device(fleet, id, identity));
     const response = await handler.fetch(incomingRequest(method, url, headers, body), ctx);
     if (!(response instanceof Response) || response.status < 200) throw new TypeError("fetch must return a Response");
     const parts = responseParts(response);

@@ -105,10 +105,26 @@ const toolsOf = (ctx, about, mocks) => ({
   ctx,
   fetch: fetchAs(ctx, "owner"),
 
-  /** @type {(fleet: string, id: string) => object} */
-  device(fleet, id) {
+  /** @type {(fleet: string, id: string, claims?: object) => object} */
+  device(fleet, id, claims = {}) {
     if (typeof fleet !== "string" || typeof id !== "string") throw new TypeError("t.device needs a fleet and an id");
-    return { fetch: fetchAs(ctx, `device/${encodeURIComponent(fleet)}/${encodeURIComponent(id)}`) };
+    return { fetch: fetchAs(ctx, ["device", fleet, id, JSON.stringify(claims)].map(encodeURIComponent).join("/")) };
+  },
+
+  /** @type {(name: string, rights?: object) => object} */
+  user(name, rights = {}) {
+    if (typeof name !== "string") throw new TypeError("t.user needs a name");
+    const document = JSON.stringify({ scopes: ["app"], groups: [], ...rights });
+    return { fetch: fetchAs(ctx, ["user", name, document].map(encodeURIComponent).join("/")) };
+  },
+
+  visitor: () => ({ fetch: fetchAs(ctx, "visitor") }),
+
+  /** @type {(name: string, value: string) => Promise<void>} */
+  async secret(name, value) {
+    if (!about.secrets.includes(name)) throw new TypeError("app.toml declares no such secret");
+    const response = await tracked("t.secret", ctx.request("PUT", `/v1/app/secrets/${name}`, { value }));
+    if (!response.ok) throw new Error(await response.text());
   },
 
   /** @type {(name: string, mock: Mock) => void} */

@@ -1,0 +1,128 @@
+//! The manifest's table `[web]`, and the rules for paths of the app's pages.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+
+/// The node serves sign-in and sign-out below this path.
+pub const RESERVED_PREFIX: &str = "/_ringfort/";
+const PUBLIC_PATHS_MAX: usize = 64;
+const POLICY_BYTES_MAX: usize = 4096;
+
+/// Scripts come only from the package. Bundlers inline small images and fonts, and many components inject styles.
+const POLICY_DEFAULT: &str = "default-src 'self'; img-src 'self' data: blob:; media-src 'self' data: blob:; \
+    font-src 'self' data:; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'self'; frame-ancestors 'none'";
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table")]
+pub struct WebSection {
+    /// `None` if the handler renders all pages.
+    pub dir: Option<String>,
+    /// An entry with a final slash is a prefix, and any other is one path.
+    pub(crate) public: Vec<String>,
+    pub(crate) content_security_policy: Option<String>,
+}
+
+impl WebSection {
+    pub(super) fn check(&self) -> Result<(), String> {
+        if self.public.len() > PUBLIC_PATHS_MAX {
+            return Err(format!("public: give at most {PUBLIC_PATHS_MAX} paths"));
+        }
+
+        let is_plain = |path: &str| path.bytes().all(|byte| is_unreserved(byte) || b"/@".contains(&byte));
+        if let Some(path) = self.public.iter().find(|path| !is_plain(path) || normalize(path).is_none()) {
+            return Err(format!(
+                "public: {path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, \
+                 digits and - . _ ~ @"
+            ));
+        }
+
+        let policy = self.policy();
+        if !(1..=POLICY_BYTES_MAX).contains(&policy.len()) || !policy.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+        {
+            return Err(format!("content_security_policy: write 1 to {POLICY_BYTES_MAX} characters of ASCII"));
+        }
+        Ok(())
+    }
+
+    /// The `Content-Security-Policy`, on one line.
+    pub(crate) fn policy(&self) -> String {
+        Vec::from_iter(self.content_security_policy.as_deref().unwrap_or(POLICY_DEFAULT).split_whitespace()).join(" ")
+    }
+
+    /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the handler.
+    #[must_use]
+    pub fn is_public(&self, path: &str) -> bool {
+        let matches = |entry: &String| if entry.ends_with('/') { path.starts_with(entry) } else { path == entry };
+        self.public.iter().any(|entry| matches(entry) && is_handler_path(entry) == is_handler_path(path))
+    }
+
+    pub(crate) fn has_public_calls(&self) -> bool {
+        self.public.iter().any(|entry| is_handler_path(entry))
+    }
+}
+
+#[must_use]
+pub fn is_handler_path(path: &str) -> bool {
+    path == "/app" || path.starts_with("/app/")
+}
+
+/// The one spelling of a path that both the access check and the handler see (RFC 3986 §6.2.2.2). `None` for a path that
+/// a router could resolve to another one.
+#[must_use]
+pub fn normalize(path: &str) -> Option<Cow<'_, str>> {
+    // An app may decode a parameter that its router has decoded already.
+    let once = percent_decode_str(path).decode_utf8().ok()?;
+    let twice = percent_decode_str(&once).decode_utf8_lossy();
+    let has_dot_segment = twice.split(['/', '\\', ';']).any(|segment| matches!(segment.trim(), "." | ".."));
+    let is_ambiguous = path.contains("//") || path.contains('\\') || once.contains(char::is_control);
+    if !path.starts_with('/') || has_dot_segment || is_ambiguous {
+        return None;
+    }
+
+    let Some((first, escapes)) = path.split_once('%') else { return Some(path.into()) };
+    let mut normal = first.to_owned();
+    for escape in escapes.split('%') {
+        let (digits, rest) = escape.split_at_checked(2)?;
+        let byte = u8::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))?;
+        if is_unreserved(byte) {
+            normal.push(byte.into());
+        } else {
+            normal.push_str(&format!("%{byte:02X}"));
+        }
+        normal.push_str(rest);
+    }
+    Some(normal.into())
+}
+
+fn is_unreserved(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{WebSection, normalize};
+
+    #[test]
+    fn no_spelling_of_a_public_path_resolves_to_a_private_one() {
+        let web = WebSection { public: ["/", "/app/open/"].map(str::to_owned).into(), ..WebSection::default() };
+        let pieces = ["/", "/open", ".", "%2e", "%2F", "%252e", "%25", "\\", "%5c", "%09", "%", "2e", "/private"];
+
+        let mut admitted = 0;
+        for number in 0..pieces.len().pow(5) {
+            let tail = String::from_iter((0..5).map(|at| pieces[number / pieces.len().pow(at) % pieces.len()]));
+            let sent = format!("/%61pp/open{tail}");
+            let Some(path) = normalize(&sent).filter(|path| web.is_public(path)) else { continue };
+            assert_eq!(normalize(&path).as_ref(), Some(&path));
+
+            // The handler parses the URL, perhaps after decoding it.
+            for seen in [&*path, &percent_encoding::percent_decode_str(&path).decode_utf8_lossy()] {
+                let url = url::Url::parse(&format!("http://host{seen}")).unwrap();
+                assert!(url.path().starts_with("/app/open/"), "{sent} is {url}");
+            }
+            admitted += 1;
+        }
+        assert!(admitted > 1000, "{admitted}");
+    }
+}

@@ -1,0 +1,148 @@
+//! The static files of the app's pages, prepared for serving from memory, and the rules that map a path to a file.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use http::HeaderValue;
+use percent_encoding::percent_decode_str;
+
+use crate::manifest::web::WebSection;
+use crate::package::Package;
+use ringfort_base::{checksum, codec};
+use ringfort_proto::app::PackageId;
+
+const INDEX: &str = "index.html";
+/// A smaller file fits into one packet anyway.
+const GZIP_BYTES_MIN: usize = 1024;
+/// The earlier versions whose files stay in memory, because open tabs still request their scripts.
+pub(crate) const EARLIER_VERSIONS_MAX: usize = 2;
+
+/// The pages of the running version.
+pub struct Pages {
+    pub(crate) current: Arc<VersionFiles>,
+    /// The most recently used version comes first.
+    pub(crate) earlier: Vec<Arc<VersionFiles>>,
+}
+
+pub(crate) struct VersionFiles {
+    pub(crate) package: PackageId,
+    section: WebSection,
+    policy: HeaderValue,
+    assets: BTreeMap<String, Asset>,
+}
+
+pub struct Asset {
+    pub content_type: HeaderValue,
+    pub plain: Representation,
+    pub gzip: Option<Representation>,
+    is_public: bool,
+}
+
+pub struct Representation {
+    pub etag: HeaderValue,
+    pub body: Bytes,
+}
+
+pub struct Lookup<'p> {
+    pub target: Target<'p>,
+    pub is_public: bool,
+}
+
+pub enum Target<'p> {
+    File(&'p Asset),
+    /// The nearest `index.html`, whose script routes the path.
+    Fallback(&'p Asset),
+    /// A directory without its final slash, which relative links need.
+    Directory,
+    Missing,
+}
+
+impl Pages {
+    #[must_use]
+    pub fn is_public(&self, path: &str) -> bool {
+        self.current.section.is_public(path)
+    }
+
+    #[must_use]
+    pub fn policy(&self) -> &HeaderValue {
+        &self.current.policy
+    }
+
+    /// Finds the file for a normalized path. A navigation is a request for a whole page.
+    #[must_use]
+    pub fn find(&self, path: &str, is_navigation: bool) -> Lookup<'_> {
+        let is_public = self.is_public(path);
+        let name = percent_decode_str(path).decode_utf8_lossy();
+        let assets = &self.current.assets;
+
+        let suffix = if name.ends_with('/') { INDEX } else { ".html" };
+        if let Some(asset) = assets.get(&*name).or_else(|| assets.get(&format!("{name}{suffix}"))) {
+            return Lookup { target: Target::File(asset), is_public: is_public || asset.is_public };
+        }
+        if let Some(index) = assets.get(&format!("{name}/{INDEX}")) {
+            return Lookup { target: Target::Directory, is_public: is_public || index.is_public };
+        }
+
+        // A public path must reveal neither a private index, nor a file that was private in its own version.
+        let found = if is_navigation {
+            let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
+            directories.find_map(|directory| assets.get(&format!("{directory}/{INDEX}")))
+        } else {
+            self.earlier.iter().find_map(|version| version.assets.get(&*name))
+        };
+        let target = found.map_or(Target::Missing, if is_navigation { Target::Fallback } else { Target::File });
+        Lookup { target, is_public: is_public && found.is_none_or(|asset| asset.is_public) }
+    }
+}
+
+impl VersionFiles {
+    /// Hashes and compresses the files, so call it on a blocking thread. `None` if the package has no pages.
+    pub(crate) fn prepare(package: &Package) -> io::Result<Option<Self>> {
+        let Some(section) = package.manifest.web.clone() else { return Ok(None) };
+
+        let mut assets = BTreeMap::new();
+        for (path, body) in &package.web_files {
+            let asset = Asset {
+                content_type: header_value(content_type(path, body))?,
+                plain: Representation::of(body.clone())?,
+                gzip: compress(body)?.map(Representation::of).transpose()?,
+                is_public: section.is_public(path),
+            };
+            assets.insert(path.clone(), asset);
+        }
+        Ok(Some(Self { package: package.id, policy: header_value(section.policy())?, section, assets }))
+    }
+}
+
+impl Representation {
+    fn of(body: Bytes) -> io::Result<Self> {
+        Ok(Self { etag: header_value(format!("\"{}\"", codec::hex(&checksum::sha256(&[&body]))))?, body })
+    }
+}
+
+fn header_value(text: String) -> io::Result<HeaderValue> {
+    HeaderValue::try_from(text).map_err(io::Error::other)
+}
+
+fn content_type(path: &str, body: &[u8]) -> String {
+    let media_type = mime_guess::from_path(path).first_raw().unwrap_or("application/octet-stream");
+    // A file in another encoding declares that itself.
+    let is_utf8_text = media_type.starts_with("text/") && std::str::from_utf8(body).is_ok();
+    format!("{media_type}{}", if is_utf8_text { "; charset=utf-8" } else { "" })
+}
+
+/// `None` if gzip saves less than a tenth.
+fn compress(body: &[u8]) -> io::Result<Option<Bytes>> {
+    if body.len() < GZIP_BYTES_MIN {
+        return Ok(None);
+    }
+
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+    encoder.write_all(body)?;
+    let compressed = encoder.finish()?;
+    Ok((compressed.len() < body.len() / 10 * 9).then(|| compressed.into_boxed_slice().into()))
+}

@@ -1,0 +1,159 @@
+//! Admits the users and visitors of the app's pages within their limits, and decides how long their streams stay open
+//! (ADR 51). `http::web` speaks to the browsers.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use http::request::Parts;
+use quick_cache::sync::Cache;
+
+use crate::call::{CallError, WebCaller};
+use crate::host::Host;
+use crate::pages::Pages;
+use ringfort_base::time;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::access::fleet::{RATE_DEFAULT, VOLUME_DEFAULT};
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::addresses::Addresses;
+use ringfort_runtime::admission::Permits;
+use ringfort_runtime::admission::share::{Owner, Share};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::draw;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+
+/// The calls of one user or visitor in a second, at one node.
+pub const RATE: u32 = RATE_DEFAULT;
+/// What the app may write for one user in an hour. People upload more than devices do.
+const USER_VOLUME: u64 = 1 << 30;
+/// The callers whose rates are remembered between their requests, in about 6 MiB.
+const SHARES_MAX: usize = 16_384;
+/// A stream ends after this time at the latest, so that the handler decides again.
+const STREAM_LIFETIME_S: u64 = 3600;
+/// Streams that were opened together end within this period.
+const STREAM_SPREAD_S: u64 = 900;
+
+pub struct Web {
+    addresses: Arc<Addresses>,
+    control: Arc<Control>,
+    permits: Arc<Permits>,
+    host: Arc<Host>,
+    shares: OnceLock<Cache<Owner, Arc<Share>>>,
+    files_served: AtomicU64,
+    refusals: AtomicU64,
+}
+
+/// A handler's decision that a caller may follow a bucket.
+pub struct LiveGrant {
+    caller: Option<WebCaller>,
+    path: String,
+    bucket: String,
+    expires: Instant,
+}
+
+impl LiveGrant {
+    #[must_use]
+    pub fn new(request: &Parts, bucket: String) -> Self {
+        Self {
+            caller: request.extensions.get().cloned(),
+            path: request.uri.path().to_owned(),
+            bucket,
+            expires: time::mono() + Duration::from_secs(STREAM_LIFETIME_S - draw() % STREAM_SPREAD_S),
+        }
+    }
+
+    #[must_use]
+    pub fn is_of_browser(&self) -> bool {
+        self.caller.is_some()
+    }
+}
+
+impl Web {
+    pub fn new(runtime: &Runtime, host: Arc<Host>) -> Self {
+        Self {
+            addresses: runtime.addresses.clone(),
+            control: runtime.control.clone(),
+            permits: runtime.permits.clone(),
+            host,
+            shares: OnceLock::new(),
+            files_served: AtomicU64::new(0),
+            refusals: AtomicU64::new(0),
+        }
+    }
+
+    /// The pages of the version that runs on this node.
+    pub fn pages(&self) -> Option<Arc<Pages>> {
+        self.host.current.borrow().pages.clone().filter(|_| !self.host.is_held())
+    }
+
+    /// Like [`Self::pages`], but first waits for a version that is loading. Another node may already serve its pages.
+    pub async fn latest_pages(&self) -> Result<Arc<Pages>, CallError> {
+        // Unlike a device's call, this does not ask the leader: anybody can send the request.
+        self.control.state().sections.app.current().ok_or(CallError::NoApp)?;
+        self.host.wait_until_running().await?;
+
+        let current = self.host.current.borrow();
+        current.version.as_ref().ok_or(CallError::NotRunning)?;
+        current.pages.clone().ok_or(CallError::NoApp)
+    }
+
+    /// Counts one call, and returns the caller's share. The error is the number of seconds to wait.
+    pub fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
+        let (owner, volume) = match caller {
+            WebCaller::User { id, .. } => (Owner::user(id), USER_VOLUME),
+            WebCaller::Visitor { address } => (Owner::visitor(*address), VOLUME_DEFAULT),
+        };
+
+        let remembered = self.shares.get_or_init(|| Cache::new(SHARES_MAX));
+        let share = remembered.get(&owner).unwrap_or_else(|| {
+            let share = self.permits.shares.of(owner);
+            remembered.insert(owner, Arc::clone(&share));
+            share
+        });
+        share.admit_request(RATE, volume).map(|()| share)
+    }
+
+    /// Whether the facts on which the handler has decided still hold. The stream checks the credential itself.
+    pub fn is_valid(&self, grant: &LiveGrant, caller: &Caller) -> bool {
+        if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
+            && self.control.state().groups_of(name) != groups
+        {
+            return false;
+        }
+        if time::mono() >= grant.expires || (grant.is_of_browser() && self.addresses.web.borrow().port.is_none()) {
+            return false;
+        }
+
+        let app = self.host.current.borrow();
+        app.admit(caller, grant.caller.as_ref(), &grant.path).is_ok()
+            && app.version.as_ref().is_some_and(|version| version.package.manifest.allows_live(&grant.bucket))
+    }
+
+    pub fn count_file(&self) {
+        self.files_served.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn count_refusal(&self) {
+        self.refusals.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl Subsystem for Web {
+    fn gauges(&self) -> Vec<Gauge> {
+        [
+            ("ringfort_web_files_total", "Requests for files of the app's pages that were served.", &self.files_served),
+            ("ringfort_web_refusals_total", "Requests that the web port refused before the app.", &self.refusals),
+        ]
+        .map(|(name, help, value)| Gauge { name, help, value: value.load(Ordering::Relaxed) })
+        .into()
+    }
+
+    fn own_findings(&self, me: Subject) -> Vec<Finding> {
+        let to_do = "Free that port, or set another `web_port`. The machine tries again by itself.";
+        let finding = |why| Finding::new(Code::WebPortFailing, me, format!("The app's pages are off: {why}."), to_do);
+        self.addresses.web.borrow().problem.iter().map(finding).collect()
+    }
+}
