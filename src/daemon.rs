@@ -28,7 +28,7 @@ use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start, sta
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_http::route::RouteSet;
-use ringfort_http::{handover, served, server};
+use ringfort_http::{served, server};
 use ringfort_node::open::{NodeOpenError, NodeOptions, OpenNode};
 use ringfort_node::{background, open};
 use ringfort_proto::cluster::invite::JoinToken;
@@ -354,7 +354,7 @@ async fn serve(
     worker::vital("said", node.membership.clone().announce(said));
     let reloading = worker::vital("reload", reloader.watch(signals.hangup, node.configuration.reload_requests()));
 
-    let listener_copies = listeners.duplicates();
+    let mut listener_copies = listeners.duplicates();
     let (stop, stopped) = watch::channel(false);
     let served = served::assemble(node.clone(), route_sets());
     node.app.set_api(ringfort_http::nested::api(served.clone()));
@@ -369,7 +369,7 @@ async fn serve(
     // Hand the listeners to the next release, unless it must rebuild the storage index, which can take hours. Clients
     // try another machine if they are refused, but would hang in the accept queue.
     if exit == Exit::Switched && !salvage::is_rebuild_requested(&dir.sub("index")) {
-        handover::leave(&listener_copies);
+        listener_copies.hand_over();
     }
     drop(listener_copies);
     reloading.abort();

@@ -26,6 +26,8 @@ const SERVER_PARAM: Param = Param::from_pattern(SERVER_PATH);
 
 pub(crate) mod calls;
 pub mod objects;
+pub(crate) mod secrets;
+mod served;
 
 pub(crate) fn routes() -> Routes {
     Routes {

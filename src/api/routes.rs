@@ -32,6 +32,7 @@ fn all_routes() -> Vec<Routes> {
         app::calls::routes(),
         app::routes(),
         app::objects::routes(),
+        app::secrets::routes(),
         admin::routes(),
         audit::routes(),
         backup::routes(),

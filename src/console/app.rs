@@ -15,8 +15,8 @@ use crate::page::{self, Answer, Page, Section, Visit};
 use crate::show::{self, Prose};
 use crate::upload::Upload;
 use ringfort_apps::deploy::{ApplyOptions, Plan};
-use ringfort_apps::package;
 use ringfort_apps::view::AppStatus;
+use ringfort_apps::{package, secrets};
 use ringfort_base::{sort, units};
 use ringfort_diagnostics::series::Range;
 use ringfort_diagnostics::trends::view::LastingChange;
@@ -28,6 +28,7 @@ use ringfort_node::Node;
 use ringfort_observe::outcomes::{APP_CALLS, EXPORT, HANDLER, SERVER as SERVER_KIND};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_proto::control::secret::Secret;
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::error::NodeError;
 
@@ -36,6 +37,7 @@ pub mod objects;
 mod servers;
 
 pub const SERVER: &str = "/application/server";
+pub const SECRET: &str = "/application/secret";
 pub const PAGE: &str = "/application";
 pub const PLAN: &str = "/application/plan";
 pub const LOG: &str = "/application/log";
@@ -44,6 +46,8 @@ const FORM_BYTES_MAX: usize = 32 << 10;
 const SUCCESS_MESSAGES: &[(&str, &str)] = &[
     ("server", "The server is saved."),
     ("server-removed", "The server's address and secret are removed."),
+    ("secret", "The secret is saved."),
+    ("secret-removed", "The secret is removed."),
     ("unchanged", "Nothing was changed."),
     ("start", "The app is started."),
     ("rollback", "The app is rolled back."),
@@ -208,5 +212,19 @@ pub async fn submit_server(State(node): State<Node>, visit: Visit, headers: Head
     match done {
         Ok(done) => Ok(page::see_other(&format!("{PAGE}?done={done}"))),
         Err(error) => refuse(&node, &visit, error, Some(&form)).await,
+    }
+}
+
+pub async fn submit_secret(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, FORM_BYTES_MAX).await?;
+    let (value, done) = match (form.text("do"), secrets::from_typed(form.text("value"))) {
+        ("remove", _) => (None, "secret-removed"),
+        (_, value) if value.is_empty() => return Ok(page::see_other(&format!("{PAGE}?done=unchanged"))),
+        (_, value) => (Some(Secret::new(value)), "secret"),
+    };
+
+    match secrets::set(&node.control, &visit.caller, form.text("name"), value).await {
+        Ok(()) => Ok(page::see_other(&format!("{PAGE}?done={done}"))),
+        Err(error) => refuse(&node, &visit, error, None).await,
     }
 }

@@ -13,16 +13,25 @@ use crate::page::{Answer, Page, Section, Visit};
 use crate::{form, page, show};
 use ringfort_admin::access::session::{Session, SignInError};
 use ringfort_base::redact::Redacted;
-use ringfort_http::cookie;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_http::{cookie, query, web};
 use ringfort_node::Node;
 
 const CODE_PARAM: Param = Param::from_pattern(LINK);
 
 /// A one-time link's path, as axum matches it.
 pub const LINK: &str = "/sign-in/link/{code}";
+pub const TO_APP: &str = web::sign_in::CONSOLE_PATH;
+
+/// Leads on by a refresh, where a redirect would not do.
+#[derive(Template)]
+#[template(path = "signed_on.html")]
+struct SignedOn<'n> {
+    page: Page,
+    next: &'n str,
+}
 
 #[derive(Template)]
 #[template(path = "sign_in.html")]
@@ -111,7 +120,7 @@ pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request)
         return follow_link(&node, &visit, request.uri()).await;
     }
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
-    page::render(&Link { page, action: request.uri().path().to_owned() })
+    page::render(&Link { page, action: visit.here.clone() })
 }
 
 /// Browsers say where a navigation comes from; a program that says nothing must at least be on this machine.
@@ -130,6 +139,7 @@ pub async fn use_link(State(node): State<Node>, visit: Visit, uri: Uri) -> Answe
 
 async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
     let code = CODE_PARAM.extract(uri)?;
+    let next = query::bytes_of(uri, "next")?.unwrap_or_default();
     let session = node.access.use_link(&code, visit.caller.from).await.map_err(|error| match error {
         // The page of a code that is used up is one that is not there any more.
         SignInError::WrongCode => Problem::new(StatusCode::NOT_FOUND, "wrong_code", error.to_string()),
@@ -140,7 +150,7 @@ async fn follow_link(node: &Node, visit: &Visit, uri: &Uri) -> Answer {
         | SignInError::TooMany { .. }
         | SignInError::Node(_) => error.into(),
     })?;
-    Ok(signed_in(node, visit, &session, "/"))
+    Ok(signed_in(node, visit, &session, page::local_path(&String::from_utf8_lossy(&next))))
 }
 
 pub async fn ask_claim(State(node): State<Node>, visit: Visit) -> Answer {
@@ -187,6 +197,15 @@ pub fn signed_in(node: &Node, visit: &Visit, session: &Session, next: &str) -> R
     let mut response = page::see_other(next);
     response.headers_mut().insert(header::SET_COOKIE, cookie::set(session, visit.secure, node.cluster.who.cluster));
     response
+}
+
+pub async fn continue_to_app(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let url = web::sign_in::return_url(&node, request.extensions().get().copied(), request.headers(), request.uri())?;
+    let page = Page::new(&node, &visit, Section::Outside, "Sign in");
+
+    let mut response = page::render(&SignedOn { page, next: &url })?;
+    response.headers_mut().extend(HeaderValue::try_from(format!("0; url={url}")).map(|to| (header::REFRESH, to)));
+    std::future::ready(Ok(response)).await
 }
 
 pub async fn sign_out(State(node): State<Node>, visit: Visit) -> Answer {

@@ -26,6 +26,7 @@ use crate::navigation::{self, Entry, Tabs};
 use crate::show;
 use ringfort_cluster::survival::Survives;
 use ringfort_diagnostics::rescue::Rescue;
+pub use ringfort_http::origin::local_path;
 use ringfort_http::peer::Peer;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
@@ -319,14 +320,6 @@ pub fn see_other(to: &str) -> Response {
     (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
 }
 
-/// Where to go after a sign-in or a change of theme: a path of ours, never another host.
-#[must_use]
-pub fn local_path(next: &str) -> &str {
-    let ours = next.starts_with('/') && !next.starts_with("//");
-    let plain = next.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-    if ours && plain { next } else { "/" }
-}
-
 /// A refusal on its way to the browser; `?` makes one of a [`Problem`] or a [`NodeError`].
 #[derive(Debug, Clone)]
 pub struct Refused(pub Problem);
@@ -382,10 +375,19 @@ pub fn refuse_at_the_gate(node: &Node, problem: Problem, request: &RefusedReques
         // A program that lost its way, or script of ours: the document, as everywhere else.
         return lock_down(problem.into_response());
     }
+
+    let prefix = crate::under_path::prefix_of(&request.headers).unwrap_or_default();
     if problem.status == StatusCode::UNAUTHORIZED && request.method.is_safe() {
         let next = show::escaped(&request.path_and_query);
-        return lock_down(see_other(&format!("/sign-in?next={next}")));
+        return lock_down(see_other(&format!("{prefix}/sign-in?next={next}")));
     }
+
+    // A sign-in without a destination ends here.
+    let uses_pages = request.caller.as_ref().is_some_and(|caller| caller.scopes.iter().any(|it| it.is_for_pages()));
+    if uses_pages && problem.status == StatusCode::FORBIDDEN && request.path_and_query == "/" {
+        return lock_down(see_other(&format!("{prefix}{}", crate::login::TO_APP)));
+    }
+
     let visit = Visit {
         caller: request.caller.clone().unwrap_or_else(|| Caller::anonymous(None)),
         theme: Theme::of(&request.headers),

@@ -18,6 +18,10 @@ use crate::problem::Problem;
 use ringfort_base::limits::{ANSWER_PIECE_BYTES, H2_PIECE_BYTES, SMALL_BYTES};
 use ringfort_runtime::error::NodeError;
 
+/// Marks a response whose body stays in memory anyway, so that it needs none of the budget for responses.
+#[derive(Clone, Copy)]
+pub(super) struct SharedBody;
+
 /// The body of a response.
 pub struct Answer {
     body: Body,
@@ -44,7 +48,7 @@ pub async fn hand_over(
     let mut response = response;
     let mut room = None;
     let mut of_share = None;
-    if bytes > SMALL_BYTES {
+    if bytes > SMALL_BYTES && response.extensions().get::<SharedBody>().is_none() {
         of_share = response.extensions_mut().remove::<AnswerPart>();
         room = Box::pin(connections.room_for(bytes)).await;
         if room.is_none() {

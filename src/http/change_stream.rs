@@ -11,11 +11,13 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use crate::problem::Problem;
 use crate::sse;
+use ringfort_apps::web::LiveGrant;
 use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
 use ringfort_runtime::admission::WaitPlace;
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
 
 /// A client that receives nothing for a few beats knows that its connection is dead.
@@ -23,7 +25,9 @@ const BEAT: Duration = Duration::from_secs(5);
 /// Events that are ready share one write, up to this size.
 const PIECE_BYTES: usize = 16 * 1024;
 /// How long a browser waits before it connects again.
-const RETRY: &str = "retry: 1000\n\n";
+const RETRY_MS: u64 = 1000;
+/// Each return to a stream of the app costs a call, so its clients return at about this rate.
+const RETURNS_PER_MS: u64 = 2;
 
 pub trait Source: Send + 'static {
     /// Waits for at least one event, and returns it in wire format. Dropping the future must lose none.
@@ -57,20 +61,37 @@ struct Stream<S> {
     node: Node,
     caller: Caller,
     source: S,
+    grant: Option<Box<LiveGrant>>,
     beats: Interval,
     _place: WaitPlace,
 }
 
 /// Fails with 503 if too many clients wait at this node, and with 429 if a device has used up its share.
 pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Response, Problem> {
+    open(node, caller, source, None)
+}
+
+/// Like [`answer`], for `ctx.live`.
+pub fn answer_for_app(node: Node, caller: Caller, source: Keys, grant: LiveGrant) -> Result<Response, Problem> {
+    open(node, caller, source, Some(Box::new(grant)))
+}
+
+fn open(node: Node, caller: Caller, source: impl Source, grant: Option<Box<LiveGrant>>) -> Result<Response, Problem> {
     let place = node.permits.enter_long_poll(&caller)?;
     let mut beats = tokio::time::interval_at(Instant::now() + BEAT, BEAT);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let open = Stream { node, caller, source, beats, _place: place };
-    let pieces = stream::unfold((Some(open), RETRY), |(open, before)| async move {
+
+    let spread_ms = RETRY_MS.max(node.permits.waits_now() as u64 / RETURNS_PER_MS);
+    let retry_ms = if grant.is_some() { RETRY_MS / 2 + draw() % spread_ms } else { RETRY_MS };
+
+    let open = Stream { node, caller, source, grant, beats, _place: place };
+    let pieces = stream::unfold((Some(open), Some(retry_ms)), |(open, retry_ms)| async move {
         let mut open = open?;
-        let (piece, goes_on) = open.next().await;
-        Some((Ok::<Bytes, Infallible>(format!("{before}{piece}").into()), (goes_on.then_some(open), "")))
+        let (mut piece, goes_on) = open.next().await;
+        if let Some(retry_ms) = retry_ms {
+            piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
+        }
+        Some((Ok::<Bytes, Infallible>(piece.into()), (goes_on.then_some(open), None)))
     });
     Ok(sse::answer(Body::from_stream(pieces)))
 }
@@ -78,7 +99,7 @@ pub fn answer(node: Node, caller: Caller, source: impl Source) -> Result<Respons
 impl<S: Source> Stream<S> {
     /// The next piece, and whether more follow.
     async fn next(&mut self) -> (String, bool) {
-        let Self { node, caller, source, beats, .. } = self;
+        let Self { node, caller, source, grant, beats, .. } = self;
         let piece = tokio::select! {
             biased;
             _ = node.watches.dismissed(caller) => None,
@@ -87,8 +108,13 @@ impl<S: Source> Stream<S> {
         };
         // Check again, because a token can also expire.
         let end = match (node.control.recheck_access(caller), piece) {
-            (Ok(()), Some(piece)) => return (piece, true),
+            (Ok(()), Some(piece)) if grant.as_ref().is_none_or(|it| node.web.is_valid(it, caller)) => {
+                return (piece, true);
+            }
+            (Ok(()), Some(_)) => json!({ "reason": "renew" }),
             (Err(NodeError::Forbidden(_)), _) => json!({ "reason": "access" }),
+            // A visitor must not learn the addresses of the API.
+            _ if grant.as_ref().is_some_and(|it| it.is_of_browser()) => json!({ "reason": "moved", "nodes": [] }),
             (Ok(()) | Err(_), _) => {
                 let nodes: Vec<String> =
                     node.membership.nodes_for(caller.from, None).into_iter().map(|other| other.url).collect();

@@ -56,7 +56,7 @@ impl Conversation {
             if outdated {
                 return Err(io::Error::other("this process stood still; its connections of before are dropped"));
             }
-            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request));
+            let origin = served.node().and_then(|node| cors::allowed_origin(node, &request, served.is_web));
             let answering = future::lazy(|_| served.answer(request)).flatten();
             let response = answered(AssertUnwindSafe(worker::named("request", answering)).catch_unwind().await);
             // This may replace the response with a 503, which needs the headers below too.

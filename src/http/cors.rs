@@ -10,8 +10,8 @@ use ringfort_node::Node;
 /// Seconds for which a browser may cache a preflight.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("600");
 
-/// The request's `Origin`, if the configuration names it and the request is for a data route.
-pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderValue> {
+/// The request's `Origin`, if the configuration names it and the request is for a data route or the app's pages.
+pub(super) fn allowed_origin(node: &Node, request: &Request, is_web: bool) -> Option<HeaderValue> {
     let origin = request.headers().get(header::ORIGIN)?;
     let path = request.uri().path();
     let is_data = [
@@ -31,7 +31,7 @@ pub(super) fn allowed_origin(node: &Node, request: &Request) -> Option<HeaderVal
     .any(|start| path.starts_with(start))
         || matches!(path, "/app" | "/v1/app/call" | "/v1/batch" | "/v1/nodes");
     let is_it = |named: &String| named.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
-    (is_data && node.configuration.now().cors_origins.iter().any(is_it)).then(|| origin.clone())
+    ((is_data || is_web) && node.configuration.now().cors_origins.iter().any(is_it)).then(|| origin.clone())
 }
 
 /// Lets a page of this origin read a response and its headers.
@@ -46,7 +46,7 @@ pub(super) fn preflight(node: &Node, request: &Request, methods: &str) -> Option
     if request.method() != Method::OPTIONS || !request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
         return None;
     }
-    allowed_origin(node, request)?;
+    allowed_origin(node, request, false)?;
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_str(methods).ok()?);
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE);

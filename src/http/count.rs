@@ -22,6 +22,7 @@ use crate::peer::{self, Peer};
 use crate::problem::{Problem, ProblemNote};
 use crate::route::{Route, RouteEntry, is_for_devices};
 use ringfort_admin::access::refusals::table::PresentedCredential;
+use ringfort_apps::call::WebCaller;
 use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
@@ -30,6 +31,7 @@ use ringfort_observe::outcomes::{
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
+use ringfort_proto::resource::{USERS, VISITORS};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
 use ringfort_runtime::outcomes::extremes::{self, SlowRequest};
@@ -56,6 +58,8 @@ pub(super) struct RequestTracker<'r> {
     summary: Option<RequestSummary>,
     /// The app has sent this request. The device's call of the app already counts as traffic.
     is_nested: bool,
+    /// Anybody can be a visitor, so their own errors raise no alarm.
+    is_of_visitor: bool,
     is_finished: bool,
     /// The time that the request has waited for admission (a free request slot).
     pub(super) admission_time: Duration,
@@ -149,6 +153,7 @@ impl<'r> RequestTracker<'r> {
             started,
             summary: None,
             is_nested: false,
+            is_of_visitor: false,
             is_finished: false,
             admission_time: Duration::ZERO,
             body_time: Duration::ZERO,
@@ -183,6 +188,14 @@ impl<'r> RequestTracker<'r> {
         self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
     }
 
+    /// Like [`Self::identify`], for a call from the app's pages.
+    pub(super) fn identify_browser(&mut self, request: &Request, caller: &WebCaller) {
+        self.is_of_visitor = matches!(caller, WebCaller::Visitor { .. });
+        let label = if self.is_of_visitor { VISITORS } else { USERS };
+        let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
+        self.summarize(request, PresentedCredential::Token(label.into()), from);
+    }
+
     fn summarize(&mut self, request: &Request, credential: PresentedCredential, from: Option<IpAddr>) {
         let is_head = request.method() == Method::HEAD;
         self.summary =
@@ -196,7 +209,8 @@ impl<'r> RequestTracker<'r> {
         self.count_latency(response.status(), took);
 
         let Some(summary) = &self.summary else { return };
-        if !self.is_nested && !response.status().is_success() {
+        let is_visitors_error = self.is_of_visitor && response.status().is_client_error();
+        if !self.is_nested && !response.status().is_success() && !is_visitors_error {
             refusals::count(self.node, summary, response);
         }
         if let Some(activity) = &self.row.activity {

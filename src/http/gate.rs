@@ -11,6 +11,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
+use ringfort_apps::call::WebCaller;
 use ringfort_apps::host::NestedCaller;
 use ringfort_features::fleets;
 use ringfort_features::fleets::ShutOut;
@@ -33,7 +34,7 @@ use ringfort_runtime::telemetry::Operation;
 
 /// A device in a tight loop ignores `Retry-After`. This delay keeps its refusals from costing as much as its requests
 /// would.
-const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
+pub(super) const RATE_LIMIT_DELAY: Duration = Duration::from_millis(200);
 /// Updaters that read a file in small ranges give up at a 429, so a range request waits up to this long for the
 /// device's rate limit to admit it.
 const RANGE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -115,9 +116,16 @@ impl Gate {
         let from = request.extensions().get::<Peer>().and_then(|peer| peer.ip());
         // A deliberate wait does not count as latency.
         let mut waited = Duration::ZERO;
-        let slot_need = admit(&gate.node, &mut request, route, &mut waited).await;
-        let admitted = slot_need.is_ok();
-        count.identify(&request);
+        let (slot_need, admitted) = if let Some(caller) = request.extensions().get::<WebCaller>() {
+            // The web port has checked this caller.
+            count.identify_browser(&request, caller);
+            (Ok(SlotNeed::Required), false)
+        } else {
+            let slot_need = admit(&gate.node, &mut request, route, &mut waited).await;
+            count.identify(&request);
+            let admitted = slot_need.is_ok();
+            (slot_need, admitted)
+        };
 
         let slot = match slot_need {
             Ok(SlotNeed::Exempt) => Ok(None),
@@ -316,6 +324,12 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     let caller = caller.map_err(|reason| reject_credential(node, reason, "this session has ended; sign in again"))?;
     if is_change {
         check_origin(request, secure())?;
+    }
+
+    // Another origin may link to a page of the console, but neither embed data nor start a download.
+    if origin::is_foreign(headers) && (!origin::is_top_level(headers) || request.uri().path().starts_with("/v1/")) {
+        let detail = "a page of another origin cannot use the console's session; programs use a token instead";
+        return Err(Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail));
     }
     Ok(caller)
 }

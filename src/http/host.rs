@@ -105,14 +105,16 @@ fn is_port(port: &str) -> bool {
 #[must_use]
 pub fn origin(node: &Node, parts: &Parts) -> String {
     let peer = parts.extensions.get::<Peer>().filter(|peer| peer.ip().is_some());
-    match (peer, named(&parts.headers, &parts.uri)) {
-        (Some(peer), Named::One(host)) if is_plausible(host) && fits_into_url(host) => {
-            format!("{}://{host}", if peer.is_tls() { "https" } else { "http" })
-        }
-        (_, Named::One(_) | Named::Nobody | Named::Unclear) => {
-            node.addresses.first_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned())
-        }
+    match peer.zip(plausible(&parts.headers, &parts.uri)) {
+        Some((peer, host)) => format!("{}://{host}", if peer.is_tls() { "https" } else { "http" }),
+        None => node.addresses.first_to_open().unwrap_or_else(|| "http://127.0.0.1:7480".to_owned()),
     }
+}
+
+/// The request's host with its port, if that is safe to put into a URL.
+pub(super) fn plausible<'r>(headers: &'r HeaderMap, uri: &'r Uri) -> Option<&'r str> {
+    let Named::One(host) = named(headers, uri) else { return None };
+    (is_plausible(host) && fits_into_url(host)).then_some(host)
 }
 
 /// An app fails if it cannot parse the URL of its request. The parser is slow, so the usual address skips it.

@@ -45,3 +45,4 @@ pub mod simple;
 pub mod sinks;
 pub mod sse;
 pub mod tls;
+pub mod web;

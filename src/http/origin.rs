@@ -22,12 +22,31 @@ pub(super) fn is_same(headers: &HeaderMap, uri: &Uri, secure: bool) -> bool {
     matches!((there, host), (Some((said, at)), Some(host)) if said == scheme && at.eq_ignore_ascii_case(host))
 }
 
+/// Whether the browser reports that a page of another origin has sent the request. The app's pages are such an origin,
+/// and `SameSite` does not keep the session cookie from their requests.
+pub(super) fn is_foreign(headers: &HeaderMap) -> bool {
+    headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "same-origin" && site != "none")
+}
+
+/// Whether the response replaces a whole tab, so that the page which has sent the request cannot use it.
+pub(super) fn is_top_level(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document")
+}
+
 /// Whether the body has one of the types in [`FORMS`], or is absent.
 pub(super) fn is_form(headers: &HeaderMap, has_body: bool) -> bool {
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return !has_body };
     let one = headers.get_all(header::CONTENT_TYPE).iter().count() == 1;
     let essence = value.to_str().ok().and_then(|text| text.split(';').next()).unwrap_or_default().trim();
     one && FORMS.iter().any(|form| essence.eq_ignore_ascii_case(form))
+}
+
+/// Where to go after a sign-in or a change of theme: a path of ours, never another host.
+#[must_use]
+pub fn local_path(next: &str) -> &str {
+    let ours = next.starts_with('/') && !next.starts_with("//");
+    let plain = next.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'\\');
+    if ours && plain { next } else { "/" }
 }
 
 fn single<'h>(headers: &'h HeaderMap, name: &HeaderName) -> Option<&'h str> {

@@ -8,7 +8,7 @@ use std::task::{Poll, ready};
 
 use axum::body::HttpBody;
 use axum::http::{HeaderValue, Response, StatusCode, header};
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use http_body_util::BodyExt;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use crate::answer::Answer;
 use crate::connection::Overstayed;
 use crate::conversation::{Conversation, asked_to_stop};
 use crate::{half_close, header_case, simple};
-use ringfort_base::limits::{ANSWER_PIECE_BYTES, HEAD_READ_TIMEOUT};
+use ringfort_base::limits::{HEAD_READ_TIMEOUT, SMALL_BYTES};
 
 /// The size of one read. Most device requests fit, including their values.
 const READ_BYTES: usize = 8 * 1024;
@@ -75,7 +75,9 @@ where
             }
             is_first = false;
         }
-        let Some(request) = simple::take(&mut came) else { return Ended::Library(came) };
+        let request =
+            if conversation.served.is_web { simple::take_for_web(&mut came) } else { simple::take(&mut came) };
+        let Some(request) = request else { return Ended::Library(came) };
         if came.is_empty() {
             came = BytesMut::new();
         }
@@ -90,7 +92,7 @@ where
             if *stopped.borrow() {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
-            say(stream, response).await
+            say(stream, response, &mut came).await
         });
         let is_last = tokio::select! {
             biased;
@@ -137,11 +139,15 @@ async fn closed<S: AsyncRead + Unpin>(stream: &mut S, came: &mut BytesMut) {
 }
 
 /// Writes a response. Returns whether it is the last on this connection.
-async fn say<S: AsyncWrite + Unpin>(stream: &mut S, response: Response<Answer>) -> io::Result<bool> {
+async fn say<S>(stream: &mut S, response: Response<Answer>, came: &mut BytesMut) -> io::Result<bool>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     let (parts, mut body) = response.into_parts();
-    let length = body.size_hint().exact().ok_or(io::ErrorKind::InvalidData)?;
-    let mut buffer =
-        Vec::with_capacity(HEAD_BYTES_USUAL + usize::try_from(length).unwrap_or(usize::MAX).min(ANSWER_PIECE_BYTES));
+    let length = body.size_hint().exact();
+    let small_length = length.and_then(|length| usize::try_from(length).ok()).filter(|length| *length <= SMALL_BYTES);
+    let mut buffer = Vec::with_capacity(HEAD_BYTES_USUAL + small_length.unwrap_or(0));
+
     let mut put = |text: &[u8]| buffer.extend_from_slice(text);
     put(b"HTTP/1.1 ");
     put(parts.status.as_str().as_bytes());
@@ -156,21 +162,66 @@ async fn say<S: AsyncWrite + Unpin>(stream: &mut S, response: Response<Answer>) 
     }
     let has_body = !matches!(parts.status, StatusCode::NOT_MODIFIED | StatusCode::NO_CONTENT);
     // A response from the router has its length already, and strict clients reject a second one.
-    if has_body && !parts.headers.contains_key(header::CONTENT_LENGTH) {
-        put(b"Content-Length: ");
-        put(length.to_string().as_bytes());
-        put(b"\r\n");
+    let needs_framing = has_body && !parts.headers.contains_key(header::CONTENT_LENGTH);
+    match length {
+        Some(length) if needs_framing => {
+            put(b"Content-Length: ");
+            put(length.to_string().as_bytes());
+            put(b"\r\n");
+        }
+        None if needs_framing => put(b"Transfer-Encoding: chunked\r\n"),
+        Some(_) | None => {}
     }
     put(b"\r\n");
+
+    let is_last = parts.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
+    drop(parts);
+    if length.is_none() {
+        stream.write_all(&buffer).await?;
+        drop(buffer);
+        return Box::pin(write_streamed(stream, body, needs_framing, came)).await.map(|()| is_last);
+    }
+
     while let Some(frame) = body.frame().await {
         let Ok(piece) = frame.map_err(io::Error::other)?.into_data() else { continue };
-        buffer.extend_from_slice(&piece);
-        if buffer.len() >= ANSWER_PIECE_BYTES {
-            stream.write_all(&buffer).await?;
+        if small_length.is_some() {
+            buffer.extend_from_slice(&piece);
+        } else {
+            stream.write_all_buf(&mut buffer.as_slice().chain(piece)).await?;
             buffer.clear();
         }
     }
     stream.write_all(&buffer).await?;
     stream.flush().await?;
-    Ok(parts.headers.get(header::CONNECTION).is_some_and(|value| value == "close"))
+    Ok(is_last)
+}
+
+/// Writes each piece of a file or an event stream as soon as it is ready.
+async fn write_streamed<S>(stream: &mut S, mut body: Answer, is_chunked: bool, came: &mut BytesMut) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    loop {
+        stream.flush().await?;
+        let frame = tokio::select! {
+            biased;
+            frame = body.frame() => frame,
+            // A quiet stream would otherwise keep its permit until a write fails.
+            () = closed(stream, came), if is_chunked => return Err(io::ErrorKind::ConnectionAborted.into()),
+        };
+
+        let Some(frame) = frame else { break };
+        let piece = frame.map_err(io::Error::other)?.into_data().unwrap_or_default();
+        if !is_chunked {
+            stream.write_all(&piece).await?;
+        } else if !piece.is_empty() {
+            let size = format!("{:x}\r\n", piece.len());
+            stream.write_all_buf(&mut size.as_bytes().chain(piece).chain(&b"\r\n"[..])).await?;
+        }
+    }
+
+    if is_chunked {
+        stream.write_all(b"0\r\n\r\n").await?;
+    }
+    stream.flush().await
 }

@@ -6,9 +6,9 @@ use axum::{Router, middleware};
 use futures_util::future::{BoxFuture, FutureExt};
 use tower_service::Service;
 
-use crate::gate;
 use crate::gate::Gate;
 use crate::route::{RouteSet, Table, router_of};
+use crate::{gate, web};
 use ringfort_node::Node;
 
 #[derive(Clone)]
@@ -16,21 +16,31 @@ pub struct Served {
     router: Router,
     /// `None` for the rescue console.
     gate: Option<Gate>,
+    /// Whether it serves the app's pages, instead of the API and the console.
+    pub(super) is_web: bool,
 }
 
 impl From<Router> for Served {
     fn from(router: Router) -> Self {
-        Self { router, gate: None }
+        Self { router, gate: None, is_web: false }
     }
 }
 
 impl Served {
+    pub(super) fn for_web_port(&self) -> Self {
+        Self { router: Router::new(), gate: self.gate.clone(), is_web: true }
+    }
+
     pub(super) fn node(&self) -> Option<&Node> {
         self.gate.as_ref().map(|gate| &gate.node)
     }
 
     /// Not an `async fn`, because each of those keeps its own copy of the request.
     pub fn answer(&self, request: Request) -> BoxFuture<'_, Response> {
+        if let Some(gate) = self.gate.as_ref().filter(|_| self.is_web) {
+            return Box::pin(web::respond(gate, request));
+        }
+
         let direct = self.gate.as_ref().and_then(|gate| Some((gate, gate.table.find_direct(&request)?)));
         match direct {
             Some((gate, (row, answer))) => gate.enter_directly(row, request, *answer),
@@ -45,5 +55,5 @@ pub fn assemble(node: Node, sets: Vec<RouteSet>) -> Served {
         sets.into_iter().fold(Router::new(), |router, set| router.merge((set.layers)(&node, router_of(set.rows))));
     let router = router.route_layer(middleware::from_fn_with_state(gate.clone(), gate::enter)).with_state(node);
     let router = router.merge(Router::new().fallback(gate::unknown_path_fallback).with_state(gate.clone()));
-    Served { router, gate: Some(gate) }
+    Served { router, gate: Some(gate), is_web: false }
 }

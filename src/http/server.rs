@@ -1,6 +1,8 @@
 //! Binds the listeners, serves their connections within limits, and stops gracefully. It speaks HTTP/1.1 and HTTP/2
 //! over TLS, and without TLS on loopback addresses and the local control socket.
 
+mod web_port;
+
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -23,6 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener};
 use tokio::sync::watch;
 
+use self::web_port::{OpenSockets, WebPort};
 use crate::connection::Overstayed;
 use crate::connections::{ConnectionSlot, ConnectionTable};
 use crate::conversation::{Conversation, asked_to_stop};
@@ -71,6 +74,22 @@ pub struct Listeners {
     control: Option<(UnixListener, PathBuf)>,
     /// Why the control socket is missing, if one was requested.
     no_control: Option<String>,
+    /// Inherited listeners that no configured address has taken. They may be those of the web port.
+    inherited: Vec<std::net::TcpListener>,
+    web: OpenSockets,
+}
+
+/// The listening sockets, for the process that serves next.
+pub struct Duplicates {
+    fixed: Vec<OwnedFd>,
+    web: OpenSockets,
+}
+
+impl Duplicates {
+    pub fn hand_over(&mut self) {
+        self.fixed.extend(self.web.lock().iter().filter_map(|listener| listener.as_fd().try_clone_to_owned().ok()));
+        handover::leave(&self.fixed);
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -92,15 +111,7 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
             (true, None) => return Err(failed(io::Error::other("there is no certificate"))),
             (false, _) => None,
         };
-        let there = left.iter().position(|listener| listener.local_addr().is_ok_and(|at| is_meant(listen.address, at)));
-        let listener = match there.map(|at| left.swap_remove(at)) {
-            Some(listener) => listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener)),
-            None => bind_tcp(listen.address),
-        };
-        let listener = listener.map_err(failed)?;
-        // Small responses must not wait for more data. Accepted sockets inherit the option.
-        let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
-        tcp.push((listener, tls));
+        tcp.push((inherit_or_bind(listen.address, &mut left).map_err(failed)?, tls));
     }
     let mut no_control = None;
     let control = control.and_then(|path| match bind_control(path) {
@@ -111,7 +122,20 @@ pub async fn bind(addresses: &[Listen], tls: Option<&Tls>, control: Option<&Path
             None
         }
     });
-    std::future::ready(Ok(Listeners { tcp, control, no_control })).await
+    std::future::ready(Ok(Listeners { tcp, control, no_control, inherited: left, web: OpenSockets::default() })).await
+}
+
+fn inherit_or_bind(address: SocketAddr, inherited: &mut Vec<std::net::TcpListener>) -> io::Result<TcpListener> {
+    // Their order tells several listeners apart for which the system has chosen the port.
+    let found = inherited.iter().position(|listener| listener.local_addr().is_ok_and(|at| is_meant(address, at)));
+    let listener = match found.map(|at| inherited.remove(at)) {
+        Some(listener) => listener.set_nonblocking(true).and_then(|()| TcpListener::from_std(listener))?,
+        None => bind_tcp(address)?,
+    };
+
+    // Small responses must not wait for more data. Accepted sockets inherit the option.
+    let _unsupported = rustix::net::sockopt::set_tcp_nodelay(&listener, true);
+    Ok(listener)
 }
 
 /// Whether an inherited listener matches a configured address. Port 0 keeps the port that the system chose before.
@@ -156,10 +180,10 @@ impl Listeners {
         self.no_control.as_deref()
     }
 
-    /// Duplicates of the TCP listeners, for the process that serves next.
     #[must_use]
-    pub fn duplicates(&self) -> Vec<OwnedFd> {
-        self.tcp.iter().filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok()).collect()
+    pub fn duplicates(&self) -> Duplicates {
+        let fixed = self.tcp.iter().filter_map(|(listener, _)| listener.as_fd().try_clone_to_owned().ok()).collect();
+        Duplicates { fixed, web: Arc::clone(&self.web) }
     }
 
     /// The TCP addresses, with the ports the system chose.
@@ -179,7 +203,11 @@ impl Listeners {
         // The owner gets in even when all other connection slots are taken.
         let owner =
             Server { connections: ConnectionTable::new(ConnectionLimits::of(OWNER_CONNECTIONS_MAX)), ..server.clone() };
-        let mut accepting = Vec::new();
+
+        // Before the other listeners, so that a node which reports that it is ready also serves the pages.
+        let web_port = WebPort::open(&server, &self.tcp, self.web, self.inherited);
+        let mut accepting = Vec::from_iter(web_port.map(|port| worker::vital("web port", port.run())));
+
         for (listener, tls) in self.tcp {
             let server = server.clone();
             let listener = Arc::new(listener);

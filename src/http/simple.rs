@@ -32,6 +32,15 @@ pub fn take(came: &mut BytesMut) -> Option<Request> {
     if !BEGINS.iter().any(|begin| came.starts_with(begin)) {
         return None;
     }
+    take_any_path(came)
+}
+
+/// Like [`take`], on the port of the app's pages.
+pub(super) fn take_for_web(came: &mut BytesMut) -> Option<Request> {
+    if came.starts_with(b"GET /") { take_any_path(came) } else { take(came) }
+}
+
+fn take_any_path(came: &mut BytesMut) -> Option<Request> {
     let head_bytes = head_bytes(came).filter(|bytes| *bytes < HEAD_BYTES_MAX)?;
     let head = Bytes::copy_from_slice(came.get(..head_bytes)?);
     let (mut request, body_bytes) = read(&head)?;

@@ -2,19 +2,22 @@
 
 use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
+use super::served;
 use crate::describe::{self, Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use crate::value;
 use ringfort_apps::call::{CallError, DEVICE_BAN_DURATION};
+use ringfort_apps::served::ServedBody;
 use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
 use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
-use ringfort_http::{body, host, long_poll};
+use ringfort_http::web::PagePolicy;
+use ringfort_http::{body, host, long_poll, peer};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -61,30 +64,48 @@ fn describe() -> OperationSpec {
 }
 
 async fn call(State(node): State<Node>, request: Request) -> Response {
-    start_call(&node, request).await.into_response()
+    start_call(node, request).await.into_response()
 }
 
-async fn start_call(node: &Node, request: Request) -> Result<Response, Problem> {
+async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let caller: Caller = head.extensions.remove().ok_or(NodeError::Unknown)?;
-    let mut admitted = node.app.admit(&caller);
+    let mut admitted = node.app.admit(&caller, &head);
     if matches!(admitted, Err(CallError::NotRunning)) {
-        admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller));
+        admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller, &head));
     }
 
-    let body = body::whole(node, &head.headers, body, admitted.map_err(call_error_to_problem)?).await?;
-    let url = host::origin(node, &head) + head.uri.path_and_query().map_or(APP_PREFIX, |path| path.as_str());
-    let response = node.app.fetch(&caller, &head, url, body.bytes).map_err(call_error_to_problem)?;
+    let body = body::whole(&node, &head.headers, body, admitted.map_err(call_error_to_problem)?).await?;
+    let policy = head.extensions.remove::<PagePolicy>();
+
+    // Behind a proxy, a page's redirects must lead back to the proxy.
+    let origin = policy.as_ref().and_then(|_| node.configuration.now().web.url.clone());
+    let url = origin.unwrap_or_else(|| host::origin(&node, &head))
+        + head.uri.path_and_query().map_or(APP_PREFIX, |path| path.as_str());
+
+    // Without its signature, the payload of a token is no credential.
+    let token = caller.device.as_ref().and_then(|_| peer::token(&head.headers));
+    let claims = token.as_ref().and_then(|token| token.split('.').nth(1)).unwrap_or_default();
+    let response = node.app.fetch(&caller, &head, url, body.bytes, claims).map_err(call_error_to_problem)?;
 
     // A slow app must not hold the admission slots that key-value requests need.
-    Ok(long_poll::without_slot(Box::pin(async {
-        match response.await {
-            Ok(mut response) => {
-                value::forbid_execution(response.headers_mut());
-                response.map(Body::from)
-            }
-            Err(error) => call_error_to_problem(error).into_response(),
+    Ok(long_poll::without_slot(Box::pin(async move {
+        let mut response = match response.await {
+            Ok(response) => response,
+            Err(error) => return call_error_to_problem(error).into_response(),
+        };
+        if let Some(body) = response.extensions_mut().remove::<ServedBody>() {
+            return Box::pin(served::respond(node, caller, head, body, response.headers())).await.into_response();
         }
+
+        // On any other port the app shares the console's origin.
+        match policy {
+            Some(PagePolicy(policy)) => {
+                _ = response.headers_mut().entry(header::CONTENT_SECURITY_POLICY).or_insert(policy)
+            }
+            None => value::forbid_execution(response.headers_mut()),
+        }
+        response.map(Body::from)
     })))
 }
 
@@ -113,7 +134,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
         CallError::NotRunning => unavailable("the app does not run on this machine yet"),
         CallError::Busy | CallError::Deferred | CallError::Unconfirmed(_) => unavailable("the app has too many calls"),
         CallError::Barred => {
-            let why = "an earlier call of this device broke a limit of the app; nothing was changed";
+            let why = "an earlier call of this client broke a limit of the app; nothing was changed";
             Problem {
                 retry_after_s: DEVICE_BAN_DURATION.as_secs().try_into().ok(),
                 ..Problem::new(StatusCode::TOO_MANY_REQUESTS, "share_used_up", why)
@@ -137,7 +158,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
         CallError::Store { .. } => retryable(unfinished(
             StatusCode::GATEWAY_TIMEOUT,
             "app_unfinished",
-            "the app could not reach its data or a server",
+            "the app could not reach its data or a server, or lacks a secret",
         )),
     }
 }

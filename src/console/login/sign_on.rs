@@ -1,10 +1,9 @@
 //! `/sign-in/oidc` sends the browser to the OpenID provider, and its callback takes it back.
 
-use askama::Template;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Uri, header};
 
-use super::ask_again;
+use super::{SignedOn, ask_again};
 use crate::page::{self, Answer, Page, Section, Visit};
 use crate::under_path;
 use ringfort_admin::access::session::sign_on::{Flow, Returned};
@@ -16,13 +15,6 @@ pub use ringfort_admin::access::session::sign_on::CALLBACK;
 
 /// A browser drops a cookie of more than 4 KiB.
 const NEXT_BYTES_MAX: usize = 2048;
-
-#[derive(Template)]
-#[template(path = "signed_on.html")]
-struct SignedOn<'n> {
-    page: Page,
-    next: &'n str,
-}
 
 /// Where the browser finds this console. A false header gains nothing, because the provider allows only registered addresses.
 fn base(visit: &Visit, headers: &HeaderMap, uri: &Uri) -> String {

@@ -93,6 +93,7 @@ impl Fixture {
         objects::furnish(owner).await;
         let server = json!({ "url": "http://127.0.0.1:9/api", "header": "X-Api-Key", "secret": "a b" });
         self.send("PUT", "app/servers/erp", server).await;
+        self.send("PUT", "app/secrets/webhook", json!({ "value": "a b" })).await;
     }
 
     async fn add_jobs(&self) {
@@ -204,6 +205,7 @@ impl Fixture {
         }
 
         // Their other fields change with time.
+        all.insert("secrets".to_owned(), get(&self.owner, "app").await["secrets"].clone());
         all.insert("servers".to_owned(), get(&self.owner, "app").await["servers"].clone());
         for (path, secret) in
             [("sinks/erp", "has_authorization"), ("sinks/pulled", "has_authorization"), ("sources/feed", "has_secret")]

@@ -14,6 +14,7 @@ pub enum Kind {
 
 /// The kind, the route, and the labels of the buttons. A final `*` stands for any text.
 pub const FORMS: &[(Kind, &str, &[&str])] = &[
+    (Kind::Edit, "/application/secret", &["Save"]),
     (Kind::Edit, "/application/server", &["Save"]),
     (Kind::Edit, "/data/{bucket}/about", &["*"]),
     (Kind::Edit, "/data/{bucket}/fields", &["Save"]),
@@ -81,6 +82,7 @@ pub const FORMS: &[(Kind, &str, &[&str])] = &[
     (Kind::GuardedAction, "/sources/{name}/{action}", &["Approve *", "Remove *"]),
     (Kind::GuardedAction, "/tasks/{name}/{action}", &["Remove *"]),
     (Kind::GuardedAction, "/application", &["Roll back *", "Remove *"]),
+    (Kind::GuardedAction, "/application/secret", &["Remove *"]),
     (Kind::GuardedAction, "/application/server", &["Remove *"]),
     (Kind::Action, "/application", &["*"]),
     (Kind::Action, "/application/objects", &["*"]),

@@ -1,0 +1,61 @@
+//! `/v1/app/secrets` sets the values of `ctx.secret`. No route returns one; `GET /v1/app` lists their names.
+
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use serde_json::json;
+
+use crate::describe::{self, Content};
+use crate::endpoint::{Describe, Routes};
+use crate::parameter::{self, ParameterType};
+use ringfort_apps::secrets::{self, SetSecretRequest};
+use ringfort_http::body;
+use ringfort_http::path::Param;
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_runtime::caller::Caller;
+
+const PATH: &str = "/v1/app/secrets/{name}";
+const NAME_PARAM: Param = Param::from_pattern(PATH);
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::put(PATH, Need::Admin, "Set a secret of the app", set).described(|| {
+                describe::resource_mutation()
+                    .with_responses(&[
+                        (204, "Set", Content::Nothing),
+                        (404, "There is no app", Content::Problem),
+                        (409, "The app has 32 secrets, or an update is unfinished", Content::Problem),
+                    ])
+                    .json_body::<SetSecretRequest>(json!({ "value": "the key of the webhook" }))
+            }),
+            Route::delete(PATH, Need::Admin, "Remove a secret of the app", remove).described(describe::removal),
+        ],
+        in_path: vec![parameter::path("name", "The secret's name in app.toml", ParameterType::NAME, "webhook")],
+    }
+}
+
+async fn set(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let SetSecretRequest { value } = body::document(&node, &headers, body).await?;
+    secrets::set(&node.control, &caller, &NAME_PARAM.extract(&uri)?, Some(value)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    secrets::set(&node.control, &caller, &NAME_PARAM.extract(&uri)?, None).await?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,217 @@
+//! Serves the port of the app's pages: their files, `/app/`, and the way to the console's sign-in. It is an origin of its
+//! own, with neither the console nor `/v1` (ADR 51).
+
+mod files;
+pub mod sign_in;
+
+use std::borrow::Cow;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use axum::body::{Body, HttpBody};
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+
+use crate::gate::{self, Gate};
+use crate::peer::{self, Peer};
+use crate::problem::Problem;
+use crate::{body, cors, host, path};
+use ringfort_apps::call::{CallError, WebCaller};
+use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
+use ringfort_apps::pages::{Pages, Target};
+use ringfort_node::Node;
+use ringfort_runtime::caller::Caller;
+
+const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
+
+/// Marks a request on the web port, where a response of the app may be a page.
+#[derive(Clone)]
+pub struct PagePolicy(pub HeaderValue);
+
+pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
+    let node = &gate.node;
+    if let Err(problem) = host::check(node, &request) {
+        return gate::wrong_host_response(problem);
+    }
+
+    let is_head = request.method() == Method::HEAD;
+    if is_head {
+        request.headers_mut().remove(header::RANGE);
+    }
+
+    let mut response = dispatch(gate, &mut request).await.unwrap_or_else(|problem| {
+        node.web.count_refusal();
+        sign_in::refuse(node, &request, problem)
+    });
+    body::discard(request.version(), request.into_body());
+
+    gate::add_security_headers(&mut response, None);
+    if node.cluster.sends_away() {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    if is_head {
+        remove_body(&mut response);
+    }
+    response
+}
+
+async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Problem> {
+    let node = &gate.node;
+    node.control.check_membership()?;
+    normalize_path(request)?;
+
+    let path = request.uri().path();
+    if path.starts_with(RESERVED_PREFIX) {
+        return Box::pin(sign_in::respond(node, request)).await;
+    }
+
+    // The browser may have its page from a node that has switched to a new version a moment earlier.
+    let is_navigation = is_navigation(request);
+    let knows_path =
+        |pages: &Pages| is_handler_path(path) || !matches!(pages.find(path, is_navigation).target, Target::Missing);
+    let pages = match node.web.pages() {
+        Some(pages) if knows_path(&pages) => pages,
+        Some(_) | None => Box::pin(node.web.latest_pages()).await.map_err(|error| no_pages(&error))?,
+    };
+
+    if is_handler_path(path) {
+        return call_handler(gate, &pages, request).await;
+    }
+
+    let found = pages.find(path, is_navigation);
+    if !found.is_public {
+        sign_in::authorize(node, request)?;
+    }
+    files::respond(request, &found, pages.policy()).inspect(|_| node.web.count_file())
+}
+
+async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Result<Response, Problem> {
+    let node = &gate.node;
+    let row = gate.table.find(request.method(), path::APP_PREFIX);
+    let Some((row, handler)) = row.and_then(|row| Some((row, row.route.direct?))) else {
+        return Ok(cors::preflight(node, request, HANDLER_METHODS).unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
+    };
+
+    // The gate checks a token as on any other port.
+    if peer::token(request.headers()).is_none() {
+        let (mut caller, web_caller) = identify(node, pages, request)?;
+        match node.web.admit_call(&web_caller) {
+            Ok(share) => caller.share = Some(share),
+            Err(wait_s) => {
+                Box::pin(tokio::time::sleep(gate::RATE_LIMIT_DELAY)).await;
+                return Err(too_many_calls(wait_s));
+            }
+        }
+        request.extensions_mut().insert(caller);
+        request.extensions_mut().insert(web_caller);
+    }
+
+    request.extensions_mut().insert(PagePolicy(pages.policy().clone()));
+    Ok(gate.enter_directly(row, std::mem::take(request), handler).await)
+}
+
+/// On a public path, a request that may not act for a user is a visitor's. A webhook and a foreign form are such requests.
+fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, WebCaller), Problem> {
+    match sign_in::authorize(node, request) {
+        Ok(caller) => {
+            let user = WebCaller::user(&node.control.state(), &caller.name).ok_or_else(sign_in::required)?;
+            Ok((caller, user))
+        }
+        Err(_) if pages.is_public(request.uri().path()) => {
+            let peer = request.extensions().get().copied().and_then(Peer::ip).unwrap_or(Ipv4Addr::LOCALHOST.into());
+            let address = client_address(peer, request.headers(), &node.configuration.now().web.proxies);
+            Ok((Caller::anonymous(Some(address)), WebCaller::Visitor { address }))
+        }
+        Err(problem) => Err(problem),
+    }
+}
+
+/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
+fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
+    let lines = headers.get_all("x-forwarded-for").into_iter().rev();
+    let mut hops = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(|hop| {
+        let hop = std::str::from_utf8(hop).ok()?.trim();
+        hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
+    });
+
+    let mut address = peer.to_canonical();
+    while proxies.contains(&address)
+        && let Some(hop) = hops.next()
+    {
+        address = IpAddr::to_canonical(&hop);
+    }
+    address
+}
+
+fn normalize_path(request: &mut Request) -> Result<(), Problem> {
+    let invalid = || {
+        let detail = "this path has `.`, `..`, `//`, a backslash, a control character or an invalid escape";
+        Problem::bad_request("bad_path", detail)
+    };
+    let Cow::Owned(path) = normalize(request.uri().path()).ok_or_else(invalid)? else { return Ok(()) };
+
+    let mut parts = request.uri().clone().into_parts();
+    parts.path_and_query = Some(with_query(path, request.uri()).parse().map_err(|_too_long| invalid())?);
+    *request.uri_mut() = Uri::from_parts(parts).map_err(|_incomplete| invalid())?;
+    Ok(())
+}
+
+fn with_query(path: String, uri: &Uri) -> String {
+    uri.query().map(|query| format!("{path}?{query}")).unwrap_or(path)
+}
+
+fn is_read(request: &Request) -> bool {
+    [Method::GET, Method::HEAD].contains(request.method())
+}
+
+/// Whether the browser loads a whole page. Scripts, images and `fetch` do not ask for HTML.
+fn is_navigation(request: &Request) -> bool {
+    let accept = request.headers().get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    is_read(request) && accept.is_some_and(|accept| accept.contains("text/html"))
+}
+
+fn remove_body(response: &mut Response) {
+    let length = std::mem::replace(response.body_mut(), Body::empty()).size_hint().exact();
+    if let Some(length) = length.filter(|length| *length > 0) {
+        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+    }
+}
+
+fn wrong_method(allowed: &'static str) -> Response {
+    let detail = format!("this path takes {allowed}; nothing was changed");
+    ([(header::ALLOW, allowed)], Problem::new(StatusCode::METHOD_NOT_ALLOWED, "no_such_method", detail)).into_response()
+}
+
+fn too_many_calls(wait_s: u64) -> Problem {
+    let detail = format!("a user or visitor may make {} calls a second; nothing was changed", ringfort_apps::web::RATE);
+    let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "too_many_requests", detail);
+    Problem { retry_after_s: wait_s.try_into().ok(), ..problem }
+}
+
+fn no_pages(error: &CallError) -> Problem {
+    if matches!(error, CallError::NoApp) {
+        return Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app with web pages");
+    }
+
+    let detail = "the app does not run on this machine yet; nothing was changed; try again";
+    let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail);
+    Problem { retry_after_s: Some(1), outcome: Some("failed"), ..problem }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderMap;
+
+    #[test]
+    fn only_a_trusted_proxy_names_the_client() {
+        let client = |peer: &str, forwarded: &str| {
+            let headers = HeaderMap::from_iter([("x-forwarded-for".parse().unwrap(), forwarded.parse().unwrap())]);
+            let proxies = ["10.0.0.1", "10.0.0.2"].map(|it| it.parse().unwrap());
+            super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
+        };
+
+        assert_eq!(client("192.0.2.1", "192.0.2.9"), "192.0.2.1");
+        assert_eq!(client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"), "192.0.2.1");
+        assert_eq!(client("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
+    }
+}

@@ -1,0 +1,191 @@
+//! Uses the console's session on the web port. Browsers send a cookie to every port of its host, so no password is typed
+//! where the app's scripts run.
+//!
+//! ```text
+//! private page, 401 -> console /sign-in/app (-> /sign-in) -> /_ringfort/return -> the page
+//! ```
+//!
+//! The first two steps are pages. A redirect would lack the strict cookie after a link in a mail, and the console's
+//! `form-action` would block it.
+
+use askama::Template;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{Html, IntoResponse, Response};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use super::{is_navigation, is_read, wrong_method};
+use crate::peer::{self, Peer};
+use crate::problem::Problem;
+use crate::{cookie, gate, host, origin, query};
+use ringfort_node::Node;
+use ringfort_proto::access::scope;
+use ringfort_runtime::addresses::WebListener;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::settings::web::without_port;
+
+/// The console's page that leads a signed-in user back.
+pub const CONSOLE_PATH: &str = "/sign-in/app";
+const RETURN_PATH: &str = "/_ringfort/return";
+
+/// Only the browser knows the fragment, which a page's router may need.
+const CONTINUE_SCRIPT: &str = "location.replace(document.links[0].href + encodeURIComponent(location.hash));\n";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'unsafe-inline'; frame-ancestors 'none'";
+
+#[derive(Template)]
+#[template(path = "web/notice.html")]
+struct Notice<'n> {
+    problem: &'n Problem,
+    sign_in_url: Option<String>,
+}
+
+pub(super) fn required() -> Problem {
+    gate::unauthorized("this needs a sign-in")
+}
+
+/// The signed-in user, if the request may act for them.
+pub(super) fn authorize(node: &Node, request: &Request) -> Result<Caller, Problem> {
+    let caller = session(node, request).ok_or_else(required)?;
+    check_origin(request)?;
+
+    let needed = scope::for_pages(is_read(request));
+    if needed.iter().any(|scope| caller.scopes.contains(scope)) {
+        return Ok(caller);
+    }
+    let (needed, has) = (scope::one_of(needed), scope::in_words(&caller.scopes));
+    let detail = format!("this needs the scope {needed}; you have {has}; an admin can change that");
+    Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
+}
+
+fn is_secure(request: &Request) -> bool {
+    peer::is_secure(request.extensions().get().copied(), request.headers())
+}
+
+fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
+    cookie::read(request.headers(), is_secure(request), node.cluster.who.cluster)
+}
+
+fn session(node: &Node, request: &Request) -> Option<Caller> {
+    let from = request.extensions().get().copied().and_then(Peer::ip);
+    node.access.caller_of_session(session_cookie(node, request)?, from).ok()
+}
+
+/// Another origin may only link to a page.
+fn check_origin(request: &Request) -> Result<(), Problem> {
+    let headers = request.headers();
+    let is_allowed = if is_read(request) {
+        !origin::is_foreign(headers) || origin::is_top_level(headers)
+    } else {
+        origin::is_same(headers, request.uri(), is_secure(request))
+    };
+
+    let detail = "this was not sent by a page of the app; nothing was changed; programs use a token instead";
+    is_allowed.then_some(()).ok_or_else(|| Problem::new(StatusCode::FORBIDDEN, "cross_origin", detail))
+}
+
+/// Serves the paths below `/_ringfort/`. The reference is unique because a body is not `Sync`.
+pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
+    match request.uri().path() {
+        "/_ringfort/sign-out" if request.method() != Method::POST => Ok(wrong_method("POST")),
+        "/_ringfort/sign-out" => {
+            check_origin(request)?;
+            if let Some(caller) = session(node, request) {
+                node.access.sign_out(&caller).await?;
+            }
+            let cleared = cookie::clear(is_secure(request), node.cluster.who.cluster);
+            Ok(([(header::SET_COOKIE, cleared)], see_other("/")).into_response())
+        }
+        _ if !is_read(request) => Ok(wrong_method("GET, HEAD")),
+        "/_ringfort/continue.js" => Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response()),
+        "/_ringfort/sign-in" => Ok(notice(&required(), Some(sign_in_url(node, request, &next_path(request.uri())?)?))),
+        RETURN_PATH => {
+            // Behind a load balancer, the session may have begun at another node a moment ago.
+            if session_cookie(node, request).is_some() && session(node, request).is_none() {
+                node.control.catch_up_if_possible().await;
+            }
+
+            // Another round through the console would loop.
+            let detail = "the console's sign-in does not reach these pages; both need the same scheme and host name";
+            session(node, request).ok_or_else(|| Problem::new(StatusCode::CONFLICT, "no_session", detail))?;
+            Ok(see_other(&next_path(request.uri())?))
+        }
+        _ => Err(Problem::new(StatusCode::NOT_FOUND, "no_such_path", "nothing is served under this path")),
+    }
+}
+
+/// A navigation gets a page, and a script the problem document.
+pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Response {
+    if !is_navigation(request) {
+        return problem.into_response();
+    }
+    if problem.status != StatusCode::UNAUTHORIZED {
+        return notice(&problem, None);
+    }
+
+    match sign_in_url(node, request, request.uri().path_and_query().map_or("/", |target| target.as_str())) {
+        Ok(url) => notice(&problem, Some(url)),
+        Err(problem) => notice(&problem, None),
+    }
+}
+
+fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
+    let Ok(html) = (Notice { problem, sign_in_url }).render() else { return problem.clone().into_response() };
+    let mut response = (problem.status, [(header::CONTENT_SECURITY_POLICY, POLICY)], Html(html)).into_response();
+    response
+        .headers_mut()
+        .extend(problem.retry_after_s.map(|seconds| (header::RETRY_AFTER, HeaderValue::from(seconds))));
+    response
+}
+
+fn sign_in_url(node: &Node, request: &Request, next: &str) -> Result<String, Problem> {
+    let settings = node.configuration.now();
+    let configured = settings.web.console_url.clone();
+    let peer = request.extensions().get().copied();
+    let console = base_url(node, configured, (peer, request.headers(), request.uri()), |it| it.console_port)?;
+    Ok(format!("{console}{CONSOLE_PATH}?next={}", utf8_percent_encode(next, NON_ALPHANUMERIC)))
+}
+
+/// Where the console sends a signed-in user: to the path in the request's `next`, on the web port.
+pub fn return_url(node: &Node, peer: Option<Peer>, headers: &HeaderMap, uri: &Uri) -> Result<String, Problem> {
+    let next = next_path(uri)?;
+    let configured = node.configuration.now().web.url.clone();
+    let pages = base_url(node, configured, (peer, headers, uri), |it| it.listen.address.port())?;
+
+    // A cookie is bound to its scheme, so the user signs in again at the console that has the pages' scheme.
+    if pages.starts_with("https:") && !peer::is_secure(peer, headers) && node.configuration.now().web.url.is_none() {
+        return Ok(format!("{pages}{next}"));
+    }
+    Ok(format!("{pages}{RETURN_PATH}?next={}", utf8_percent_encode(&next, NON_ALPHANUMERIC)))
+}
+
+/// The configured URL of the console or the pages, or else the request's host with their port.
+fn base_url(
+    node: &Node,
+    configured: Option<String>,
+    (peer, headers, uri): (Option<Peer>, &HeaderMap, &Uri),
+    port_of: fn(&WebListener) -> u16,
+) -> Result<String, Problem> {
+    let conflict = |detail| Problem::new(StatusCode::CONFLICT, "conflict", detail);
+    node.configuration.now().web.check_urls().map_err(conflict)?;
+    if let Some(url) = configured {
+        return Ok(url);
+    }
+
+    let listeners = node.addresses.web.borrow();
+    let listener = listeners.bound.iter().min_by_key(|it| it.listen.tls != peer.is_some_and(Peer::is_tls));
+    let listener =
+        listener.ok_or_else(|| conflict("this machine does not serve the app's pages; an admin sets `web_port`"))?;
+
+    let host = host::plausible(headers, uri).ok_or_else(|| Problem::bad_request("bad_request", "`Host` is invalid"))?;
+    let scheme = if listener.listen.tls || peer::is_secure(peer, headers) { "https" } else { "http" };
+    Ok(format!("{scheme}://{}:{}", without_port(host), port_of(listener)))
+}
+
+fn next_path(uri: &Uri) -> Result<String, Problem> {
+    let next = query::bytes_of(uri, "next")?.unwrap_or_default();
+    Ok(origin::local_path(&String::from_utf8_lossy(&next)).to_owned())
+}
+
+fn see_other(path: &str) -> Response {
+    (StatusCode::SEE_OTHER, [(header::LOCATION, path)]).into_response()
+}
