@@ -3,6 +3,7 @@
 mod objects;
 pub(crate) mod pack;
 mod scaffold;
+mod secrets;
 mod servers;
 mod testing;
 
@@ -32,7 +33,7 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The subcommands of `ringfort app`.
 #[derive(Subcommand, Debug)]
 pub enum AppCommand {
-    /// Write a small working app with types and a test
+    /// Write a small working app with a page, types and a test
     New {
         /// The directory to create, whose name becomes the app's name
         dir: PathBuf,
@@ -111,6 +112,11 @@ pub enum AppCommand {
         #[command(subcommand)]
         command: Option<servers::ServersCommand>,
     },
+    /// List and set the secrets that the app reads
+    Secrets {
+        #[command(subcommand)]
+        command: Option<secrets::SecretsCommand>,
+    },
     /// Stop the app; its data and set-up stay
     #[command(visible_alias = "remove")]
     Rm,
@@ -165,6 +171,7 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Show { object: Some(object) } => objects::show(&client()?, object, as_json).await,
         AppCommand::Server(arguments) => servers::set(&client()?, arguments).await,
         AppCommand::Servers { command } => servers::run(&client()?, command.as_ref(), as_json).await,
+        AppCommand::Secrets { command } => secrets::run(&client()?, command.as_ref(), as_json).await,
         AppCommand::Rm => {
             prompt::confirm("The app stops answering devices, and its earlier versions are forgotten.", "remove")?;
             client()?.ask(Method::DELETE, "/v1/app").await?;
@@ -222,6 +229,9 @@ fn print_status(status: AppStatus) {
     output::line(format_args!("{name} {} is in force, deployed at {}", current.version, current.at));
     if let Some(at) = &status.on_trial_until {
         output::line(format_args!("It is rolled back by itself if it fails before {at}"));
+    }
+    if let Some(url) = status.pages.as_ref().and_then(|pages| pages.url.as_ref()) {
+        output::line(format_args!("Its pages are at {url}"));
     }
     if let Some(why) = &status.rolled_back {
         output::line(format_args!("Rolled back {why}"));

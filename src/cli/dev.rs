@@ -40,6 +40,7 @@ use ringfort_store::data_dir;
 mod app;
 mod log;
 mod node;
+mod pages;
 pub(crate) mod temporary;
 mod text;
 
@@ -63,7 +64,7 @@ pub struct DevArguments {
     /// Directory for everything; made where it is missing
     #[arg(long, value_name = "DIR", default_value = DEV_DIR)]
     data: PathBuf,
-    /// Port of the first machine for devices and programs; those of the others, and those among machines, follow
+    /// Port of the first machine for devices and programs; those of the others, among machines and of the app's pages follow
     #[arg(long, default_value_t = 7480)]
     port: u16,
     /// Import a file after the start; may be repeated
@@ -204,6 +205,8 @@ async fn run(
     if let Some((source, members)) = arguments.app.as_ref().zip(document.as_object_mut()) {
         let started = app.insert(app::DevApp::start(source, dir, nodes).await?);
         members.insert("app_tokens".to_owned(), json!(started.tokens));
+        members.insert("web".to_owned(), json!(started.web_urls.first()));
+        members.insert("web_endpoints".to_owned(), json!(started.web_urls));
     }
     data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes()).map_err(failed)?;
     // Kept for nothing, if it stays: the next start puts the new one in its place.
@@ -386,7 +389,7 @@ async fn make_token(local: &Client, name: &str, scopes: &[Scope]) -> Result<Stri
 
 /// Where a browser is signed in, once, as a user that has no password: nobody can guess what is not there.
 async fn sign_in_path(local: &Client) -> Result<String, Failure> {
-    let user = PutUserRequest { password: None, scopes: Some(vec![Scope::Admin]) };
+    let user = PutUserRequest { password: None, scopes: Some(vec![Scope::Admin]), groups: None };
     order(local, Method::PUT, &format!("/v1/users/{DEV_USER}"), &user).await?;
     let link = SignInLinkRequest { user: DEV_USER.to_owned(), ttl: Some("24h".to_owned()) };
     Ok(read::<CreatedSignInLink>(&order(local, Method::POST, "/v1/sign-in-links", &link).await?)?.path)

@@ -58,7 +58,7 @@ pub fn confirm(what: &str, word: &str) -> Done {
 }
 
 /// A line typed on the terminal, without an echo.
-fn hidden(question: &str) -> Result<String, Failure> {
+pub(crate) fn hidden(question: &str) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::io("the terminal", &error);
     output::question(question);
     let quiet = Quiet::new().map_err(failed)?;

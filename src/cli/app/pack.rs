@@ -1,5 +1,7 @@
 //! Turns an app's directory into a package. The code is bundled with esbuild if the project has it installed.
 
+mod pages;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -93,14 +95,19 @@ pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_
 /// Builds the package. Fails if every cluster would refuse its manifest.
 pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Failure> {
     let manifest = Manifest::parse(&read(&dir.join(manifest::FILE_NAME))?).map_err(bad_data)?;
-    let code = match manifest.main.as_deref().or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE)) {
+    let mut entries = match manifest.main.as_deref().or_else(|| dir.join(CODE_FILE).exists().then_some(CODE_FILE)) {
         Some(main) => build_code_entries(dir, main, |why| bad_data(manifest.error_at(&["main"], why)))?,
+        None if manifest.web.is_some() => Entries::new(),
         None => {
             output::note("app.toml names no `main`, and there is no app.js, so this app only sets a site up");
             Entries::new()
         }
     };
-    assemble(dir, &manifest, code, key)
+
+    if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
+        entries.extend(pages::read(dir, web_dir).map_err(|why| bad_data(manifest.error_at(&["web", "dir"], why)))?);
+    }
+    assemble(dir, &manifest, entries, key)
 }
 
 /// The app's package with a test file as its code.

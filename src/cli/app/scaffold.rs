@@ -7,10 +7,12 @@ use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_proto::kv::key::check_bucket_name;
 
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 10] = [
     ("app.toml", include_str!("new/app.toml")),
     ("app.js", include_str!("new/app.js")),
     ("app.test.js", include_str!("new/app.test.js")),
+    ("pages/index.html", include_str!("new/pages/index.html")),
+    ("pages/page.js", include_str!("new/pages/page.js")),
     ("web.d.ts", include_str!("new/web.d.ts")),
     ("ringfort.d.ts", include_str!("new/ringfort.d.ts")),
     ("tsconfig.json", include_str!("new/tsconfig.json")),

@@ -8,15 +8,17 @@ use hyper::Method;
 use serde_json::json;
 
 use super::node::DevNode;
-use super::{order, patiently};
+use super::pages::WebPort;
+use super::{order, patiently, sign_in_path};
 use crate::app::{self, pack};
 use crate::client::Client;
 use crate::output::{self, Done, Failure, read};
 use ringfort_apps::deploy::Plan;
 use ringfort_apps::log::LogView;
 use ringfort_apps::manifest;
+use ringfort_apps::view::AppStatus;
 use ringfort_base::exit::Exit;
-use ringfort_base::{time, user_file};
+use ringfort_base::{codec, rng, time, user_file};
 use ringfort_features::fleets::jwt::Factory;
 use ringfort_features::fleets::keys;
 use ringfort_features::fleets::manage::{Document, FleetView};
@@ -38,6 +40,9 @@ pub(super) struct DevApp {
     seen: Snapshot,
     /// A device's token for each fleet.
     pub(super) tokens: BTreeMap<String, String>,
+    /// Empty once they are open.
+    web_ports: Vec<WebPort>,
+    pub(super) web_urls: Vec<String>,
     has_failed: bool,
 }
 
@@ -66,6 +71,8 @@ impl DevApp {
             factory: open_factory(&data.join(FACTORY_KEY))?,
             seen: Snapshot::new(),
             tokens: BTreeMap::new(),
+            web_ports: nodes.iter().map(WebPort::of).collect(),
+            web_urls: Vec::new(),
             has_failed: false,
         };
         // Through each node, so that all have them before the package arrives.
@@ -81,7 +88,19 @@ impl DevApp {
     pub(super) async fn follow(mut self) {
         let mut after = String::new();
         let mut told = BTreeMap::new();
+        let mut has_printed_pages = false;
         while let Some((url, node)) = self.nodes.first() {
+            if let Some(pages) = self.web_urls.first().filter(|_| !has_printed_pages) {
+                has_printed_pages = true;
+                output::note(format_args!("Pages:    {pages}"));
+                match sign_in_path(node).await {
+                    Ok(link) => {
+                        output::note(format_args!("          {url}{link}?next=/sign-in/app opens them once, signed in"))
+                    }
+                    Err(failure) => output::note(format_args!("          no sign-in link: {}", failure.message)),
+                }
+            }
+
             for (fleet, token) in self.tokens.iter().filter(|(fleet, _)| !told.contains_key(*fleet)) {
                 output::note(format_args!("Call the app as device {DEVICE} of fleet {fleet}:"));
                 output::note(format_args!("  TOKEN={token}\n  curl -H \"Authorization: Bearer $TOKEN\" {url}/app/"));
@@ -149,11 +168,35 @@ impl DevApp {
                 self.factory.token(fleet, DEVICE, None).map_err(|why| Failure::new(Exit::Internal, why))?,
             );
         }
+
+        for name in generate_missing_secrets(node).await? {
+            output::note(format_args!(
+                "secret `{name}` has a random value; `ringfort app secrets set {name}` replaces it"
+            ));
+        }
+        for port in self.web_ports.extract_if(.., |_| package.manifest.web.is_some()) {
+            match port.open().await {
+                Ok(url) => self.web_urls.push(url),
+                Err(failure) => output::note(format_args!("a node serves no pages: {}", failure.message)),
+            }
+        }
+
         if !plan.changes.is_empty() || self.has_failed {
             output::note(format_args!("applied {} {} in {} ms", plan.name, plan.version, began.elapsed().as_millis()));
         }
         Ok(())
     }
+}
+
+/// Returns the names of the secrets that it has set.
+pub(super) async fn generate_missing_secrets(node: &Client) -> Result<Vec<String>, Failure> {
+    let AppStatus { secrets, .. } = node.get("/v1/app").await?;
+    let missing = Vec::from_iter(secrets.into_iter().filter(|secret| !secret.is_set).map(|secret| secret.name));
+    for name in &missing {
+        let value = codec::hex(&rng::array::<32>().map_err(|error| Failure::io("randomness", &error))?);
+        order(node, Method::PUT, &format!("/v1/app/secrets/{name}"), &json!({ "value": value })).await?;
+    }
+    Ok(missing)
 }
 
 pub(super) async fn add_key(node: &Client, fleet: &str, factory: &Factory) -> Done {

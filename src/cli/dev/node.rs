@@ -37,6 +37,8 @@ pub(super) struct DevNode {
     pub(super) url: String,
     pub(super) http: u16,
     peers: u16,
+    /// The preferred port of the app's pages.
+    pub(super) web: u16,
     /// Replaces the environment of this command.
     environment: Option<Vec<(&'static str, OsString)>>,
     pub(super) child: Option<Child>,
@@ -49,14 +51,15 @@ impl DevNode {
         // Behind all that there could be: with more nodes none of them moves.
         let http = port(number - 1);
         let peers = port(NODES_MOST + number - 1);
+        let web = port(2 * NODES_MOST + number - 1);
         let data = arguments.data.join(format!("n{number}"));
         let url = format!("http://127.0.0.1:{http}");
-        Self { number, data, url, http, peers, environment: None, child: None, log: None }
+        Self { number, data, url, http, peers, web, environment: None, child: None, log: None }
     }
 
     pub(super) fn on_free_ports(data: PathBuf, environment: Vec<(&'static str, OsString)>) -> Self {
         let url = "http://127.0.0.1:0".to_owned();
-        Self { number: 1, data, url, http: 0, peers: 0, environment: Some(environment), child: None, log: None }
+        Self { number: 1, data, url, http: 0, peers: 0, web: 0, environment: Some(environment), child: None, log: None }
     }
 
     pub(super) fn name(&self) -> String {

@@ -4,17 +4,20 @@ use std::path::Path;
 
 use hyper::Method;
 use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
 use super::node::{self, DevNode};
-use super::{app, patiently};
-use crate::client::{Client, Target};
-use crate::output::{Done, Failure};
+use super::{app, pages, patiently};
+use crate::client::{Client, Target, escape};
+use crate::output::{Done, Failure, read};
+use ringfort_api::admin::CreatedSignInLink;
 use ringfort_apps::package::Package;
 use ringfort_base::exit::Exit;
 use ringfort_base::redact::Redacted;
 use ringfort_diagnostics::status::Status;
 use ringfort_features::fleets::jwt::Factory;
+use ringfort_net::client::full_body;
 use ringfort_runtime::drill;
 use ringfort_store::data_dir;
 
@@ -47,6 +50,7 @@ impl TemporaryNode {
         let environment = vec![
             (drill::CUT_FILE, dir.path().join(DRILL_FILE).into()),
             ("RINGFORT_APP_UNSIGNED", "true".into()),
+            ("RINGFORT_WEB_PORT", "any".into()),
             ("RINGFORT_DISK_RESERVE", "16MiB".into()),
             ("RINGFORT_IMPORT_DIR", source.canonicalize().map_err(failed)?.into()),
         ];
@@ -63,12 +67,30 @@ impl TemporaryNode {
         for fleet in package.manifest.fleets.keys() {
             app::add_key(&owner, fleet, &factory).await?;
         }
+        app::generate_missing_secrets(&owner).await?;
         Ok(Self { owner, target, factory, _process: process, dir })
     }
 
-    pub(crate) fn device(&self, fleet: &str, id: &str) -> Result<Client, Failure> {
-        let token = self.factory.token(fleet, id, None).map_err(|why| Failure::new(Exit::BadData, why))?;
+    pub(crate) fn device(&self, fleet: &str, id: &str, claims: &Map<String, Value>) -> Result<Client, Failure> {
+        let token =
+            self.factory.token_with_claims(fleet, id, None, claims).map_err(|why| Failure::new(Exit::BadData, why))?;
         Ok(Client::new(self.target.clone(), Some(Redacted::new(token))))
+    }
+
+    /// A client of the web port.
+    pub(crate) async fn browser(&self) -> Result<Client, Failure> {
+        Ok(Client::new(Target::parse(&pages::url(&self.owner).await?)?, None))
+    }
+
+    /// Creates or changes a user, and returns the cookie of a new session.
+    pub(crate) async fn sign_in(&self, name: &str, rights: &Value) -> Result<String, Failure> {
+        self.owner.tell(Method::PUT, &format!("/v1/users/{}", escape(name.as_bytes())), rights).await?;
+        let link = self.owner.tell(Method::POST, "/v1/sign-in-links", &json!({ "user": name })).await?;
+
+        let path = read::<CreatedSignInLink>(&link)?.path;
+        let response = Client::new(self.target.clone(), None).send(Method::GET, &path, &[], full_body("")).await?;
+        let cookie = response.header("set-cookie").and_then(|cookie| cookie.split(';').next());
+        cookie.map(str::to_owned).ok_or_else(|| Failure::new(Exit::Internal, "the sign-in has set no cookie"))
     }
 
     /// Takes effect when the node next reads its drill file.

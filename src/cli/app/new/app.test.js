@@ -2,7 +2,7 @@
 
 /** @type {Ringfort.Tests} */
 export default {
-  async "a sensor gets its last reading back"(t) {
+  async "a sensor and the staff get its last reading"(t) {
     const sensor = t.device("sensors", "s-1");
 
     const stored = await sensor.fetch("/app/readings", { method: "POST", body: { celsius: 21.5 } });
@@ -10,5 +10,8 @@ export default {
 
     const { last } = await (await sensor.fetch("/app/")).json();
     t.equal(last.celsius, 21.5);
+
+    const { entries } = await (await t.user("staff").fetch("/app/latest")).json();
+    t.equal(entries[0].value, last);
   },
 };

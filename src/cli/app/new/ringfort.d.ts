@@ -8,8 +8,12 @@ declare namespace Ringfort {
 
   /** With Hono this is `c.env`: `new Hono<{ Bindings: Ringfort.Context }>()`. */
   interface Context {
-    /** Verified from the token. Null for a token with the scope `data`. */
-    readonly device: { fleet: string; id: string } | null;
+    /** Verified from a fleet's token. `claims` has all of its claims, and is not enumerable. */
+    readonly device: { fleet: string; id: string; readonly claims: Record<string, unknown> } | null;
+    /** Signed in to the app's pages. Store data under `id`, because a name can be reused. */
+    readonly user: { id: string; name: string; scopes: string[]; groups: string[] } | null;
+    /** Anybody else on a public path. All three are null for a token with the scope `data`, and in a job. */
+    readonly visitor: { address: string } | null;
     /** The version in app.toml. */
     readonly version: string;
 
@@ -48,6 +52,12 @@ declare namespace Ringfort {
     ): Promise<{ id: string; duplicate: boolean }>;
     /** Calls a server in app.toml. The body is a value as for `put`, or a form. Any status is returned. */
     fetch(server: string, path?: string, init?: FetchOptions & { signal?: AbortSignal }): Promise<Response>;
+    /** Return it, and the node streams the changes below a prefix as server-sent events. The prefix ends with a slash, or is empty. */
+    live(bucket: string, prefix: string): Response;
+    /** Return it, and the node serves the file with its ranges. `download` makes a browser save it under that name. */
+    file(bucket: string, key: string, options?: { download?: string }): Response;
+    /** This site's value of a secret in app.toml. Throws if none is set. */
+    secret(name: string): string;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
     alarm(name: string, on: boolean): void;
   }
@@ -63,10 +73,15 @@ declare namespace Ringfort {
 
   interface Test {
     /** Reads and writes with an admin's rights. */
-    readonly ctx: Omit<Context, "fetch" | "alarm">;
+    readonly ctx: Omit<Context, "fetch" | "alarm" | "live" | "file" | "secret">;
     /** Sends a request to the node as an admin. The body is a value as for `ctx.put`. */
     fetch(path: string, init?: FetchOptions): Promise<Response>;
-    device(fleet: string, id: string): Pick<Test, "fetch">;
+    device(fleet: string, id: string, claims?: Record<string, unknown>): Pick<Test, "fetch">;
+    /** A browser on the app's pages. The default scope is `app`. */
+    user(name: string, rights?: { scopes?: string[]; groups?: string[] }): Pick<Test, "fetch">;
+    visitor(): Pick<Test, "fetch">;
+    /** Replaces the random value with which each secret begins. */
+    secret(name: string, value: string): Promise<void>;
     /** Responds for a server of app.toml, with a Response or a value. `Response.error()` breaks the connection. */
     server(name: string, mock: (request: Request) => unknown): void;
     /** Moves the clock, as by "2h", and returns when the due timers of objects have run. */

@@ -1,5 +1,6 @@
 //! What one test runs against: its node, its mocks and its clock. Responds to the requests of `prelude/testing.js`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,6 +37,8 @@ pub(super) struct TestEnvironment {
     pub(super) mocks: Mocks,
     app: Arc<Package>,
     ahead_seconds: AtomicU64,
+    /// The rights and the cookie of each user.
+    sessions: tokio::sync::Mutex<BTreeMap<String, (Value, String)>>,
 }
 
 fn invalid(why: impl ToString) -> Failure {
@@ -66,7 +69,7 @@ impl TestEnvironment {
                 node.owner.tell(Method::PUT, &format!("/v1/tasks/{name}"), &json!(definition)).await?;
             }
         }
-        Ok(Self { node, mocks, app, ahead_seconds: AtomicU64::new(0) })
+        Ok(Self { node, mocks, app, ahead_seconds: AtomicU64::new(0), sessions: Default::default() })
     }
 
     pub(super) fn api(self: Arc<Self>) -> Api {
@@ -83,18 +86,31 @@ impl TestEnvironment {
     async fn handle(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
         let target = request.uri().to_string();
         let Some(command) = target.strip_prefix("/v1/test/") else {
-            return forward(&self.node.owner, &target, request).await;
+            return forward(&self.node.owner, &target, request, &[]).await;
         };
 
+        let decode = |part| percent_decode_str(part).decode_utf8_lossy();
+        let join = |path: &[&str]| format!("/{}", path.join("/"));
         let document = match command.split('/').collect::<Vec<_>>().as_slice() {
-            ["owner", path @ ..] => return forward(&self.node.owner, &format!("/{}", path.join("/")), request).await,
+            ["owner", path @ ..] => return forward(&self.node.owner, &join(path), request, &[]).await,
             ["device", fleet, ..] if !self.app.manifest.fleets.contains_key(*fleet) => {
                 return Err(invalid(format!("app.toml declares no fleet `{fleet}`")));
             }
-            ["device", fleet, id, path @ ..] => {
-                let device = self.node.device(fleet, &percent_decode_str(id).decode_utf8_lossy())?;
-                return forward(&device, &format!("/{}", path.join("/")), request).await;
+            ["device", fleet, id, claims, path @ ..] => {
+                let device =
+                    self.node.device(fleet, &decode(id), &serde_json::from_str(&decode(claims)).map_err(invalid)?)?;
+                return forward(&device, &join(path), request, &[]).await;
             }
+            ["user" | "visitor", ..] if self.app.manifest.web.is_none() => {
+                return Err(invalid("app.toml has no [web], so the app has no users or visitors"));
+            }
+            ["user", name, rights, path @ ..] => {
+                let cookie =
+                    self.cookie(&decode(name), serde_json::from_str(&decode(rights)).map_err(invalid)?).await?;
+                let headers = [("cookie", &*cookie), ("sec-fetch-site", "same-origin")];
+                return forward(&self.node.browser().await?, &join(path), request, &headers).await;
+            }
+            ["visitor", path @ ..] => return forward(&self.node.browser().await?, &join(path), request, &[]).await,
             ["advance"] => self.advance_clock(serde_json::from_slice(request.body()).map_err(invalid)?).await?.into(),
             ["request"] => self.mocks.next_request().await,
             ["response"] => {
@@ -104,6 +120,17 @@ impl TestEnvironment {
             _ => return Err(invalid("there is no such path")),
         };
         Ok(json_response(StatusCode::OK, &document))
+    }
+
+    async fn cookie(&self, name: &str, rights: Value) -> Result<String, Failure> {
+        let mut sessions = self.sessions.lock().await;
+        if let Some((_, cookie)) = sessions.get(name).filter(|(known, _)| *known == rights) {
+            return Ok(cookie.clone());
+        }
+
+        let cookie = self.node.sign_in(name, &rights).await?;
+        sessions.insert(name.to_owned(), (rights, cookie.clone()));
+        Ok(cookie)
     }
 
     /// Moves the node's clock forward, and waits until all due timers have run. Returns the clock's total offset in
@@ -118,6 +145,9 @@ impl TestEnvironment {
         while self.node_unix_seconds().await? < WallTime::now().as_millis() / 1000 + ahead {
             sleep(POLL_EVERY).await;
         }
+
+        // They may have expired.
+        self.sessions.lock().await.clear();
 
         for bucket in self.app.manifest.object_buckets() {
             let path = format!("/v1/kv/{bucket}?index={}&before={}&limit=1", due::FIELD, now_ms + 1);
@@ -139,14 +169,25 @@ impl TestEnvironment {
     }
 }
 
-async fn forward(client: &Client, path: &str, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
+async fn forward(
+    client: &Client,
+    path: &str,
+    request: &Request<Bytes>,
+    more_headers: &[(&str, &str)],
+) -> Result<Response<Bytes>, Failure> {
     let headers = request.headers().iter().map(|(name, value)| value.to_str().map(|value| (name.as_str(), value)));
-    let headers: Vec<_> = headers.collect::<Result<_, _>>().map_err(invalid)?;
+    let headers: Vec<_> =
+        headers.chain(more_headers.iter().copied().map(Ok)).collect::<Result<_, _>>().map_err(invalid)?;
     let mut response = client.send(request.method().clone(), path, &headers, full_body(request.body().clone())).await?;
 
     let mut body = Vec::new();
     while let Some(chunk) = response.piece().await? {
         body.extend_from_slice(&chunk);
+
+        // A stream never ends, so a test gets only its beginning.
+        if response.header("content-type") == Some("text/event-stream") {
+            break;
+        }
     }
     Ok(Response::from_parts(response.head.clone(), body.into()))
 }

@@ -1,0 +1,86 @@
+//! `ringfort app secrets`: the values that the app reads with `ctx.secret`.
+
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::json;
+
+use crate::client::{Client, escape};
+use crate::output::{self, Done, Failure};
+use crate::table::print_table;
+use crate::{prompt, secret};
+use ringfort_apps::secrets::{self, AppSecret, SetSecretRequest};
+use ringfort_apps::view::AppStatus;
+use ringfort_proto::app::SECRET_BYTES_MAX;
+use ringfort_proto::control::secret::Secret;
+
+/// A file in UTF-16 and with carriage returns is larger than its secret.
+const FILE_BYTES_MAX: usize = 3 * SECRET_BYTES_MAX;
+
+#[derive(Subcommand, Debug)]
+pub enum SecretsCommand {
+    /// List the secrets, without their values
+    #[command(visible_alias = "list")]
+    Ls,
+    /// Set a secret from a file, standard input or a prompt
+    Set {
+        /// The secret's name in app.toml
+        name: String,
+        /// A file with the value, which may have several lines
+        #[arg(long, value_name = "FILE")]
+        file: Option<PathBuf>,
+    },
+    /// Remove a secret
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// The secret's name in app.toml
+        name: String,
+    },
+}
+
+pub(super) async fn run(client: &Client, command: Option<&SecretsCommand>, as_json: bool) -> Done {
+    match command {
+        None | Some(SecretsCommand::Ls) => output::answer(&json!(list(client).await?), as_json, print),
+        Some(SecretsCommand::Set { name, file }) => {
+            let is_declared = list(client).await?.iter().any(|it| it.name == *name && it.about.is_some());
+            let value = Secret::new(secrets::from_typed(&read_value(file.as_deref())?));
+            client.tell(Method::PUT, &path(name), &SetSecretRequest { value }).await?;
+
+            let caveat = if is_declared { "" } else { ", but this version of the app does not declare it" };
+            output::note(format_args!("secret `{name}` is set{caveat}"));
+            Ok(())
+        }
+        Some(SecretsCommand::Rm { name }) => {
+            client.ask(Method::DELETE, &path(name)).await?;
+            output::note(format_args!("secret `{name}` is removed"));
+            Ok(())
+        }
+    }
+}
+
+fn read_value(file: Option<&Path>) -> Result<String, Failure> {
+    if file.is_none() && std::io::stdin().is_terminal() {
+        return prompt::hidden("value (one line; it is not shown): ");
+    }
+
+    file.into_iter().for_each(secret::warn_if_open);
+    secret::read_text(file.unwrap_or(Path::new("-")), FILE_BYTES_MAX)
+}
+
+fn print(secrets: Vec<AppSecret>) {
+    let row = |it: AppSecret| {
+        let about = it.about.unwrap_or_else(|| "This version does not declare it".to_owned());
+        [it.name, if it.is_set { "yes" } else { "no" }.to_owned(), about]
+    };
+    print_table(secrets, ["SECRET", "SET", "ABOUT"], row, "the app declares no secret");
+}
+
+async fn list(client: &Client) -> Result<Vec<AppSecret>, Failure> {
+    Ok(client.get::<AppStatus>("/v1/app").await?.secrets)
+}
+
+fn path(name: &str) -> String {
+    format!("/v1/app/secrets/{}", escape(name.as_bytes()))
+}
