@@ -29,10 +29,11 @@ struct Reference;
 struct Internals;
 
 /// Pages outside the four folders.
-static OTHER_PAGES: [(&str, &str); 6] = [
+static OTHER_PAGES: [(&str, &str); 7] = [
     ("docs/README.md", include_str!("../../docs/README.md")),
     ("docs/examples/metering/README.md", include_str!("../../docs/examples/metering/README.md")),
     ("docs/examples/lockers/README.md", include_str!("../../docs/examples/lockers/README.md")),
+    ("docs/examples/chat/README.md", include_str!("../../docs/examples/chat/README.md")),
     ("clients/python/README.md", include_str!("../../clients/python/README.md")),
     ("clients/js/README.md", include_str!("../../clients/js/README.md")),
     ("CHANGELOG.md", include_str!("../../CHANGELOG.md")),
@@ -40,7 +41,7 @@ static OTHER_PAGES: [(&str, &str); 6] = [
 
 /// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
 /// and what a run leaves there must not get into the binary.
-static EXAMPLES: [(&str, &str); 12] = [
+static EXAMPLES: [(&str, &str); 15] = [
     ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
     ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
     ("examples/metering/app/app.js", include_str!("../../docs/examples/metering/app/app.js")),
@@ -53,6 +54,9 @@ static EXAMPLES: [(&str, &str); 12] = [
     ("examples/lockers/locker.py", include_str!("../../docs/examples/lockers/locker.py")),
     ("examples/lockers/office.py", include_str!("../../docs/examples/lockers/office.py")),
     ("examples/lockers/setup", include_str!("../../docs/examples/lockers/setup")),
+    ("examples/chat/app.js", include_str!("../../docs/examples/chat/app.js")),
+    ("examples/chat/app.toml", include_str!("../../docs/examples/chat/app.toml")),
+    ("examples/chat/pages/widget/connection.js", include_str!("../../docs/examples/chat/pages/widget/connection.js")),
 ];
 
 /// Where a link in a page leads.
