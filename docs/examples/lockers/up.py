@@ -13,7 +13,7 @@ from typing import Any
 
 import ringfort
 
-from . import LOCKERS, connect, read_log
+from . import LOCKERS, connect, read_log, until
 from .office import order, wait_for_event
 
 
@@ -100,11 +100,18 @@ def enter(directory: str) -> None:
     os.chdir(directory)
 
 
+def open_pages(dev: Any) -> str:
+    """Returns the address of the staff's page. The nodes share an IP address, so each picks its own port."""
+    admin = ringfort.Client(dev["endpoints"][:1], dev["admin_token"])
+    until("the setting", lambda: admin.request("PUT", "/v1/settings/web_port", {"value": "any"}))
+    return str(until("the pages", lambda: (admin.request("GET", "/v1/app").json().get("pages") or {}).get("url")))
+
+
 def main(port: str = "7480") -> None:
     enter("lockers-data")
     with cluster(int(port)) as dev:
         print(
-            f"Sign in: {dev['console']}\nThe live list: {dev['endpoints'][0]}/data/lockers\nStop with Ctrl-C.",
+            f"Sign in: {dev['console']}\nThe staff's page: {open_pages(dev)}\nStop with Ctrl-C.",
             flush=True,
         )
         send_parcels(None)

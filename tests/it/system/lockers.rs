@@ -67,7 +67,8 @@ async fn a_run_with_a_number_of_parcels_ends_at_its_first_failure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_office_hears_of_a_command_that_was_given_while_the_clock_was_a_year_ahead() {
     let vendor = Vendor::new();
-    for file in ["app.js", "app.toml", "hours.json"] {
+    fs::create_dir(vendor.path("pages")).unwrap();
+    for file in ["app.js", "app.toml", "hours.json", "pages/index.html"] {
         vendor.write(file, fs::read(format!("{EXAMPLES}/lockers/app/{file}")).unwrap());
     }
     let cluster = Cluster::start(1).await;

@@ -22,6 +22,8 @@
 const DOORS = 12;
 const NAME_LENGTH_MAX = 64;
 const WAIT_SECONDS_MAX = 3600;
+// The staff's page reads them all after each event.
+const LOCKERS_SHOWN_MAX = 100;
 // The most that the clocks of two nodes differ by.
 const CLOCK_SKEW_MS = 1000;
 // Both are short, so that you can watch them.
@@ -130,6 +132,7 @@ export const Locker = {
 /** @type {Ringfort.App} */
 export default {
   async fetch(request, ctx) {
+    if (ctx.user) return serveStaff(request, ctx);
     if (!ctx.device) return new Response(null, { status: 403 });
 
     const route = `${request.method} ${new URL(request.url).pathname}`;
@@ -145,6 +148,21 @@ export default {
     return new Response(null, { status: 204 });
   },
 };
+
+/** @type {(request: Request, ctx: Ringfort.Context) => Promise<Response>} */
+async function serveStaff(request, ctx) {
+  const route = `${request.method} ${new URL(request.url).pathname}`;
+
+  if (route === "GET /app/live") return ctx.live("changed", "");
+  if (route !== "GET /app/lockers") return new Response(null, { status: 404 });
+
+  const { entries } = await ctx.list("lockers", { limit: LOCKERS_SHOWN_MAX });
+  const lockers = entries.map(({ key, value }) => {
+    const { online, doors } = /** @type {{ state: State }} */ (value).state;
+    return { name: key, online, doors: doors.map((door) => door && { parcel: door.parcel, inside: door.inside }) };
+  });
+  return Response.json(lockers);
+}
 
 /**
  * Handles each command that has expired.
@@ -196,6 +214,8 @@ function sendCommand(me, action, seconds) {
  */
 function sendEvent(me, what, details) {
   me.enqueue("events", { at: me.now, what, ...details }, { group: me.id, tries: 1000 });
+  // This only makes the staff's page read again, so a late repeat cannot show an old state.
+  me.put("changed", me.id, { at: me.now });
 }
 
 /** @type {(me: Me, parcel: string) => number | null} */
