@@ -5,6 +5,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
+use crate::support::apps::{Vendor, apply};
 use crate::support::browser::driver::Browser;
 use crate::support::browser::house::{House, KEEPER, PASSWORD, sign_in};
 use crate::support::browser::inspect::Inspector;
@@ -39,12 +40,16 @@ impl Provider {
         Self { process, said, issuer }
     }
 
+    fn prepare(&mut self, plan: &Value) {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{plan}").unwrap();
+        assert_eq!(self.said.next().unwrap().unwrap(), "ready");
+    }
+
     /// Signs in with a browser that has no cookies. Returns the user's name, or the text of the refusal.
     async fn sign_on(&mut self, browser: &Browser, url: &str, plan: &Value) -> Result<String, String> {
         const OUTCOME: &str = "return document.readyState === 'complete' && document.querySelector(
             location.pathname.startsWith('/sign-in') ? '.notice.bad' : '#menu strong')?.textContent";
-        writeln!(self.process.stdin.as_ref().unwrap(), "{plan}").unwrap();
-        assert_eq!(self.said.next().unwrap().unwrap(), "ready");
+        self.prepare(plan);
         begin(browser, url).await;
         browser.click("#agree").await;
         let outcome = browser.until("a user or a refusal", OUTCOME).await.as_str().unwrap().to_owned();
@@ -135,6 +140,55 @@ async fn a_provider_that_is_set_up_in_the_console_signs_people_in_at_each_machin
     }
     provider.sign_on(&browser, &urls[0], &plan("chief", &["plant"], json!({}))).await.unwrap_err();
     assert!(!opens(&urls[0], &as_last_admin, "/members").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deep_link_leads_through_the_provider_to_a_page_that_knows_the_groups() {
+    const DEEP_LINK: &str = "/orders/7?note=two%20words#items";
+    const CALL: &str = "return fetch('/app/', { method: arguments[0] }).then((it) => it.ok ? it.json() : it.status)";
+    let house = House::empty().await;
+    let House { browser, node, url, .. } = &house;
+    house.make_keeper().await;
+    let mut provider = Provider::spawn(std::slice::from_ref(url));
+    for (key, value) in [
+        ("oidc_issuer", provider.issuer.as_str()),
+        ("oidc_client", "ringfort"),
+        ("oidc_secret", SECRET),
+        ("oidc_scopes", "depot=app,auditors=app:read"),
+        ("web_port", "any"),
+    ] {
+        set(node, key, value).await;
+    }
+
+    let vendor = Vendor::new();
+    std::fs::create_dir(vendor.path("pages")).unwrap();
+    vendor.write("pages/index.html", "<!doctype html><h1>Orders</h1>");
+    vendor.write("app.js", "export default { fetch: (request, ctx) => Response.json(ctx.user) };");
+    vendor.be_trusted_by(&node.owner()).await;
+    apply(&node.owner(), vendor.pack_setup("1", "web.dir = 'pages'")).await;
+    let find_pages = async || get(node, "/v1/app").await["pages"]["url"].as_str().map(str::to_owned);
+    let pages = support::eventually("the pages", find_pages).await;
+
+    // The same person moves to another group.
+    let mut ids = Vec::new();
+    for (group, scope) in [("depot", "app"), ("auditors", "app:read")] {
+        provider.prepare(&plan("clerk", &["canteen", group], json!({})));
+        browser.cdp("Network.clearBrowserCookies", json!({})).await;
+        // From the same address, the browser would only scroll to the fragment.
+        browser.go("about:blank").await;
+        browser.go(&format!("{pages}{DEEP_LINK}")).await;
+        browser.click("#sign-on").await;
+        browser.click("#agree").await;
+        browser.shows("Orders").await;
+        assert_eq!(browser.here().await, DEEP_LINK);
+
+        let user = browser.run(CALL, &["GET".into()]).await;
+        assert_eq!(json!([user["name"], user["scopes"], user["groups"]]), json!(["clerk", [scope], [group]]));
+        ids.push(user["id"].clone());
+        assert_eq!(browser.run(CALL, &["POST".into()]).await, if scope == "app" { user } else { json!(403) });
+        assert!(!opens(url, &cookies(browser).await, "/members").await);
+    }
+    assert_eq!(ids[0], ids[1]);
 }
 
 /// The parts share one node, browser and provider, because starting them takes longer than most parts do.
