@@ -1,6 +1,7 @@
 // Calls the cluster's app and its objects.
 
 import { encode } from "./encode.js";
+import { Refused, refusal } from "./errors.js";
 import type { Nodes } from "./nodes.js";
 import { appBytes, jsonWith } from "./readers.js";
 import { valueOf } from "./values.js";
@@ -33,7 +34,21 @@ interface MethodCall {
 }
 
 /** A call may wait for 5 s, and then run for 10 s. */
-const TRY_MS = 17_000;
+export const TRY_MS = 17_000;
+
+export function appPath(path: string): string {
+  // The second test sees where `..` leads.
+  if (!path.startsWith("/app/") || !new URL(path, "http://node").pathname.startsWith("/app/"))
+    throw new TypeError(`give a path below /app/, not "${path}"`);
+  return path;
+}
+
+/** The error for a response of the handler that is not the wanted stream or file. */
+export async function otherResponse(response: Response, wanted: "ctx.live" | "ctx.file"): Promise<Refused> {
+  return response.ok
+    ? new Refused(response.status, { detail: `the handler did not return ${wanted}` })
+    : refusal(response);
+}
 
 export async function call<T>(
   nodes: Nodes,
@@ -45,9 +60,7 @@ export async function call<T>(
   const encoded = value === undefined ? undefined : await encode(value);
   const body = encoded?.body;
   // It throws what `fetch` would, where a wrong header or a GET with a body would pass for a broken connection.
-  const { url } = new Request(new URL(path, "http://node"), { method, body, headers: options.headers });
-  if (!path.startsWith("/app/") || !url.startsWith("http://node/app/"))
-    throw new TypeError(`give a path below /app/, not "${path}"`);
+  new Request(new URL(appPath(path), "http://node"), { method, body, headers: options.headers });
   const headers = { ...(new Headers(options.headers).has("Content-Type") ? {} : encoded?.headers), ...options.headers };
   const retry = method === "GET" || method === "HEAD" ? "safe" : "once";
   const answer = await nodes.send(

@@ -1,12 +1,20 @@
 // Downloads one version of a file, and goes on at another node after a break.
 
+import { TRY_MS, otherResponse } from "./app.js";
 import { Refused, Unavailable } from "./errors.js";
-import { type FileCall, type FileInfo, infoOf, rangeFrom } from "./files.js";
-import type { Answer, Request } from "./nodes.js";
-import { target } from "./target.js";
+import { type FileInfo, infoOf, rangeFrom } from "./files.js";
+import type { Answer, Nodes, Request } from "./nodes.js";
+import { isFromApp } from "./readers.js";
 import { condition } from "./values.js";
 
 type Piece = Uint8Array<ArrayBuffer>;
+
+interface Download {
+  nodes: Nodes;
+  /** Below `/v1/files/`, or a path of the app that returns `ctx.file`. */
+  path: string;
+  signal?: AbortSignal;
+}
 
 /** One answer with the bytes of a file from some place on. */
 interface Rest {
@@ -19,21 +27,24 @@ const SILENCE_MS = 5000;
 
 /** Undefined for an empty file, which has no range. */
 async function restOf(
-  { nodes, bucket, key, signal }: FileCall,
+  { nodes, path, signal }: Download,
   etag: string | undefined,
   start: number,
 ): Promise<Answer<Rest> | undefined> {
   const headers = { ...rangeFrom(start), ...condition(etag) };
   const request: Request = {
     method: "GET",
-    target: target(["files", bucket, key]),
+    target: path,
     retry: "safe",
     headers,
     staysOpen: true,
     signal,
+    ...(path.startsWith("/app/") && { isForApp: true, each: TRY_MS }),
   };
   const begin = async (response: Response): Promise<Rest> => {
-    const info = infoOf(key, response.headers);
+    if (isFromApp(response) && !response.headers.has("Repr-Digest")) throw await otherResponse(response, "ctx.file");
+
+    const info = infoOf(path, response.headers);
     const isInPlace = (response.headers.get("Content-Range") ?? "bytes 0-").startsWith(`bytes ${start}-`);
     // A proxy may have ignored the range or the condition.
     if (!response.body || !isInPlace || (start > 0 && info.etag !== etag))
@@ -69,7 +80,7 @@ async function* arriving({ first, others }: Rest, signal?: AbortSignal): AsyncGe
   }
 }
 
-export async function* piecesOf(call: FileCall, etag?: string): AsyncGenerator<Piece> {
+export async function* piecesOf(call: Download, etag?: string): AsyncGenerator<Piece> {
   for (let start = 0; !call.signal?.aborted;) {
     const rest = await restOf(call, etag, start);
     if (!rest) return;
@@ -81,5 +92,5 @@ export async function* piecesOf(call: FileCall, etag?: string): AsyncGenerator<P
     etag = rest.body.info.etag;
     if (!call.signal?.aborted) call.nodes.demote(rest.node);
   }
-  throw new Unavailable(`the download of ${call.key} was aborted`);
+  throw new Unavailable(`the download of ${call.path} was aborted`);
 }

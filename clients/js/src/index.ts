@@ -1,6 +1,6 @@
 // The calls that a program makes.
 
-import { type AppOptions, type AppResponse, type ObjectOptions, call, callMethod } from "./app.js";
+import { type AppOptions, type AppResponse, type ObjectOptions, appPath, call, callMethod } from "./app.js";
 import { type Document, changed, etagOf, inForce } from "./documents.js";
 import { piecesOf } from "./download.js";
 import { encode } from "./encode.js";
@@ -16,7 +16,7 @@ import { type TokenFunction, isToken } from "./token.js";
 import { type Message, messagesOf } from "./topics.js";
 import { uuid7 } from "./uuid.js";
 import { type Entry, condition } from "./values.js";
-import { type WatchEvent, type WatchOptions, follow } from "./watch.js";
+import { type WatchEvent, type WatchOptions, follow, followApp } from "./watch.js";
 
 export { Refused, TokenError, Unavailable, UnknownOutcome } from "./errors.js";
 export type { Handler, Job } from "./jobs.js";
@@ -95,6 +95,20 @@ export class Client {
     options: AppOptions = {},
   ): Promise<AppResponse<T>> {
     return call(this.#nodes, method.toUpperCase(), path, value, checked(options));
+  }
+
+  /** As `watch` with values, for a path whose handler returns `ctx.live`. A `put` that may have expired has no `value`. */
+  watchApp<T = unknown>(path: string, options: Pick<WatchOptions, "signal"> = {}): AsyncGenerator<WatchEvent<T>> {
+    return followApp(this.#nodes, path, checked(options).signal);
+  }
+
+  /** As `readFile`, for a path whose handler returns `ctx.file`. */
+  async *readAppFile(
+    path: string,
+    options: { ifMatch?: string } & Abortable = {},
+  ): AsyncGenerator<Uint8Array<ArrayBuffer>> {
+    const { ifMatch, signal } = checked(options);
+    yield* piecesOf({ nodes: this.#nodes, path: appPath(path), signal }, ifMatch);
   }
 
   /** Calls a method of one of the app's objects, and returns its result. A call in doubt is sent again only if it has a `once` key. */
@@ -240,7 +254,7 @@ export class Client {
     options: { ifMatch?: string } & Abortable = {},
   ): AsyncGenerator<Uint8Array<ArrayBuffer>> {
     const { ifMatch, signal } = checked(options);
-    yield* piecesOf({ nodes: this.#nodes, bucket, key, signal }, ifMatch);
+    yield* piecesOf({ nodes: this.#nodes, path: target(["files", bucket, key]), signal }, ifMatch);
   }
 
   fileInfo(bucket: string, key: string, { signal }: Abortable = {}): Promise<FileInfo | undefined> {

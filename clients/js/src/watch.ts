@@ -1,9 +1,11 @@
-// The stream of a bucket's changes. It is read with `fetch`, because `EventSource` cannot send a token.
+// The stream of a bucket's changes, or of the app's `ctx.live`. It is read with `fetch`, because `EventSource` cannot send a token.
 
+import { appPath, otherResponse } from "./app.js";
 import { Refused, TokenError, Unavailable, isFinal, refusal } from "./errors.js";
 import { confirm } from "./keys.js";
 import { type Nodes, reasonOf } from "./nodes.js";
 import { Pauses } from "./pauses.js";
+import { isFromApp } from "./readers.js";
 import { target } from "./target.js";
 import { Deadline, Lifetime, Stopwatch, sleep } from "./time.js";
 import { type Row, hasValue, valueIn } from "./values.js";
@@ -20,6 +22,12 @@ export interface WatchOptions {
   prefix?: string;
   values?: boolean;
   signal?: AbortSignal;
+}
+
+interface Source {
+  path: string;
+  /** Undefined for a stream of the app, whose bucket the caller neither knows nor may read. */
+  bucket?: string;
 }
 
 interface Data extends Row {
@@ -86,6 +94,18 @@ export async function* follow<T>(
   bucket: string,
   { prefix, values, signal }: WatchOptions,
 ): AsyncGenerator<WatchEvent<T>> {
+  yield* eventsOf<T>(nodes, { path: target(["changes", bucket], { prefix, values }), bucket }, signal);
+}
+
+export async function* followApp<T>(nodes: Nodes, path: string, signal?: AbortSignal): AsyncGenerator<WatchEvent<T>> {
+  yield* eventsOf<T>(nodes, { path: appPath(path) }, signal);
+}
+
+async function* eventsOf<T>(
+  nodes: Nodes,
+  { path, bucket }: Source,
+  signal?: AbortSignal,
+): AsyncGenerator<WatchEvent<T>> {
   async function eventOf(key: string, data: Data, clock: NodeClock): Promise<WatchEvent<T> | undefined> {
     const subject = { key, presence: data.presence ?? false };
     if (data.deleted) return { kind: "delete", ...subject };
@@ -94,6 +114,7 @@ export async function* follow<T>(
     if (data.expires === undefined || lifetime.isCertain())
       return { kind: "put", ...subject, ...value, ...lifetime.asField() };
     // The clock errs on the late side, so only a node can say that the value is gone.
+    if (bucket === undefined) return { kind: "put", ...subject, ...lifetime.asField() };
     const now = await confirm(nodes, bucket, key, data.etag ?? "", signal);
     if (!now) return { kind: "delete", ...subject };
     if (now.isSame) clock.learn(data.expires, now.lifetime);
@@ -101,14 +122,13 @@ export async function* follow<T>(
     return now.isSame || !hasValue(data) ? { kind: "put", ...subject, ...value, ...now.lifetime.asField() } : undefined;
   }
 
-  const path = target(["changes", bucket], { prefix, values });
   const pauses = new Pauses();
   let giveUpAt = performance.now() + nodes.timeout;
   let wasUnauthorized = false;
   for (let url = nodes.best(pauses); !signal?.aborted;) {
     const deadline = new Deadline(signal);
     let wasHeard = false;
-    let hasLostAccess = false;
+    let isNodeHealthy = false;
     let others: string[] = [];
     let cause: unknown = "the answer has no events";
     try {
@@ -118,6 +138,8 @@ export async function* follow<T>(
       const sent = new Stopwatch();
       const response = await nodes.fetch(token, url + path, { signal: deadline.signal });
       if (!response.ok) throw await refusal(response);
+      if (isFromApp(response) && !response.headers.get("Content-Type")?.startsWith("text/event-stream"))
+        throw await otherResponse(response, "ctx.live");
       wasUnauthorized = false;
 
       const clock = new NodeClock(response.headers, sent);
@@ -129,7 +151,7 @@ export async function* follow<T>(
         if (name === "beat" && data.at) clock.beat(data.at);
         if (name === "end") {
           others = data.nodes ?? [];
-          hasLostAccess = data.reason === "access";
+          isNodeHealthy = data.reason === "access" || data.reason === "renew";
         }
         const event = name === "change" && data.key !== undefined && (await eventOf(data.key, data, clock));
         if (event) yield event;
@@ -148,12 +170,14 @@ export async function* follow<T>(
       }
 
       if (error instanceof TokenError || (error instanceof Refused && isFinal(error))) throw error;
+      // Each repeat would count towards a rollback of the app.
+      if (bucket === undefined && error instanceof Refused && error.status === 500) throw error;
       cause = error;
     } finally {
       deadline.end();
     }
     if (signal?.aborted) return;
-    if (!hasLostAccess) nodes.demote(url, others);
+    if (!isNodeHealthy) nodes.demote(url, others);
     pauses.note(url, cause);
     const next = nodes.best(pauses);
     if (performance.now() + pauses.left(next) > giveUpAt) {

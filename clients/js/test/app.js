@@ -1,12 +1,14 @@
 // Calls of the app in clients/test-app.
 
 import { Client, Refused, UnknownOutcome } from "../dist/index.js";
-import { fails, same, withFetch } from "./support.js";
+import { all, fails, same, withFetch } from "./support.js";
 
 const PROBLEM = { "content-type": "application/problem+json" };
 const UNAVAILABLE = { code: "app_unavailable", outcome: "failed" };
 
 const calls = async (db, name) => (await db.get("lww", `app/${name}`)).value;
+
+const next = async (events) => (await events.next()).value;
 
 export const cases = {
   async "app: values and headers go there and back, also through nginx"({ nginx, token }) {
@@ -68,6 +70,77 @@ export const cases = {
       await fails(after("POST", ...first), UnknownOutcome);
     same((await after("GET", 503)).status, 200);
     same(await calls(db, "moved"), 3);
+  },
+
+  async "app: a live stream has the changes of its prefix, also through nginx"({ db, nginx, token }) {
+    const events = new Client({ url: nginx, token, discover: false }).watchApp("/app/live?live=live/");
+    const nextOf = async (kind, key) => {
+      for (;;) {
+        const event = await next(events);
+        same(event.key?.startsWith("live/") ?? true, true);
+        if (event.kind === kind && event.key === key) return event;
+      }
+    };
+    same(await next(events), { kind: "reset" });
+
+    await db.put("lww", "lives", 0);
+    await db.put("lww", "live/1", { é: 1 });
+    same((await nextOf("put", "live/1")).value, { é: 1 });
+    await db.put("lww", "live/2", new Uint8Array(70_000));
+    same("value" in (await nextOf("put", "live/2")), false);
+    await db.delete("lww", "live/1");
+    await nextOf("delete", "live/1");
+    await events.return();
+  },
+
+  async "app: a live stream is renewed at its node, moves on otherwise, and hands out no expired value"({
+    urls,
+    token,
+  }) {
+    const expired = JSON.stringify({ key: "a", content_type: "text/plain", text: "old", expires: new Date(0) });
+    for (const [reason, second] of Object.entries({ renew: urls[0], moved: urls[1] })) {
+      const first = `event: change\ndata: ${expired}\n\nevent: end\ndata: {"reason":"${reason}"}\n\n`;
+      const asked = [];
+      const change = async (url, init, real) => {
+        // A ranking would change the order of the nodes.
+        if (!url.includes("/app/")) throw new Error("only the app answers");
+        return asked.push(new URL(url).origin) === 1 ? new Response(first) : real(url, init);
+      };
+
+      await withFetch(change, async () => {
+        const events = new Client({ url: urls, token }).watchApp("/app/renewed?live=live/");
+        const { kind, value } = await next(events);
+        same(
+          [kind, value, await next(events), await next(events)],
+          ["put", undefined, { kind: "lost" }, { kind: "reset" }],
+        );
+        await events.return();
+      });
+      same(asked, [urls[0], second]);
+    }
+  },
+
+  async "app: a file is resumed after each break"({ db, cutting, token }) {
+    const cut = new Client({ url: cutting, token, discover: false });
+    for (const size of [0, 1_000_000]) {
+      const bytes = Uint8Array.from({ length: size }, (_, at) => at % 251);
+      await db.putFile("served", "image", bytes);
+      const found = new Uint8Array(await new Blob(await all(cut.readAppFile("/app/cut?file=image"))).arrayBuffer());
+      same([found.length, found.every((byte, at) => byte === bytes[at])], [size, true]);
+    }
+    same((await calls(db, "cut")) > 3, true);
+
+    same((await fails(all(db.readAppFile("/app/cut?file=image", { ifMatch: '"old"' })), Refused)).status, 412);
+    same((await fails(all(db.readAppFile("/app/cut?file=absent")), Refused)).code, "no_such_key");
+  },
+
+  async "app: another response than the stream or the file throws at once"({ db }) {
+    for (const name of ["watchApp", "readAppFile"]) {
+      for (const [query, status] of Object.entries({ "status=200": 200, "status=403": 403, throw: 500 }))
+        same((await fails(all(db[name](`/app/${name}?${query}`)), Refused)).status, status);
+      same(await calls(db, name), 3);
+      await fails(all(db[name]("/app/../v1/status")), TypeError);
+    }
   },
 
   async "app: an object gets its argument unchanged or not at all"({ db }) {

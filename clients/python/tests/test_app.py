@@ -1,6 +1,8 @@
 """Calls of the app in clients/test-app."""
 
 import json
+import os
+import tempfile
 from pathlib import Path
 
 from support import ClusterCase, Relay, serve
@@ -57,6 +59,53 @@ class AppTest(ClusterCase):
         relay.lose = 1
         self.assertRaises(ringfort.UnknownOutcome, self.client(relay.url, discover=False).call_app, "PUT", "/app/lost")
         self.assertEqual(self.calls("lost"), 1)
+
+    def test_a_live_stream_has_the_changes_of_its_prefix(self):
+        events = self.db.watch_app("/app/live?live=room/")
+        self.assertEqual(next(events).kind, "reset")
+
+        self.db.put("lww", "rooms", 0)
+        self.db.put("lww", "room/1", {"é": 1})
+        self.assertEqual(next(events), ringfort.Event("put", "room/1", values=({"é": 1},)))
+        self.db.put("lww", "room/2", bytes(70_000))
+        self.assertIn(ringfort.Event("put", "room/2"), events)
+        self.db.delete("lww", "room/1")
+        self.assertIn(ringfort.Event("delete", "room/1"), events)
+
+    def test_a_live_stream_is_renewed_at_its_node_moves_on_otherwise_and_hands_out_no_expired_value(self):
+        value = {"content_type": "text/plain", "text": "old", "expires": "2000-01-01T00:00:00Z"}
+        expired = json.dumps({"key": "a", "etag": '"1"', "deleted": False, **value})
+        put = ringfort.Event("put", "a")
+        for reason, after in [("renew", put), ("moved", ringfort.Event("reset"))]:
+            body = f'event: change\ndata: {expired}\n\nevent: end\ndata: {{"reason":"{reason}"}}\n\n'.encode()
+            db = self.client([serve(self, lambda _, body=body: (200, {}, body)), *self.urls], discover=False)
+            db._nodes.rank_at = float("inf")  # or the real node could come first
+
+            events = db.watch_app("/app/renewed?live=room/")
+            self.assertEqual([next(events) for _ in range(3)], [put, ringfort.Event("lost"), after])
+
+    def test_a_file_is_resumed_after_each_break(self):
+        relay = Relay(self.urls[0])
+        relay.cut_after = 200_000
+        db = self.client(relay.url, discover=False)
+        to = Path(self.enterContext(tempfile.TemporaryDirectory()), "image")
+        for content in (b"", os.urandom(1_000_000)):
+            stored = self.db.put_file("served", "image", content)
+            self.assertEqual(b"".join(db.read_app_file("/app/cut?file=image")), content)
+            for left in (content[:1000], b"of another version"):
+                to.with_suffix(".part").write_bytes(left)
+                self.assertEqual(db.download_app_file("/app/cut?file=image", to).sha256, stored.sha256)
+                self.assertEqual(to.read_bytes(), content)
+
+        self.assertRaises(ringfort.ConditionFailed, next, db.read_app_file("/app/cut?file=image", if_match='"old"'))
+        self.assertRaisesRegex(ringfort.Refused, "no_such_key", db.download_app_file, "/app/cut?file=absent", to)
+
+    def test_another_response_than_the_stream_or_the_file_raises_at_once(self):
+        for call in (self.db.watch_app, self.db.read_app_file):
+            for query, status in [("status=200", "^200"), ("status=403", "^403"), ("throw", "^500")]:
+                self.assertRaisesRegex(ringfort.Refused, status, next, call(f"/app/{call.__name__}?{query}"))
+            self.assertEqual(self.calls(call.__name__), 3)
+            self.assertRaises(ValueError, call, "/app/../v1/status")
 
     def test_an_object_gets_its_argument_unchanged_or_not_at_all(self):
         for value in ({"é": [1.5]}, "12", 2**53, False, None):

@@ -25,15 +25,21 @@ class AppResponse:
     """Parsed JSON, text or bytes, by the content type. None for an empty body."""
 
 
-def call(nodes: Nodes, method: str, path: str, value: Any, headers: Mapping[str, str] | None) -> AppResponse:
+def checked_path(path: str) -> str:
     # The second test sees where `..` leads.
     if not path.startswith("/app/") or not httpx.URL(f"http://node{path}").path.startswith("/app/"):
         raise ValueError(f"give a path below /app/, not {path!r}")
+    return path
+
+
+def call(nodes: Nodes, method: str, path: str, value: Any, headers: Mapping[str, str] | None) -> AppResponse:
     body, own = (None, {}) if value is None else encode(value)
     merged = httpx.Headers(own)
     merged.update(headers)
     retry: Retry = "safe" if method.upper() in ("GET", "HEAD") else "once"
-    response = nodes.send(method, path, retry, headers=merged, body=body, each=TRY_S, is_for_app=True)
+    response = nodes.send(
+        method, checked_path(path), retry, headers=merged, body=body, each=TRY_S, is_for_app=True, takes_any_status=True
+    )
     if not is_from_app(response):
         kind = Unavailable if retry == "safe" else UnknownOutcome
         raise kind(f"the answer from {response.url} is not the app's: {response.text[:200]!r}")

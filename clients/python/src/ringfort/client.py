@@ -30,7 +30,7 @@ from .queues import Queue
 from .topics import message_ids, messages
 from .urls import Key, Query, Term, as_bytes, duration, instant, path_of, spelled
 from .values import Entry, encode, value_of
-from .watch import Event, follow
+from .watch import Event, events_of, follow
 
 log = logging.getLogger("ringfort")
 
@@ -97,6 +97,19 @@ class Client:
         """Calls a path such as `/app/readings?day=1`, and returns the app's response, whatever its status. A call in
         doubt is sent again only if it is a GET or a HEAD."""
         return app.call(self._nodes, method, path, value, headers)
+
+    def watch_app(self, path: str) -> Iterator[Event]:
+        """As `watch` with values, for a path whose handler returns `ctx.live`. A `put` has no `values` if they are
+        above 64 KiB, are siblings, or may have expired."""
+        return events_of(self._nodes, app.checked_path(path), bucket=None, with_values=True)
+
+    def read_app_file(self, path: str, *, if_match: str | None = None) -> Generator[bytes, None, None]:
+        """As `read_file`, for a path whose handler returns `ctx.file`."""
+        return download.pieces(self._nodes, app.checked_path(path), if_match)
+
+    def download_app_file(self, path: str, to: str | os.PathLike[str]) -> FileInfo:
+        """As `download_file`, for a path whose handler returns `ctx.file`. The result has that path as its `key`."""
+        return download.save_from_app(self._nodes, app.checked_path(path), Path(to))
 
     def call_object(
         self, class_name: str, id: str, method: str, argument: Any = ..., *, once: str | None = None
@@ -299,7 +312,7 @@ class Client:
     def read_file(self, bucket: str, key: Key, *, if_match: str | None = None) -> Generator[bytes, None, None]:
         """The pieces of one version; they are complete if the loop ends without an error. After a break it goes on at
         another node, or raises `ConditionFailed` if the file was replaced meanwhile."""
-        return download.pieces(self._nodes, bucket, key, if_match)
+        return download.pieces(self._nodes, path_of("files", bucket, key), if_match)
 
     def download_file(self, bucket: str, key: Key, path: str | os.PathLike[str]) -> FileInfo:
         """Writes to `PATH.part`, and renames that when its SHA-256 is right. It resumes a part that was left."""

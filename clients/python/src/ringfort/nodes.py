@@ -166,10 +166,11 @@ class Nodes:
         is_over: Callable[[], bool] = lambda: False,
         reader: Callable[[httpx.Response, float], httpx.Response] = read,
         is_for_app: bool = False,
+        takes_any_status: bool = False,
     ) -> httpx.Response:
         """Tries node after node for `within` or `timeout` seconds, each for `each`. A long poll adds `wait` to both.
         An upload takes as long as it needs, and `each` limits its silences. `first_body` replaces `body` in the
-        first try only."""
+        first try only. With `takes_any_status`, each response of the app is an answer."""
         target, headers, tries = path + query_string(query), httpx.Headers(headers), Tries(self)
         deadline, is_in_doubt, failures = time.monotonic() + (within or self.timeout) + wait, False, 0
         if self.is_closed:
@@ -200,7 +201,7 @@ class Nodes:
             else:
                 if "Ringfort-Nodes" in response.headers:
                     self.demote(url, response.headers.get_list("Ringfort-Nodes", split_commas=True))
-                if is_for_app and is_from_app(response):
+                if takes_any_status and is_from_app(response):
                     return response
                 # Only the routing table redirects. Any other redirect is a proxy's, and has stored nothing.
                 if response.status_code < 400 and (path.startswith("/d/") or not response.has_redirect_location):

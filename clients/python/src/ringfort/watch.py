@@ -1,4 +1,4 @@
-"""The stream of a bucket's changes."""
+"""The stream of a bucket's changes, or of the app's `ctx.live`."""
 
 import json
 import math
@@ -11,7 +11,7 @@ from typing import Any, Literal
 import httpx
 
 from . import reads
-from .answers import ServerClock, read
+from .answers import ServerClock, is_from_app, read
 from .errors import Refused, Unavailable, refusal
 from .nodes import NOT_NOW, Nodes, Tries
 from .process import this_process
@@ -32,7 +32,7 @@ class Event:
     key: Key = ""
     is_presence: bool = False
     values: tuple[Any, ...] = field(default=(), hash=False)
-    """Of a `put`, if the watch asks for values."""
+    """Of a `put`, if the watch asks for values. `watch_app` leaves out what its stream does not carry."""
     expires: float = field(default=math.inf, compare=False)
     """When the TTL of a `put` ends, by `time.monotonic()`."""
     etag: str | None = field(default=None, compare=False)
@@ -41,7 +41,7 @@ class Event:
     def value(self) -> Any:
         """As `Entry.value`."""
         if not self.values:
-            raise ValueError("only a `put` has a value, and only in a watch with values=True")
+            raise ValueError("only a `put` has a value: in a watch with values=True, or if the app's stream carried it")
         return only(self.key, self.values)
 
 
@@ -56,7 +56,7 @@ def parse(chunks: Iterator[bytes]) -> Iterator[tuple[str, Any]]:
                 yield fields[b"event"].decode(), json.loads(fields.get(b"data") or b"{}")
 
 
-def change_in(data: dict[str, Any], clock: ServerClock, nodes: Nodes, bucket: str, with_values: bool) -> Event:
+def change_in(data: dict[str, Any], clock: ServerClock, nodes: Nodes, bucket: str | None, with_values: bool) -> Event:
     key, is_presence = key_in(data), "presence" in data
     if data["deleted"]:
         return Event("delete", key, is_presence)
@@ -67,6 +67,8 @@ def change_in(data: dict[str, Any], clock: ServerClock, nodes: Nodes, bucket: st
     if values and expires > time.monotonic():
         return Event("put", key, False, values, expires, etag)
     # An event leaves out siblings and large values. And near its end, only a node knows whether a value still lives.
+    if bucket is None:
+        return Event("put", key, False, (), expires, etag)
     entry = reads.get(nodes, bucket, key)
     return Event("put", key, False, entry.values, entry.expires, entry.etag) if entry else Event("delete", key)
 
@@ -75,6 +77,13 @@ def follow(
     nodes: Nodes, bucket: str, prefix: Key, with_values: bool = False, is_over: Callable[[], bool] = lambda: False
 ) -> Iterator[Event]:
     target = path_of("changes", bucket) + query_string({"prefix": prefix, "values": with_values or None})
+    yield from events_of(nodes, target, bucket, with_values, is_over)
+
+
+def events_of(
+    nodes: Nodes, target: str, bucket: str | None, with_values: bool, is_over: Callable[[], bool] = lambda: False
+) -> Iterator[Event]:
+    """`bucket` is None for a stream of the app, whose bucket the caller neither knows nor may read."""
     tries, deadline = Tries(nodes), time.monotonic() + nodes.timeout
     failure: Exception | str = "no answer"
     url: str | None = None
@@ -83,9 +92,11 @@ def follow(
         if (next_url := tries.next(deadline, is_over)) is None:
             if is_over():
                 return
-            raise tries.give_up(Unavailable, f"the watch of {bucket}: the last try, at {url}, ended with", failure)
+            raise tries.give_up(
+                Unavailable, f"the watch of {bucket or target}: the last try, at {url}, ended with", failure
+            )
 
-        token, has_lost_access = nodes.tokens.current(nodes.timeout), False
+        token, is_node_healthy = nodes.tokens.current(nodes.timeout), False
         url, process, sent = next_url, this_process(), time.monotonic()
         was_heard, others, failure = False, [], "the stream has ended"
         # A proxy that compresses would hold events back.
@@ -96,6 +107,9 @@ def follow(
                 if stream.status_code != 200:
                     tries.heed(url, stream)
                     raise refusal(read(stream, sent))
+                if is_from_app(stream) and not stream.headers.get("Content-Type", "").startswith("text/event-stream"):
+                    raise Refused(200, {"detail": "the handler did not return ctx.live"})
+
                 clock, was_unauthorized = ServerClock(stream, sent), False
                 for name, data in parse(stream.iter_bytes()):
                     was_heard, deadline = True, math.inf
@@ -108,7 +122,7 @@ def follow(
                     elif name == "beat" and "at" in data:
                         clock.hear(data["at"])
                     elif name == "end":
-                        others, has_lost_access = data.get("nodes", []), data.get("reason") == "access"
+                        others, is_node_healthy = data.get("nodes", []), data.get("reason") in ("access", "renew")
                     if this_process() != process:
                         break  # what follows on this connection is the parent's
         # After an unreadable event, the `reset` of the next stream says that something was missed.
@@ -121,8 +135,10 @@ def follow(
 
             if isinstance(error, Refused) and error.status < 500 and error.status not in NOT_NOW:
                 raise
+            if isinstance(error, Refused) and error.status == 500 and bucket is None:
+                raise  # each repeat would count towards a rollback of the app
             failure = error
-        if not has_lost_access:
+        if not is_node_healthy:
             nodes.demote(url, others)
         if was_heard:
             yield Event("lost")
