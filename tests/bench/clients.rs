@@ -55,7 +55,8 @@ async fn connect(port: u16) -> Option<TcpStream> {
 pub struct Http {
     pub last_refusal: Bytes,
     sender: http1::SendRequest<Full<Bytes>>,
-    bearer: header::HeaderValue,
+    /// Of each request.
+    headers: Vec<(header::HeaderName, header::HeaderValue)>,
     etag: Option<header::HeaderValue>,
 }
 
@@ -76,19 +77,30 @@ impl Http {
         tokio::spawn(connection);
         Some(Self {
             sender,
-            bearer: format!("Bearer {token}").try_into().unwrap(),
+            headers: vec![(header::AUTHORIZATION, format!("Bearer {token}").try_into().unwrap())],
             etag: None,
             last_refusal: Bytes::new(),
         })
     }
 
-    async fn exchange(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
-        let request = request.header(header::HOST, "127.0.0.1").header(header::AUTHORIZATION, self.bearer.clone());
+    /// Sends the headers of a page's own requests in place of the token.
+    pub fn into_browser(self, cookie: Option<&str>) -> Self {
+        let headers = [("accept-encoding", "gzip, deflate, br"), ("sec-fetch-site", "same-origin")]
+            .into_iter()
+            .chain(cookie.map(|cookie| ("cookie", cookie)))
+            .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
+            .collect();
+        Self { headers, ..self }
+    }
+
+    pub async fn exchange(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+        let request = request.header(header::HOST, "127.0.0.1");
+        let request = self.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
         self.sender.ready().await.ok()?;
         self.sender.send_request(request.body(Full::new(body)).unwrap()).await.ok()
     }
 
-    async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
+    pub async fn begin(&mut self, request: request::Builder, body: Bytes) -> Option<Response<Incoming>> {
         let response = self.exchange(request, body).await?;
         if matches!(response.status().as_u16(), 200 | 204) {
             return Some(response);
@@ -145,6 +157,12 @@ impl Http {
             bytes += frame.ok()?.data_ref()?.len();
         }
         Some(bytes)
+    }
+
+    pub async fn metric(&mut self, name: &str) -> u64 {
+        let text = self.send(Method::GET, "/metrics", Bytes::new()).await.unwrap();
+        let value = str::from_utf8(&text).unwrap().lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.expect(name).parse().unwrap()
     }
 
     pub async fn read(&mut self, path: &str) -> Option<()> {

@@ -22,6 +22,7 @@ mod ringfort;
 mod scale;
 mod sinks;
 mod speed;
+mod web;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -31,9 +32,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// The parts that take `BESIDE`.
 const COMPARED: [&str; 11] =
     ["writes", "reads", "strong", "latency", "node", "import", "quiet", "counts", "calls", "in-turn", "jobs"];
-const SINGLE: [&str; 17] = [
-    "files", "apps", "layout", "timers", "objects", "waiters", "delayed", "sink", "tls", "idle", "keys", "backup",
-    "devices", "storm", "overload", "start", "reclaim",
+const SINGLE: [&str; 18] = [
+    "files", "apps", "web", "layout", "timers", "objects", "waiters", "delayed", "sink", "tls", "idle", "keys",
+    "backup", "devices", "storm", "overload", "start", "reclaim",
 ];
 
 pub fn setting(name: &str, default: u64) -> u64 {
@@ -91,6 +92,7 @@ async fn main() -> ExitCode {
             "counts" => counts::run(&all).await,
             "files" => files::run(&binary).await,
             "apps" => apps::run(&binary).await,
+            "web" => web::run(&binary).await,
             "calls" => rates::calls(&all).await,
             "in-turn" => rates::calls_in_turn(&all).await,
             "layout" => rates::layout(&binary).await,

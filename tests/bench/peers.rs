@@ -56,6 +56,11 @@ pub async fn redis() -> Peer {
 
 /// Serves its directory, which has the file `value`, with a worker for each core.
 pub async fn nginx(tls: Option<&Certificate>) -> Peer {
+    nginx_with(tls, "location /image { sendfile on; }").await
+}
+
+/// Like [`nginx`], with these directives in its `server` block.
+pub async fn nginx_with(tls: Option<&Certificate>, directives: &str) -> Peer {
     let mut processes = Processes::new();
     let ports = free_ports(1);
     let dir = processes.dir().to_owned();
@@ -75,7 +80,7 @@ pub async fn nginx(tls: Option<&Certificate>) -> Peer {
         "daemon off; worker_processes auto; error_log stderr; pid nginx.pid; events {{ worker_connections 19000; }}
          http {{ access_log off; keepalive_requests 1000000000; keepalive_timeout 600; open_file_cache max=16;
            client_body_temp_path b; proxy_temp_path p; fastcgi_temp_path f; uwsgi_temp_path u; scgi_temp_path s;
-           server {{ listen 127.0.0.1:{port} {secure}; root {dir}; location /image {{ sendfile on; }} }} }}"
+           server {{ listen 127.0.0.1:{port} {secure}; root {dir}; {directives} }} }}"
     );
     fs::write(processes.dir().join("nginx.conf"), configuration).unwrap();
     processes.spawn(processes.command("nginx", &format!("-p {dir} -c nginx.conf")));

@@ -41,10 +41,7 @@ pub async fn work(client: &mut Http, query: &str) -> Option<Instant> {
 async fn sum_of(ours: &Ringfort, metric: &str) -> u64 {
     let mut sum = 0;
     for node in 0..3 {
-        let text = open(ours, node).await.send(Method::GET, "/metrics", "".into()).await.unwrap();
-        let value =
-            str::from_utf8(&text).unwrap().lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
-        sum += value.unwrap().parse::<u64>().unwrap();
+        sum += open(ours, node).await.metric(metric).await;
     }
     sum
 }
