@@ -14,8 +14,13 @@ BUCKET = "yew"
 VERSIONS_MAX = 5
 TEXT_KEYS = [key for key in KEYS if b"\xff" not in key]
 PARTS = {"objects": (objects.MANIFEST, objects.CODE)}  # what each trait adds to the app
-CODE = """export default {
+FILES = {}  # further files of the app, by their paths
+AFTER_SWITCH = []  # checks that take the world and the site, after a deployment or a rollback
+CODE = """const routes = {};
+export default {
   async fetch(request, ctx) {
+    const route = routes[new URL(request.url).pathname];
+    if (route) return route(ctx);
     if (request.method === "POST") {
       const { verb, terms } = await request.json();
       const result = await ctx[verb](...terms);
@@ -78,7 +83,8 @@ def apply(world, site, node):
         node.command("fleet", "keygen", "--private", f"{source}.key", "--public", f"{source}/factory.pem")
     manifest = f'name = "trees"\nversion = "{version}"\nbuckets.{BUCKET}.kind = "strong"\n'
     parts = [(manifest, CODE), *(part for trait, part in PARTS.items() if world.has(trait))]
-    for name, texts in zip(["app.toml", "app.js"], zip(*parts)):
+    for name, texts in [*zip(["app.toml", "app.js"], zip(*parts)), *FILES.items()]:
+        (source / name).parent.mkdir(exist_ok=True)
         (source / name).write_text("".join(texts) % {"version": version, "bucket": BUCKET, "format": format_of(site)})
     if not versions(site):
         trust_vendor(world, node)
@@ -87,6 +93,8 @@ def apply(world, site, node):
     versions(site)[:] = [version, *versions(site)][:VERSIONS_MAX]
     site.buckets.setdefault(BUCKET, Bucket(site, BUCKET, "strong"))
     check(site)
+    for check_more in AFTER_SWITCH:
+        check_more(world, site)
 
 
 @step(2, lambda world: [site for site in [world.office, *world.sites] if world.is_whole() or BUCKET in site.buckets],
@@ -116,6 +124,8 @@ def roll_back_app(world, site):
     node.ask("POST", path, expect=(refusal,))  # a repeat does not go back another version
     del versions(site)[0]
     eventually(lambda: check(site))
+    for check_more in AFTER_SWITCH:
+        check_more(world, site)
     objects.use(world, site, versions(site)[0])
 
 
@@ -124,6 +134,7 @@ def remove_app(world, site):
     world.via(site).ask("DELETE", "/v1/app", if_done=(404,))
     versions(site).clear()
     site.notes["app"].pop("server", None)
+    site.notes["app"].pop("secret", None)
     eventually(lambda: check(site))
     objects.check(site, has_app=False)
 
