@@ -178,7 +178,9 @@ async fn store(node: &Node, visit: &Visit, bucket: &str, fields: &Fields, form: 
         UploadOptions { content_type: form.content_type(), sha256: sha256.transpose()?, ..UploadOptions::default() };
 
     let file = node.files.bucket(bucket).await?.file(key.clone());
-    node.files.begin_upload(&visit.caller, file, options).await?.receive(form.file()).await?;
+    let old = node.file_changes.version_before(&visit.caller, &file).await;
+    let version = node.files.begin_upload(&visit.caller, file.clone(), options).await?.receive(form.file()).await?;
+    node.file_changes.record(&visit.caller, &file, old, Some(&version));
     node.control.audit_manual_change(&visit.caller, ManualChange::UploadFile, bucket, &key).await;
     Ok(())
 }

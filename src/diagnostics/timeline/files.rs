@@ -1,4 +1,4 @@
-//! Puts the replacement or deletion of a file that a fleet downloads, such as its firmware, into the timeline.
+//! Puts the replacement or deletion of a file into the timeline, if a fleet downloads the file or a person changes it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,9 @@ use ringfort_base::time::WallTime;
 use ringfort_base::{time, units};
 use ringfort_features::files::{FileRef, Files};
 use ringfort_observe::event::{Event, Kind};
+use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::access::scope::Need;
 use ringfort_proto::files::Version;
 use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::Runtime;
@@ -44,7 +46,8 @@ impl FileChanges {
             .fleets
             .values()
             .any(|fleet| fleet.definition.read.iter().any(|pattern| pattern.area("").bucket == file.bucket_name()));
-        if caller.device.is_some() || !is_read_by_fleet {
+        let is_manual = caller.via != Via::Token || caller.may(Need::Operate);
+        if caller.device.is_some() || !(is_read_by_fleet || is_manual) {
             return None;
         }
 

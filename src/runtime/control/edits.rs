@@ -32,7 +32,8 @@ impl Control {
         let (action, description) = match change {
             ManualChange::EditValue => (AuditAction::EditValue, "changes a value"),
             ManualChange::DeleteValue => (AuditAction::DeleteData, "deletes a value"),
-            ManualChange::UploadFile => (AuditAction::WriteData, "uploads a file"),
+            // If the upload replaces a file, the timeline gets another entry for that.
+            ManualChange::UploadFile => (AuditAction::Create, "uploads a file"),
             ManualChange::DeleteFile => (AuditAction::DeleteData, "deletes a file"),
             ManualChange::PutJob => (AuditAction::WriteData, "puts a job"),
         };

@@ -139,6 +139,23 @@ async fn a_program_that_replaces_the_file_of_a_fleet_is_among_the_latest_changes
     assert!(section.contains(entry) && section.matches("replaces a file").count() == 1, "{section}");
 }
 
+/// The report never blames a change whose action is `create`.
+#[tokio::test]
+async fn an_operators_upload_alters_a_bucket_only_if_it_replaces_a_file() {
+    let (_vendor, _node, owner) = start_app(SETUP, CODE).await;
+    for content in ["first", "second"] {
+        assert_eq!(call(&owner, "PUT", "/v1/files/firmware/image", &[], content).await.status, 200);
+    }
+
+    for (words, action) in [("uploads a file", "create"), ("replaces a file", "write_data")] {
+        let entry = eventually(words, async || {
+            let timeline = get(&owner, "timeline").await;
+            timeline["entries"].as_array()?.iter().find(|it| it["text"].to_string().contains(words)).cloned()
+        });
+        assert_eq!(entry.await["facts"]["action"], action);
+    }
+}
+
 #[tokio::test]
 async fn the_share_of_refused_requests_counts_the_calls_of_the_app() {
     let (vendor, node, owner) =
