@@ -180,8 +180,9 @@ fn view(node: &Node, choice: Choice, may: bool) -> View {
     let shares = ring.nodes.iter().take(MEMBERS_ROWS_MAX);
     let shares = shares.filter_map(|share| Some((share.clone(), *looks.get(&share.id)?))).collect();
     let chosen = choice.partition.and_then(|id| ring.partitions.iter().find(|partition| partition.id.0 == id));
+    let replicas = node.control.state().buckets.values().map(|bucket| bucket.numbers.now.n).fold(3, u8::max).into();
     View {
-        chosen: chosen.map(|partition| of_partition(partition, &names, &node.cluster.live())),
+        chosen: chosen.map(|partition| of_partition(partition, replicas, &names, &node.cluster.live())),
         node: chosen_node.map(|id| (id, names.get(&id).cloned().unwrap_or_default())),
         more_shares: ring.nodes.len().saturating_sub(MEMBERS_ROWS_MAX),
         drawing,
@@ -219,9 +220,16 @@ impl View {
     }
 }
 
-fn of_partition(partition: &PartitionView, names: &BTreeMap<NodeId, String>, live: &BTreeSet<NodeId>) -> Chosen {
+/// Lists only the first `replicas` owners, because no bucket uses the others.
+fn of_partition(
+    partition: &PartitionView,
+    replicas: usize,
+    names: &BTreeMap<NodeId, String>,
+    live: &BTreeSet<NodeId>,
+) -> Chosen {
     let next = partition.next.as_ref();
-    let come = next.into_iter().flat_map(|next| &next.owners).filter(|owner| !partition.now.owners.contains(owner));
+    let now = Vec::from_iter(partition.now.owners.iter().take(replicas));
+    let come = next.into_iter().flat_map(|next| next.owners.iter().take(replicas)).filter(|owner| !now.contains(owner));
     let owner = |id: &NodeId, comes: bool| Owner {
         id: *id,
         name: names.get(id).cloned().unwrap_or_else(|| "removed".to_owned()),
@@ -233,7 +241,7 @@ fn of_partition(partition: &PartitionView, names: &BTreeMap<NodeId, String>, liv
         },
         comes,
     };
-    let owners = partition.now.owners.iter().map(|id| owner(id, false)).chain(come.map(|id| owner(id, true)));
+    let owners = now.iter().map(|id| owner(id, false)).chain(come.map(|id| owner(id, true)));
     Chosen { owners: owners.collect(), health: draw::worst(partition), partition: partition.clone() }
 }
 

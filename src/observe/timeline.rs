@@ -326,7 +326,12 @@ fn explains_crash(crash: &Entry, alarm: &Entry) -> bool {
 /// Finds the cause of `linked[at]`: tries the rules in order, and returns the nearest entry that matches.
 fn find_cause(linked: &[Linked], at: usize) -> Option<EntryId> {
     let effect = &linked.get(at)?.entry;
-    rules(effect).iter().find_map(|rule| rule.find(linked, at, effect)).map(|link| link.entry.id.clone())
+    let mut found = rules(effect).into_iter().filter_map(|rule| rule.find(linked, at, effect));
+
+    // A layout follows its cause at once, so a bucket that was defined before a join has not caused it.
+    let is_layout = effect.kind() == Some(Kind::LayoutCommitted);
+    let cause = if is_layout { found.rev().max_by_key(|link| link.entry.at_ms()) } else { found.next() };
+    cause.map(|link| link.entry.id.clone())
 }
 
 impl Rule {

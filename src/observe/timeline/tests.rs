@@ -211,6 +211,16 @@ fn an_order_is_the_cause_of_what_it_brings_about_for_the_node_that_it_names() {
 }
 
 #[test]
+fn a_layout_is_caused_by_the_later_of_a_new_bucket_and_a_join() {
+    let cause = |defined_ms| {
+        let defined = ordered(defined_ms, "defines bucket `b`: 1 copy; it holds files; values stay");
+        chain(&link(vec![defined, entry(1, 20, Kind::MemberJoined, 4), entry(1, 40, Kind::LayoutCommitted, 0)]))
+    };
+    assert_eq!(cause(10), ["layout_committed", "member_joined"]);
+    assert_eq!(cause(30), ["layout_committed", "ordered"]);
+}
+
+#[test]
 fn what_is_over_names_its_beginning_as_such_and_what_ended_it_as_its_cause() {
     let full = |at, kind| alarm(1, at, kind, Code::DiskFull, 1);
     let long = 9 + TIMELINE_CAUSE_MS;
