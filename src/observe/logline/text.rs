@@ -176,6 +176,10 @@ mod tests {
                 "sets bucket `b`: kind file, n 1, r 1, w 1, ttl none, class normal",
                 "defines bucket `b`: 1 copy; it holds files; values stay",
             ),
+            (
+                "sets bucket `b`: kind lww, n 1, r 1, w 1, ttl 5s, class normal",
+                "defines bucket `b`: 1 copy; the later of two writes stays; values are deleted after 5s",
+            ),
             ("node 3 (a b) says: anode 4, node x, node", "machine 3 (a b) says: anode 4, node x, node"),
         ] {
             assert_eq!(super::with_names(text), shown);

@@ -168,9 +168,12 @@ pub fn explain_bucket(text: &str) -> Option<String> {
     let r = r.strip_prefix("r ")?;
     let w = w.strip_prefix("w ")?;
 
-    let expiry = match ttl.strip_prefix("ttl ")?.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
+    let ttl = ttl.strip_prefix("ttl ")?;
+    let expiry = match ttl.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
         Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
-        None => "values stay".to_owned(),
+        None if ttl == "none" => "values stay".to_owned(),
+        // The plan of a deployment has formatted it already.
+        None => format!("values are deleted after {ttl}"),
     };
     let writers = match *kind {
         "lww" => "the later of two writes stays",
