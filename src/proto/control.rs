@@ -345,6 +345,11 @@ pub enum Command {
         name: String,
         groups: BTreeSet<String>,
     },
+    /// Gives a user the creation time, and thus the [`User::id`], that it has in a backup.
+    RestoreUserId {
+        name: String,
+        made_ms: u64,
+    },
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
@@ -488,6 +493,7 @@ impl State {
             }
             Command::SetScopes { name, scopes } => self.set_scopes(name, scopes),
             Command::SetGroups { name, groups } => self.set_groups(name, groups),
+            Command::RestoreUserId { name, made_ms } => self.restore_user_id(name, made_ms),
             Command::AddSession { key, session } => self.add_session(key, session),
             Command::SetPassword { name, password_hash } => self.set_password(name, password_hash),
             Command::SignIn { key, session, password_hash } => {

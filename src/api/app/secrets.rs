@@ -28,7 +28,6 @@ pub(crate) fn routes() -> Routes {
                 describe::resource_mutation()
                     .with_responses(&[
                         (204, "Set", Content::Nothing),
-                        (404, "There is no app", Content::Problem),
                         (409, "The app has 32 secrets, or an update is unfinished", Content::Problem),
                     ])
                     .json_body::<SetSecretRequest>(json!({ "value": "the key of the webhook" }))

@@ -8,7 +8,9 @@ use super::{RestoreOptions, RestoreReport, SavedApp};
 use crate::format::{Line, Part};
 use crate::{Backups, refusal_error};
 use ringfort_features::fleets::manage;
+use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppCommand;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::log::sink;
@@ -151,25 +153,34 @@ impl Backups {
     pub(super) async fn restore_access(
         &self,
         caller: &Caller,
-        Contents { access, fleets, .. }: &Contents,
+        Contents { access, fleets, app, .. }: &Contents,
         report: &mut RestoreReport,
     ) -> Result<(), NodeError> {
         report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
 
         let current = self.control.state();
+        let brings_app = !app.is_empty() && current.sections.app.current().is_none() && current.level() >= Level::THREE;
         for (name, user) in access.users.clone() {
             self.control.recheck_access(caller)?;
             match current.users.get(&name) {
                 // An earlier attempt restored it.
-                Some(known) if *known == user => {}
-                Some(_) => {
+                Some(known) if *known == user => report.users += 1,
+                Some(known) => {
                     report.kept.push(format!("user {name}"));
-                    continue;
+                    if !brings_app || !known.scopes.contains(&Scope::Admin) {
+                        continue;
+                    }
+
+                    // An admin has claimed this cluster under their usual name, and the app has data under their id.
+                    let command = Command::RestoreUserId { name: name.clone(), made_ms: user.made_ms };
+                    self.control.submit(caller, command).await?;
                 }
-                None => drop(self.control.submit(caller, Command::PutUser { name: name.clone(), user }).await?),
+                None => {
+                    self.control.submit(caller, Command::PutUser { name: name.clone(), user }).await?;
+                    report.users += 1;
+                }
             }
 
-            report.users += 1;
             if let Some(groups) = access.user_groups.get(&name).filter(|_| current.groups_of(&name).is_empty()) {
                 self.control.submit(caller, Command::SetGroups { name, groups: groups.clone() }).await?;
             }

@@ -42,6 +42,7 @@ impl State {
             | Command::AddFirstUser { .. }
             | Command::SetScopes { .. }
             | Command::SetGroups { .. }
+            | Command::RestoreUserId { .. }
             | Command::AddSession { .. }
             | Command::SetPassword { .. }
             | Command::SignIn { .. }
@@ -149,6 +150,11 @@ impl State {
     pub fn groups_of(&self, user: &str) -> &BTreeSet<String> {
         static NONE: BTreeSet<String> = BTreeSet::new();
         self.sections.user_groups.get(user).unwrap_or(&NONE)
+    }
+
+    pub(super) fn restore_user_id(&mut self, name: String, made_ms: u64) -> Result<Applied, Refused> {
+        self.users.get_mut(&name).ok_or(Refused::NotFound { what: "user", name })?.made_ms = made_ms;
+        Ok(Applied::Changed)
     }
 
     pub(super) fn set_groups(&mut self, name: String, groups: BTreeSet<String>) -> Result<Applied, Refused> {

@@ -49,7 +49,6 @@ impl State {
                 let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
                 self.switch_app(rest, revision, 0)?;
                 self.sections.app_site = Default::default();
-                self.sections.app_secrets = Default::default();
                 Ok(Applied::Removed)
             }
             AppCommand::Hold(is_held) => {
@@ -118,8 +117,8 @@ impl State {
         Ok(servers.insert(name, server).map_or(Applied::Made, |_| Applied::Changed))
     }
 
+    /// Secrets outlast the app, because one may be the only key to its data.
     fn set_secret(&mut self, name: String, value: Option<Secret>) -> Result<Applied, Refused> {
-        self.current_app()?;
         let secrets = &mut self.sections.app_secrets;
         let Some(value) = value else {
             let removed = secrets.remove(&name).map(|_| Applied::Removed);

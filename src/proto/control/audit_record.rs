@@ -56,6 +56,7 @@ impl Command {
             Self::AddFirstUser { name, .. } | Self::SetPassword { name, .. } => Action::Grant.on(User, name),
             Self::SetGroups { name, groups } if state.groups_of(name).is_subset(groups) => Action::Grant.on(User, name),
             Self::SetGroups { name, .. } => Action::ChangeRights.on(User, name),
+            Self::RestoreUserId { name, .. } => Action::Grant.on(User, name),
             Self::RemoveUser { name } => Action::Remove.on(User, name),
             Self::ChangePassword { session, .. } => Action::Grant.on(User, &session.user),
             Self::AddSession { session, .. } | Self::SignIn { session, .. } => Action::Session.on(User, &session.user),

@@ -40,6 +40,7 @@ impl Command {
             Self::SetScopes { name, scopes } => {
                 format!("sets what user `{name}` may do to {}", scope::in_words(scopes))
             }
+            Self::RestoreUserId { name, .. } => format!("gives user `{name}` its id from a backup"),
             Self::SetGroups { name, groups } if groups.is_empty() => format!("removes user `{name}` from all groups"),
             Self::SetGroups { name, groups } => {
                 let groups = Vec::from_iter(groups.iter().map(String::as_str)).join(", ");
@@ -100,6 +101,7 @@ impl Command {
             | Self::AddFirstUser { .. }
             | Self::SetScopes { .. }
             | Self::SetGroups { .. }
+            | Self::RestoreUserId { .. }
             | Self::SetPassword { .. }
             | Self::NoteAccess
             | Self::Site(_)

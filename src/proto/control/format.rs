@@ -96,7 +96,9 @@ impl Command {
             Self::Fleet(command) => command.level(),
             Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
             Self::RaiseStamps { .. } | Self::App(AppCommand::Hold(_) | AppCommand::AddOutputs(_)) => Level::THREE,
-            Self::SetGroups { .. } | Self::App(AppCommand::SetSecret { .. }) => Level::THREE,
+            Self::SetGroups { .. } | Self::RestoreUserId { .. } | Self::App(AppCommand::SetSecret { .. }) => {
+                Level::THREE
+            }
             Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } | Self::App(_) => Level::TWO,
             Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
             Self::AddToken(Token { rights, .. }) => rights.level(),

@@ -134,7 +134,6 @@ def remove_app(world, site):
     world.via(site).ask("DELETE", "/v1/app", if_done=(404,))
     versions(site).clear()
     site.notes["app"].pop("server", None)
-    site.notes["app"].pop("secret", None)
     eventually(lambda: check(site))
     objects.check(site, has_app=False)
 

@@ -226,9 +226,10 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes_and_need_level_three
         Command::App(SetSecret { name: "a".to_owned(), value: Some(secret()) }),
         Command::SetGroups { name: "u".to_owned(), groups: ["g".to_owned()].into() },
         Command::SetScopes { name: "u".to_owned(), scopes: vec![Scope::App, Scope::AppRead] },
+        Command::RestoreUserId { name: "u".to_owned(), made_ms: 7 },
     ];
     assert!(commands.iter().all(|command| command.level() == Level::THREE));
-    let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9];
+    let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9, 41, 1, b'u', 7];
     assert_eq!(postcard::to_stdvec(&commands).unwrap(), expected);
 
     let mut state = State::default();
