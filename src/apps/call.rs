@@ -1,6 +1,6 @@
 //! A call into the app's code: the work that is queued for an engine process, and its outcome.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use ringfort_observe::outcomes::METHOD_CALLS;
 use ringfort_proto::access::fleet::Device;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::control::State;
+use ringfort_runtime::admission::share::is_number_of_visitor;
 use ringfort_runtime::admission::share::{Part, Share};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::lease::LeaseWatch;
@@ -37,6 +38,8 @@ pub(crate) enum Role {
     /// The handler's calls without a sign-in. Anybody can send them, so they share no process with other callers.
     Visitors,
     Methods,
+    /// The methods that the handler calls for visitors.
+    VisitorMethods,
     Tasks,
     Consumers,
     Workers,
@@ -168,6 +171,12 @@ impl Work {
         }
     }
 
+    /// Selects the queue for this work of `sender`.
+    pub(crate) fn queue<'q, Q>(&self, sender: Option<u64>, queues: &'q BTreeMap<Role, Q>) -> Option<&'q Q> {
+        let is_of_visitor = self.role() == Role::Methods && sender.is_some_and(is_number_of_visitor);
+        queues.get(&Role::VisitorMethods).filter(|_| is_of_visitor).or_else(|| queues.get(&self.role()))
+    }
+
     pub(crate) fn is_speculative(&self) -> bool {
         matches!(self, Self::Method { is_speculative: true, .. })
     }
@@ -181,7 +190,7 @@ impl Work {
         match self.role() {
             Role::Handlers | Role::Visitors => "handler calls",
             Role::Methods if self.is_timer() => "timers",
-            Role::Methods => METHOD_CALLS,
+            Role::Methods | Role::VisitorMethods => METHOD_CALLS,
             Role::Tasks => "task runs",
             Role::Consumers => "sink deliveries",
             Role::Workers => "job runs",

@@ -98,7 +98,7 @@ impl RunningApp {
         work: Work,
         sender: Option<u64>,
     ) -> Result<impl Future<Output = Outcome> + use<>, CallError> {
-        let queue = self.calls.get(&work.role()).ok_or(CallError::NoApp)?;
+        let queue = work.queue(sender, &self.calls).ok_or(CallError::NoApp)?;
         let (reply, replied) = oneshot::channel();
         queue.try_send(Call { work, sender, began: time::mono(), reply }).map_err(|_full| CallError::Busy)?;
         Ok(async { replied.await.unwrap_or(Err(CallError::Unknown)) })

@@ -35,6 +35,7 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, RunningJob};
+use ringfort_runtime::admission::share::is_number_of_visitor;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::view::{Lane, NotAnswered};
@@ -68,6 +69,7 @@ const TURNS_MAX: usize = 256;
 const TOTAL_INPUT_BYTES_MAX: usize = 1536 << 10;
 /// How long an owner waits to switch to the app revision of the node that forwarded a call.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+const VISITOR_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub struct Objects {
@@ -83,6 +85,9 @@ pub struct Objects {
     queues: Mutex<BTreeMap<IndexKey, Arc<queue::CallQueue>>>,
     permits: Semaphore,
     turns: Semaphore,
+    /// Visitors' calls that wait for an object or run. They leave most turns, and most of each queue, to others.
+    visitor_calls: Arc<Semaphore>,
+    visitor_permits: Semaphore,
     inputs: Semaphore,
     alarms: Mutex<alarms::Counts>,
 }
@@ -120,6 +125,8 @@ impl Objects {
             queues: Mutex::default(),
             permits: Semaphore::new(CALL_PERMITS),
             turns: Semaphore::new(TURNS_MAX),
+            visitor_calls: Arc::new(Semaphore::new(TURNS_MAX / 8)),
+            visitor_permits: Semaphore::new(CALL_PERMITS / 2),
             inputs: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarms: Mutex::default(),
         }
@@ -169,10 +176,12 @@ impl Objects {
             }
             permits += argument.as_ref().map_or(0, String::len) / BYTES_PER_PERMIT;
         }
-        let _permits = self.permits.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
+
+        let sender = caller.share.as_ref().map(|share| share.number().get());
+        let pool = if sender.is_some_and(is_number_of_visitor) { &self.visitor_permits } else { &self.permits };
+        let _permits = pool.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
-        let sender = caller.share.as_ref().map(|share| share.number().get());
         let call = Arc::new(ObjectCall { class, id, trigger, sender });
         let mut answer = self.route(&key, &call).await;
 
@@ -319,6 +328,12 @@ impl Objects {
         call: Arc<ObjectCall>,
         job: Option<RunningJob>,
     ) -> ObjectResponse {
+        let mut visitor_permit = None;
+        if call.sender.is_some_and(is_number_of_visitor) {
+            let acquired = timeout(VISITOR_TIMEOUT, Arc::clone(&self.visitor_calls).acquire_owned()).await;
+            visitor_permit = Some(acquired.map_err(|_elapsed| busy())?);
+        }
+
         let queue = match self.queues.lock().entry(key.clone()).or_default() {
             queue if Arc::strong_count(queue) > WAITING_CALLS_MAX => return Err(busy()),
             queue => Arc::clone(queue),
@@ -327,6 +342,7 @@ impl Objects {
         let (reply, replied) = oneshot::channel();
         let objects = Arc::clone(self);
         worker::spawn_for_request("object", async move {
+            let _visitor_permit = visitor_permit;
             let began = time::mono();
             match timeout(QUEUE_TIMEOUT, async { (queue.lock(call.sender).await, objects.turns.acquire().await) }).await
             {

@@ -88,6 +88,7 @@ pub(crate) struct Version {
 /// This node's counters for one version, which feed the status, the alarms and the automatic rollback.
 #[derive(Default)]
 pub(crate) struct VersionStats {
+    has_visitors: bool,
     pub(crate) total: Tallies,
     /// The counts of the current alarm period. The host resets them when the period ends.
     pub(crate) recent: Tally,
@@ -122,10 +123,12 @@ impl VersionStats {
     fn tallies(&mut self, role: Role, call: Option<&Call>) -> impl Iterator<Item = &mut Tally> {
         let [call_tally, timer_tally] = &mut self.total;
         let is_timer = call.is_some_and(|call| call.work.is_timer());
-        let is_of_visitor =
-            role == Role::Visitors || call.and_then(|call| call.sender).is_some_and(is_number_of_visitor);
 
-        let for_rollback = (!is_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
+        // A timer, or a job's call of a method, may work on a visitor's input too.
+        let sender = call.and_then(|call| call.sender).filter(|_| !is_timer);
+        let may_be_of_visitor = self.has_visitors && role != Role::Handlers && sender.is_none_or(is_number_of_visitor);
+
+        let for_rollback = (!may_be_of_visitor).then_some(if is_timer { timer_tally } else { call_tally });
         for_rollback.into_iter().chain([&mut self.recent]).filter(move |_| !role.runs_jobs())
     }
 }
@@ -146,9 +149,10 @@ impl Version {
             via: Via::Token,
             ..Caller::anonymous(None)
         };
+        let has_visitors = manifest.web.as_ref().is_some_and(|web| web.has_public_calls());
         Arc::new(Self {
             package,
-            record: Mutex::default(),
+            record: Mutex::new(VersionStats { has_visitors, ..VersionStats::default() }),
             caller,
             shared,
             queues: Mutex::default(),
@@ -170,6 +174,7 @@ impl Version {
             (Role::Handlers, pool_size, self.package.source.is_some()),
             (Role::Visitors, 1, has_visitors && self.package.source.is_some()),
             (Role::Methods, pool_size, !manifest.objects.is_empty()),
+            (Role::VisitorMethods, 1, has_visitors && !manifest.objects.is_empty()),
             (Role::Tasks, 1, manifest.task_exports().next().is_some()),
             (Role::Consumers, 1, manifest.consumer_exports().next().is_some()),
             (Role::Workers, 1, manifest.worker_exports().next().is_some()),
@@ -349,7 +354,11 @@ impl Version {
 
     /// Gives a call that has had no effect to another process.
     pub(crate) fn requeue(&self, call: Call) {
-        match self.queues.lock().get(&call.work.role()).and_then(|queue| queue.upgrade()?.try_reserve_owned().ok()) {
+        match call
+            .work
+            .queue(call.sender, &self.queues.lock())
+            .and_then(|queue| queue.upgrade()?.try_reserve_owned().ok())
+        {
             Some(permit) => drop(permit.send(call)),
             None => call.refuse(CallError::Interrupted),
         }

@@ -241,6 +241,15 @@ impl<'r> RequestTracker<'r> {
         let refused_token;
         if status != StatusCode::OK || self.is_long_poll || !response.extensions().is_empty() {
             self.classify(&mut outcome, response, &status);
+            // The verdict knows only some codes as a client's fault, and a visitor must not be able to choose another.
+            if self.is_of_visitor && response.extensions().get::<ProblemNote>().is_some() {
+                outcome.result = match status.as_u16() {
+                    429 => "too_many_requests",
+                    400 | 405..=412 | 414..500 => "bad_request",
+                    _ => outcome.result,
+                };
+            }
+
             let state;
             (state, refused_token) = node.refusals.identify_token(&summary.credential);
             // All unauthenticated callers share one series, or they could fill the table. The table of refusals has the

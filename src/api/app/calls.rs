@@ -150,7 +150,7 @@ fn call_error_to_problem(error: CallError) -> Problem {
         CallError::Store { status: 429 } => retryable(unfinished(
             StatusCode::TOO_MANY_REQUESTS,
             "app_unfinished",
-            "the call met a limit, such as this device's volume",
+            "the call met a limit, such as this client's volume",
         )),
         CallError::Store { status: 507 } => {
             unfinished(StatusCode::INSUFFICIENT_STORAGE, "app_unfinished", "the app met a full disk or change log")

@@ -437,8 +437,9 @@ impl Process {
             }
             ToNode::Responded { call, status, content } => self.handle_response(call, status, content),
             ToNode::Failed { call, cause, thrown } => {
-                let [message, stack] = [&thrown.message, &thrown.stack].map(|text| secrets::mask(&self.secrets, text));
-                self.fail_call(call, cause, ThrownError { message, stack, ..thrown });
+                let [class, message, stack] =
+                    [&thrown.class, &thrown.message, &thrown.stack].map(|text| secrets::mask(&self.secrets, text));
+                self.fail_call(call, cause, ThrownError { class, message, stack, ..thrown });
             }
             ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
             ToNode::Refused { call, status } => self.fail_by_obstacle(call, status),
@@ -474,7 +475,7 @@ impl Process {
         let why = failure.summary_line(&self.version.package);
         let refusal = self.calls.get(&call).and_then(OpenCall::refusal_status);
         let error = match (self.role, cause, refusal) {
-            (Role::Methods, Cause::Threw, Some(status)) => CallError::Store { status },
+            (Role::Methods | Role::VisitorMethods, Cause::Threw, Some(status)) => CallError::Store { status },
             // Another job may hold the memory.
             (Role::Workers, Cause::OutOfMemory, _) if self.calls.len() > 1 => CallError::Unknown,
             _ => CallError::Failed(why.clone()),
