@@ -18,6 +18,8 @@ use ringfort_runtime::error::NodeError;
 
 /// Masking a shorter text would garble ordinary words.
 const MASKED_BYTES_MIN: usize = 4;
+const MASKED_PREFIX_BYTES_MIN: usize = 8;
+const MASK: &str = "[secret]";
 
 pub(crate) type SecretValues = Arc<BTreeMap<String, Secret>>;
 
@@ -68,9 +70,32 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
 
 /// Hides secrets in a text that the app has logged or thrown. It matches each line on its own, and also in JSON.
 pub(crate) fn mask(secrets: &SecretValues, text: &str) -> String {
-    let lines = secrets.values().flat_map(|secret| secret.reveal().lines());
-    lines.filter(|line| line.len() >= MASKED_BYTES_MIN).fold(text.to_owned(), |text, line| {
-        let in_json = line.replace('\\', "\\\\").replace('"', "\\\"");
-        text.replace(&in_json, line).replace(line, "[secret]")
+    let lines = secrets.values().flat_map(|secret| secret.reveal().lines()).filter(|it| it.len() >= MASKED_BYTES_MIN);
+    let in_json = |line: &str| line.replace('\\', "\\\\").replace('"', "\\\"").replace('\t', "\\t");
+    let mut patterns = Vec::from_iter(lines.flat_map(|line| [in_json(line), line.to_owned()]));
+    // One secret may contain another.
+    patterns.sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
+
+    patterns.iter().fold(text.to_owned(), |text, pattern| {
+        let text = text.replace(pattern, MASK);
+
+        // The engine may have cut the text within a secret.
+        let mut prefixes = (MASKED_PREFIX_BYTES_MIN..pattern.len()).rev().filter_map(|length| pattern.get(..length));
+        prefixes.find_map(|prefix| Some(format!("{}{MASK}", text.strip_suffix(prefix)?))).unwrap_or(text)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Arc, Secret, mask};
+
+    #[test]
+    fn nested_escaped_and_cut_secrets_are_masked() {
+        let values = [("account", "acme"), ("key", "acme-12345\t67890")];
+        let secrets = Arc::new(values.map(|(name, value)| (name.to_owned(), Secret::new(value.to_owned()))).into());
+
+        for text in ["is acme", "is acme-12345\t67890", "is acme-12345\\t67890", "is acme-1234"] {
+            assert_eq!(mask(&secrets, text), "is [secret]", "{text}");
+        }
+    }
 }

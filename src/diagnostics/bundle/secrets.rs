@@ -69,7 +69,13 @@ impl Secrets {
                 .chain(setting(OIDC_SECRET).map(|it| ("the secret for single sign-on", it)))
                 .chain(setting(S3_SECRET).map(|it| ("the secret key for S3", it)))
                 .chain(of_sources)
-                .chain(state.sections.app_secrets.values().map(|it| ("a secret of the app", it.reveal())))
+                .chain(
+                    state
+                        .sections
+                        .app_secrets
+                        .values()
+                        .map(|it| ("a secret of the app, or a name that equals one", it.reveal())),
+                )
                 .chain(of_servers.map(|secret| ("the secret of a server of the app", secret)))
                 .chain(of_site),
         )

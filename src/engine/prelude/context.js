@@ -50,8 +50,8 @@ export class Device {
   }
 
   // Older apps may store their own data under this name.
-  set claims(claims) {
-    this.#claims = claims;
+  set claims(value) {
+    Object.defineProperty(this, "claims", { value, enumerable: true, writable: true, configurable: true });
   }
 }
 
@@ -522,12 +522,13 @@ export class Context {
   /**
    * Synchronous, because a forgotten `await` would make "[object Promise]" the key.
    * @param {string} name
-   * @returns {string}
+   * @param {{ optional?: boolean }} options
+   * @returns {string | null}
    */
-  secret(name) {
+  secret(name, { optional = false } = {}) {
     if (!this.#about.secrets.includes(name)) throw new TypeError("app.toml declares no such secret");
     const value = secrets.get(name);
-    if (value !== undefined) return value;
+    if (value !== undefined || optional) return value ?? null;
 
     native.missingSecret(this.#call, name);
     const message = `secret_missing: this site has not set the secret \`${name}\``;

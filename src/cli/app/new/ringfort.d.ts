@@ -58,6 +58,7 @@ declare namespace Ringfort {
     file(bucket: string, key: string, options?: { download?: string }): Response;
     /** This site's value of a secret in app.toml. Throws if none is set. */
     secret(name: string): string;
+    secret(name: string, options: { optional: boolean }): string | null;
     /** Raises or ends an alarm that app.toml declares, for the whole cluster. */
     alarm(name: string, on: boolean): void;
   }
