@@ -20,8 +20,8 @@ pub struct WebSection {
     /// `None` if the handler renders all pages.
     pub dir: Option<String>,
     /// An entry with a final slash is a prefix, and any other is one path.
-    pub(crate) public: Vec<String>,
-    pub(crate) content_security_policy: Option<String>,
+    pub public: Vec<String>,
+    pub content_security_policy: Option<String>,
 }
 
 impl WebSection {

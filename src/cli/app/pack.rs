@@ -107,6 +107,7 @@ pub(crate) fn build(dir: &Path, key: Option<SigningKey>) -> Result<Package, Fail
     if let Some(web_dir) = manifest.web.as_ref().and_then(|web| web.dir.as_ref()) {
         entries.extend(pages::read(dir, web_dir).map_err(|why| bad_data(manifest.error_at(&["web", "dir"], why)))?);
     }
+    manifest.web.iter().flat_map(|web| pages::warnings(web, &entries)).for_each(output::note);
     assemble(dir, &manifest, entries, key)
 }
 
