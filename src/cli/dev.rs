@@ -195,20 +195,16 @@ async fn run(
     global: &Global,
 ) -> Done {
     let dir = &arguments.data;
-    let failed = |error: io::Error| Failure::io(dir.display(), &error);
     let (new, there): (Vec<&DevNode>, Vec<&DevNode>) = nodes.iter().partition(|node| node.is_new());
     let names = |nodes: Vec<&DevNode>| nodes.into_iter().map(DevNode::name).collect::<Vec<_>>();
     output::note(text::beginning(dir, &names(there), &names(new)));
     start_all(arguments, nodes, global.verbose).await?;
     let mut document = prepare(arguments, files, nodes, before, global.verbose).await?;
     let mut app = None;
-    if let Some((source, members)) = arguments.app.as_ref().zip(document.as_object_mut()) {
-        let started = app.insert(app::DevApp::start(source, dir, nodes).await?);
-        members.insert("app_tokens".to_owned(), json!(started.tokens));
-        members.insert("web".to_owned(), json!(started.web_urls.first()));
-        members.insert("web_endpoints".to_owned(), json!(started.web_urls));
+    if let Some(source) = &arguments.app {
+        app.insert(app::DevApp::start(source, dir, nodes).await?).describe(&mut document);
     }
-    data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes()).map_err(failed)?;
+    write_dev_file(dir, &document)?;
     // Kept for nothing, if it stays: the next start puts the new one in its place.
     let _stays = std::fs::remove_file(dir.join(DEV_FILE_BEFORE));
     if global.json {
@@ -219,8 +215,13 @@ async fn run(
     let Some(app) = app else { return watch(nodes).await };
     tokio::select! {
         ended = watch(nodes) => ended,
-        () = app.follow() => Ok(()),
+        ended = app.follow(dir, document) => ended,
     }
+}
+
+fn write_dev_file(dir: &Path, document: &Value) -> Done {
+    data_dir::write_whole(&dir.join(DEV_FILE), format!("{document:#}\n").as_bytes())
+        .map_err(|error| Failure::io(dir.display(), &error))
 }
 
 /// Tells of each node that ends. Returns only if that was the only one.

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hyper::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::node::DevNode;
 use super::pages::WebPort;
-use super::{order, patiently, sign_in_path};
+use super::{order, patiently, sign_in_path, write_dev_file};
 use crate::app::{self, pack};
 use crate::client::Client;
 use crate::output::{self, Done, Failure, read};
@@ -39,10 +39,10 @@ pub(super) struct DevApp {
     factory: Factory,
     seen: Snapshot,
     /// A device's token for each fleet.
-    pub(super) tokens: BTreeMap<String, String>,
+    tokens: BTreeMap<String, String>,
     /// Empty once they are open.
     web_ports: Vec<WebPort>,
-    pub(super) web_urls: Vec<String>,
+    web_urls: Vec<String>,
     has_failed: bool,
 }
 
@@ -85,7 +85,7 @@ impl DevApp {
         Ok(app)
     }
 
-    pub(super) async fn follow(mut self) {
+    pub(super) async fn follow(mut self, dir: &Path, mut dev_file: Value) -> Done {
         let mut after = String::new();
         let mut told = BTreeMap::new();
         let mut has_printed_pages = false;
@@ -115,7 +115,23 @@ impl DevApp {
                 // `dev` tells of a node that has ended.
                 Err(_) => self.nodes.rotate_left(1),
             }
+
+            let written = dev_file.clone();
+            self.describe(&mut dev_file);
+            if dev_file != written {
+                write_dev_file(dir, &dev_file)?;
+            }
             tokio::time::sleep(LOOK_EVERY).await;
+        }
+        Ok(())
+    }
+
+    /// Sets the app's fields of `dev.json`.
+    pub(super) fn describe(&self, dev_file: &mut Value) {
+        if let Some(fields) = dev_file.as_object_mut() {
+            fields.insert("app_tokens".to_owned(), json!(self.tokens));
+            fields.insert("web".to_owned(), json!(self.web_urls.first()));
+            fields.insert("web_endpoints".to_owned(), json!(self.web_urls));
         }
     }
 

@@ -27,13 +27,14 @@ impl WebPort {
 
     /// Returns the URL of the pages.
     pub(super) async fn open(&self) -> Result<String, Failure> {
+        let failed = |error| Failure::io(self.config_file.display(), &error);
+        let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
+
         // After a restart, the node itself holds the port.
-        let is_held = url(&self.node).await.is_ok_and(|url| url.ends_with(&format!(":{}", self.preferred)));
+        let is_held = text.contains(&format!("web_port = \"{}\"", self.preferred)) && url(&self.node).await.is_ok();
         let is_usable = is_held || TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok();
         let port = if is_usable { self.preferred.to_string() } else { "any".to_owned() };
 
-        let failed = |error| Failure::io(self.config_file.display(), &error);
-        let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
         let others = Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
         data_dir::write_whole(&self.config_file, format!("{others}\nweb_port = \"{port}\"\n").as_bytes())
             .map_err(failed)?;
