@@ -150,7 +150,9 @@ pub struct CreateTokenRequest {
 
 impl CreateTokenRequest {
     fn rights(&self) -> Result<Rights, Problem> {
-        let invalid = |reason| Problem::unprocessable("out_of_range", format!("only: {reason}; nothing was changed"));
+        let field = if self.only.is_empty() { "scopes" } else { "only" };
+        let invalid =
+            |reason| Problem::unprocessable("out_of_range", format!("{field}: {reason}; nothing was changed"));
         Rights::new(normalize_scopes(self.scopes.clone())?, self.only.iter().map(String::as_str)).map_err(invalid)
     }
 }
@@ -337,7 +339,7 @@ pub async fn create_sign_in_link(
     // A link requested over loopback is meant for somebody on another machine, so prefer a non-loopback address.
     let external =
         node.addresses.first_to_open().filter(|url| listen::is_loopback(&origin) && !listen::is_loopback(url));
-    let url = external.unwrap_or(origin) + &path;
+    let url = node.configuration.now().web.console_url.clone().or(external).unwrap_or(origin) + &path;
     let made = CreatedSignInLink { url, path, expires: link.expires.rfc3339() };
     Ok((StatusCode::CREATED, Json(made)))
 }

@@ -56,6 +56,8 @@ pub enum Target<'p> {
     File(&'p Asset),
     /// The nearest `index.html`, whose script routes the path.
     Fallback(&'p Asset),
+    /// `404.html`, which shows that the pages have no router of their own.
+    NotFound(&'p Asset),
     /// A directory without its final slash, which relative links need.
     Directory,
     Missing,
@@ -87,12 +89,16 @@ impl Pages {
             return Lookup { target: Target::Directory, is_public: is_public || index.is_public };
         }
 
+        if let Some(page) = assets.get("/404.html").filter(|_| is_navigation) {
+            return Lookup { target: Target::NotFound(page), is_public: is_public && page.is_public };
+        }
+
         // A public path must reveal neither a private index, nor a file that was private in its own version.
         let found = if is_navigation {
             let mut directories = name.rmatch_indices('/').map(|(at, _)| name.split_at(at).0);
             directories.find_map(|directory| assets.get(&format!("{directory}/{INDEX}")))
         } else {
-            self.earlier.iter().find_map(|version| version.assets.get(&*name))
+            self.earlier.iter().find_map(|version| version.assets.get(&*name)).filter(|it| it.is_part_of_page())
         };
         let target = found.map_or(Target::Missing, if is_navigation { Target::Fallback } else { Target::File });
         Lookup { target, is_public: is_public && found.is_none_or(|asset| asset.is_public) }
@@ -115,6 +121,22 @@ impl VersionFiles {
             assets.insert(path.clone(), asset);
         }
         Ok(Some(Self { package: package.id, policy: header_value(section.policy())?, section, assets }))
+    }
+}
+
+impl Asset {
+    /// Whether an open tab may still load this file. A document that a new version has withdrawn must be gone.
+    fn is_part_of_page(&self) -> bool {
+        let types = [
+            "text/javascript",
+            "application/javascript",
+            "application/wasm",
+            "text/css",
+            "image/",
+            "font/",
+            "application/font",
+        ];
+        types.iter().any(|prefix| self.content_type.as_bytes().starts_with(prefix.as_bytes()))
     }
 }
 

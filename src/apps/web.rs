@@ -18,7 +18,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::admission::Permits;
-use ringfort_runtime::admission::share::{Owner, Share};
+use ringfort_runtime::admission::share::{Owner, Pool, Share};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::Control;
@@ -27,6 +27,8 @@ use ringfort_runtime::telemetry::Gauge;
 
 /// The calls of one user or visitor in a second, at one node.
 pub const RATE: u32 = RATE_DEFAULT;
+const RATE_RETRY_DELAY: Duration = Duration::from_millis(250);
+const RATE_WAIT_MAX: Duration = Duration::from_secs(20);
 /// What the app may write for one user in an hour. People upload more than devices do.
 const USER_VOLUME: u64 = 1 << 30;
 /// The callers whose rates are remembered between their requests, in about 6 MiB.
@@ -100,8 +102,9 @@ impl Web {
         current.pages.clone().ok_or(CallError::NoApp)
     }
 
-    /// Counts one call, and returns the caller's share. The error is the number of seconds to wait.
-    pub fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
+    /// Counts one call, and returns the caller's share. A call beyond the rate waits, because a browser does not retry
+    /// an image. The error is the number of seconds after which to retry.
+    pub async fn admit_call(&self, caller: &WebCaller) -> Result<Arc<Share>, u64> {
         let (owner, volume) = match caller {
             WebCaller::User { id, .. } => (Owner::user(id), USER_VOLUME),
             WebCaller::Visitor { address } => (Owner::visitor(*address), VOLUME_DEFAULT),
@@ -113,7 +116,14 @@ impl Web {
             remembered.insert(owner, Arc::clone(&share));
             share
         });
-        share.admit_request(RATE, volume).map(|()| share)
+
+        let mut waited = Duration::ZERO;
+        while let Err(wait_s) = share.admit_request(RATE, volume) {
+            let _open = share.take(Pool::Requests, 1).ok().filter(|_| waited < RATE_WAIT_MAX).ok_or(wait_s)?;
+            tokio::time::sleep(RATE_RETRY_DELAY).await;
+            waited += RATE_RETRY_DELAY;
+        }
+        Ok(share)
     }
 
     /// Whether the facts on which the handler has decided still hold. The stream checks the credential itself.
@@ -121,6 +131,10 @@ impl Web {
         if let Some(WebCaller::User { name, groups, .. }) = &grant.caller
             && self.control.state().groups_of(name) != groups
         {
+            return false;
+        }
+        // A visitor has no credential that would end with this node's membership.
+        if self.control.check_membership().is_err() {
             return false;
         }
         if time::mono() >= grant.expires || (grant.is_of_browser() && self.addresses.web.borrow().port.is_none()) {

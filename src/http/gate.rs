@@ -204,8 +204,10 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
         return Ok(SlotNeed::Required);
     }
 
-    let on_loopback = peer.is_some_and(Peer::is_loopback);
-    let need = if route.need == Need::Metrics && on_loopback { Need::Nothing } else { route.need };
+    let is_local_scrape = route.need == Need::Metrics
+        && peer.is_some_and(Peer::is_loopback)
+        && peer::client_ip(node, request).is_some_and(|ip| ip.to_canonical().is_loopback());
+    let need = if is_local_scrape { Need::Nothing } else { route.need };
     let caller = loop {
         let problem = match identify(node, request, peer, need) {
             Err(problem) if is_rate_limited(&problem) => problem,
@@ -296,7 +298,7 @@ fn identify(node: &Node, request: &Request, peer: Option<Peer>, need: Need) -> R
     }
 
     let headers = request.headers();
-    let from = peer.and_then(Peer::address).map(|address| address.ip());
+    let from = peer::client_ip(node, request);
     let secure = || peer::is_secure(peer, headers);
     let is_change = !request.method().is_safe();
     if need == Need::Nothing {

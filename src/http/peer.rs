@@ -3,10 +3,14 @@
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 
-use axum::http::{HeaderMap, header};
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName, header};
 
 use ringfort_base::codec;
 use ringfort_features::fleets;
+use ringfort_node::Node;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
@@ -43,6 +47,32 @@ impl Peer {
     }
 }
 
+/// The address of the client, which may be behind one of `web_proxies`. `None` for the control socket.
+pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
+    let peer = request.extensions().get::<Peer>()?.ip()?;
+    if !request.headers().contains_key(FORWARDED_FOR) {
+        return Some(peer);
+    }
+    Some(client_address(peer, request.headers(), &node.configuration.now().web.proxies))
+}
+
+/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
+fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
+    let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let mut hops = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(|hop| {
+        let hop = std::str::from_utf8(hop).ok()?.trim();
+        hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
+    });
+
+    let mut address = peer.to_canonical();
+    while proxies.contains(&address)
+        && let Some(hop) = hops.next()
+    {
+        address = IpAddr::to_canonical(&hop);
+    }
+    address
+}
+
 /// Whether the browser uses HTTPS, to this node or to a proxy on this machine.
 #[must_use]
 pub fn is_secure(peer: Option<Peer>, headers: &HeaderMap) -> bool {
@@ -71,4 +101,22 @@ pub fn token(headers: &HeaderMap) -> Option<Cow<'_, str>> {
         let password = String::from_utf8_lossy(&login).rsplit_once(':')?.1.to_owned();
         fleets::is_device_token(&password).then_some(Cow::Owned(password))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::HeaderMap;
+
+    #[test]
+    fn only_a_trusted_proxy_names_the_client() {
+        let client = |peer: &str, forwarded: &str| {
+            let headers = HeaderMap::from_iter([("x-forwarded-for".parse().unwrap(), forwarded.parse().unwrap())]);
+            let proxies = ["10.0.0.1", "10.0.0.2"].map(|it| it.parse().unwrap());
+            super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
+        };
+
+        assert_eq!(client("192.0.2.1", "192.0.2.9"), "192.0.2.1");
+        assert_eq!(client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"), "192.0.2.1");
+        assert_eq!(client("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
+    }
 }

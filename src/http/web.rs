@@ -5,17 +5,16 @@ mod files;
 pub mod sign_in;
 
 use std::borrow::Cow;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 
 use crate::gate::{self, Gate};
-use crate::peer::{self, Peer};
-use crate::problem::Problem;
-use crate::{body, cors, host, path};
+use crate::problem::{Problem, ProblemNote};
+use crate::{body, cors, host, path, peer};
 use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
@@ -75,7 +74,7 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
     };
 
     if is_handler_path(path) {
-        return call_handler(gate, &pages, request).await;
+        return Box::pin(call_handler(gate, &pages, request)).await;
     }
 
     let found = pages.find(path, is_navigation);
@@ -95,7 +94,7 @@ async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Resu
     // The gate checks a token as on any other port.
     if peer::token(request.headers()).is_none() {
         let (mut caller, web_caller) = identify(node, pages, request)?;
-        match node.web.admit_call(&web_caller) {
+        match node.web.admit_call(&web_caller).await {
             Ok(share) => caller.share = Some(share),
             Err(wait_s) => {
                 Box::pin(tokio::time::sleep(gate::RATE_LIMIT_DELAY)).await;
@@ -107,7 +106,15 @@ async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Resu
     }
 
     request.extensions_mut().insert(PagePolicy(pages.policy().clone()));
-    Ok(gate.enter_directly(row, std::mem::take(request), handler).await)
+    let wants_page = shows_response(request) && !request.headers().contains_key(header::AUTHORIZATION);
+    let mut response = gate.enter_directly(row, std::mem::take(request), handler).await;
+
+    if let Some(ProblemNote { code, detail, .. }) = response.extensions().get().filter(|_| wants_page) {
+        let (page, body) = sign_in::notice(&Problem::new(response.status(), code, detail.clone()), None).into_parts();
+        response.headers_mut().extend(page.headers);
+        *response.body_mut() = body;
+    }
+    Ok(response)
 }
 
 /// On a public path, a request that may not act for a user is a visitor's. A webhook and a foreign form are such requests.
@@ -118,29 +125,11 @@ fn identify(node: &Node, pages: &Pages, request: &Request) -> Result<(Caller, We
             Ok((caller, user))
         }
         Err(_) if pages.is_public(request.uri().path()) => {
-            let peer = request.extensions().get().copied().and_then(Peer::ip).unwrap_or(Ipv4Addr::LOCALHOST.into());
-            let address = client_address(peer, request.headers(), &node.configuration.now().web.proxies);
+            let address = peer::client_ip(node, request).unwrap_or(Ipv4Addr::LOCALHOST.into()).to_canonical();
             Ok((Caller::anonymous(Some(address)), WebCaller::Visitor { address }))
         }
         Err(problem) => Err(problem),
     }
-}
-
-/// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
-fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
-    let lines = headers.get_all("x-forwarded-for").into_iter().rev();
-    let mut hops = lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(|hop| {
-        let hop = std::str::from_utf8(hop).ok()?.trim();
-        hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip())).ok()
-    });
-
-    let mut address = peer.to_canonical();
-    while proxies.contains(&address)
-        && let Some(hop) = hops.next()
-    {
-        address = IpAddr::to_canonical(&hop);
-    }
-    address
 }
 
 fn normalize_path(request: &mut Request) -> Result<(), Problem> {
@@ -170,6 +159,11 @@ fn is_navigation(request: &Request) -> bool {
     is_read(request) && accept.is_some_and(|accept| accept.contains("text/html"))
 }
 
+/// Whether a person sees the response: that of a navigation, or of a form.
+fn shows_response(request: &Request) -> bool {
+    is_navigation(request) || request.headers().get("sec-fetch-mode").is_some_and(|mode| mode == "navigate")
+}
+
 fn remove_body(response: &mut Response) {
     let length = std::mem::replace(response.body_mut(), Body::empty()).size_hint().exact();
     if let Some(length) = length.filter(|length| *length > 0) {
@@ -196,22 +190,4 @@ fn no_pages(error: &CallError) -> Problem {
     let detail = "the app does not run on this machine yet; nothing was changed; try again";
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail);
     Problem { retry_after_s: Some(1), outcome: Some("failed"), ..problem }
-}
-
-#[cfg(test)]
-mod tests {
-    use axum::http::HeaderMap;
-
-    #[test]
-    fn only_a_trusted_proxy_names_the_client() {
-        let client = |peer: &str, forwarded: &str| {
-            let headers = HeaderMap::from_iter([("x-forwarded-for".parse().unwrap(), forwarded.parse().unwrap())]);
-            let proxies = ["10.0.0.1", "10.0.0.2"].map(|it| it.parse().unwrap());
-            super::client_address(peer.parse().unwrap(), &headers, &proxies).to_string()
-        };
-
-        assert_eq!(client("192.0.2.1", "192.0.2.9"), "192.0.2.1");
-        assert_eq!(client("::ffff:10.0.0.1", "192.0.2.9, 192.0.2.1:500, 10.0.0.2"), "192.0.2.1");
-        assert_eq!(client("10.0.0.1", "192.0.2.9, unknown"), "10.0.0.1");
-    }
 }

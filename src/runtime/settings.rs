@@ -228,7 +228,9 @@ impl Configuration {
     pub fn is_called(&self, name: &str) -> bool {
         let is = |known: &String| known.eq_ignore_ascii_case(name);
         let settings = self.now();
-        is(&self.cluster.who.name) || settings.names.iter().chain(&settings.cluster_names).any(is)
+        is(&self.cluster.who.name)
+            || settings.names.iter().chain(&settings.cluster_names).any(is)
+            || settings.web.host().is_some_and(|host| host.eq_ignore_ascii_case(name))
     }
 }
 

@@ -31,6 +31,7 @@ enum Credential {
 struct OwnPassword {
     page: Page,
     means: Credential,
+    uses_app: bool,
     wrong: String,
     done: &'static str,
 }
@@ -43,7 +44,8 @@ impl OwnPassword {
             Via::Local | Via::Anonymous | Via::Token => Credential::Token,
         };
         let page = Page::new(node, visit, Section::Settings, "Your password");
-        Self { page, means, wrong: String::new(), done: "" }
+        let uses_app = visit.caller.scopes.iter().any(|scope| scope.is_for_pages());
+        Self { page, means, uses_app, wrong: String::new(), done: "" }
     }
 }
 

@@ -176,7 +176,8 @@ pub async fn make_link(State(node): State<Node>, visit: Visit, request: Request)
     let (parts, _body) = request.into_parts();
     let user = one(&node, &parts.uri)?;
     let made = node.access.make_link(&visit.caller, &user.name, ringfort_base::limits::SIGN_IN_LINK_TTL).await?;
-    let link = format!("{}/sign-in/link/{}", host::origin(&node, &parts), made.code.reveal());
+    let console = node.configuration.now().web.console_url.clone().unwrap_or_else(|| host::origin(&node, &parts));
+    let link = format!("{console}/sign-in/link/{}", made.code.reveal());
     let page = Page::new(&node, &visit, Section::Settings, format!("User {}", user.name));
     let link_until = made.expires.rfc3339();
     page::render(&OneUser { page, user, wrong: String::new(), done: "", link, link_until })

@@ -27,6 +27,11 @@ pub(super) fn respond(request: &Request, found: &Lookup<'_>, policy: &HeaderValu
             let location = with_query(format!("{}/", request.uri().path()), request.uri());
             return Ok((StatusCode::FOUND, [(header::LOCATION, location)]).into_response());
         }
+        Target::NotFound(page) => {
+            let headers =
+                [(header::CONTENT_TYPE, page.content_type.clone()), (header::CONTENT_SECURITY_POLICY, policy.clone())];
+            return Ok((StatusCode::NOT_FOUND, headers, page.plain.body.clone()).into_response());
+        }
         Target::File(asset) => (asset, const { HeaderValue::from_static("accept-encoding") }),
         Target::Fallback(asset) => (asset, const { HeaderValue::from_static("accept, accept-encoding") }),
     };

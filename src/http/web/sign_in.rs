@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{is_navigation, is_read, wrong_method};
+use super::{is_navigation, is_read, shows_response, wrong_method};
 use crate::peer::{self, Peer};
 use crate::problem::Problem;
 use crate::{cookie, gate, host, origin, query};
@@ -66,7 +66,7 @@ fn session_cookie<'r>(node: &Node, request: &'r Request) -> Option<&'r str> {
 }
 
 fn session(node: &Node, request: &Request) -> Option<Caller> {
-    let from = request.extensions().get().copied().and_then(Peer::ip);
+    let from = peer::client_ip(node, request);
     node.access.caller_of_session(session_cookie(node, request)?, from).ok()
 }
 
@@ -86,14 +86,23 @@ fn check_origin(request: &Request) -> Result<(), Problem> {
 /// Serves the paths below `/_ringfort/`. The reference is unique because a body is not `Sync`.
 pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Response, Problem> {
     match request.uri().path() {
+        "/_ringfort/sign-out" if is_navigation(request) => {
+            Err(Problem::bad_request("bad_request", "a link cannot sign you out; the page must send a POST"))
+        }
         "/_ringfort/sign-out" if request.method() != Method::POST => Ok(wrong_method("POST")),
         "/_ringfort/sign-out" => {
             check_origin(request)?;
-            if let Some(caller) = session(node, request) {
-                node.access.sign_out(&caller).await?;
+            let mut response = see_other("/");
+            if let Some(caller) = session(node, request)
+                && let Err(error) = node.access.sign_out(&caller).await
+            {
+                let detail = "this browser is signed out, but the cluster could not end the session itself".to_owned();
+                response = refuse(node, request, Problem { detail, ..error.into() });
             }
+
+            // Also without a majority, because the next person may use this browser.
             let cleared = cookie::clear(is_secure(request), node.cluster.who.cluster);
-            Ok(([(header::SET_COOKIE, cleared)], see_other("/")).into_response())
+            Ok(([(header::SET_COOKIE, cleared)], response).into_response())
         }
         _ if !is_read(request) => Ok(wrong_method("GET, HEAD")),
         "/_ringfort/continue.js" => Ok(([(header::CONTENT_TYPE, "text/javascript")], CONTINUE_SCRIPT).into_response()),
@@ -115,20 +124,24 @@ pub(super) async fn respond(node: &Node, request: &mut Request) -> Result<Respon
 
 /// A navigation gets a page, and a script the problem document.
 pub(super) fn refuse(node: &Node, request: &Request, problem: Problem) -> Response {
-    if !is_navigation(request) {
+    if !shows_response(request) {
         return problem.into_response();
     }
     if problem.status != StatusCode::UNAUTHORIZED {
         return notice(&problem, None);
     }
 
+    // A form cannot be sent again after the sign-in, so the user must learn that it was lost.
+    if !is_read(request) {
+        return notice(&gate::unauthorized("you are not signed in, so nothing was changed"), None);
+    }
     match sign_in_url(node, request, request.uri().path_and_query().map_or("/", |target| target.as_str())) {
         Ok(url) => notice(&problem, Some(url)),
         Err(problem) => notice(&problem, None),
     }
 }
 
-fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
+pub(super) fn notice(problem: &Problem, sign_in_url: Option<String>) -> Response {
     let Ok(html) = (Notice { problem, sign_in_url }).render() else { return problem.clone().into_response() };
     let mut response = (problem.status, [(header::CONTENT_SECURITY_POLICY, POLICY)], Html(html)).into_response();
     response
@@ -151,8 +164,13 @@ pub fn return_url(node: &Node, peer: Option<Peer>, headers: &HeaderMap, uri: &Ur
     let configured = node.configuration.now().web.url.clone();
     let pages = base_url(node, configured, (peer, headers, uri), |it| it.listen.address.port())?;
 
-    // A cookie is bound to its scheme, so the user signs in again at the console that has the pages' scheme.
-    if pages.starts_with("https:") && !peer::is_secure(peer, headers) && node.configuration.now().web.url.is_none() {
+    // A cookie is bound to its scheme and host, so the user signs in again at the console that has those of the pages.
+    let settings = node.configuration.now();
+    let needs_sign_in = match settings.web.host() {
+        Some(host) => host::plausible(headers, uri).is_some_and(|own| !without_port(own).eq_ignore_ascii_case(host)),
+        None => pages.starts_with("https:") && !peer::is_secure(peer, headers),
+    };
+    if needs_sign_in {
         return Ok(format!("{pages}{next}"));
     }
     Ok(format!("{pages}{RETURN_PATH}?next={}", utf8_percent_encode(&next, NON_ALPHANUMERIC)))

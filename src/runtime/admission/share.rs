@@ -171,14 +171,20 @@ impl Limits {
         }
     }
 
-    /// A device's limits, except those with which one address could use up the share of all visitors.
+    /// Over HTTP/2, a browser requests all images of a page at once, and retries none.
+    fn of_user(waits_of_all: usize) -> Self {
+        let device = Self::of_device(waits_of_all);
+        Self { downloads: device.requests, app_calls: device.requests, ..device }
+    }
+
+    /// A user's limits, except those with which one address could use up the share of all visitors.
     fn of_visitor(waits_of_all: usize) -> Self {
-        Self { bodies: 4 * MIB, answers: 4 * MIB, ..Self::of_device(waits_of_all / 4) }
+        Self { bodies: 4 * MIB, answers: 4 * MIB, ..Self::of_user(waits_of_all / 4) }
     }
 
     fn of_all_visitors(connections: usize, waits_of_all: usize) -> Self {
         Self {
-            requests: REQUESTS_MAX,
+            requests: REQUESTS_MAX.min(connections.div_ceil(4)),
             // Unused: a call gives its slot back as soon as it is queued.
             at_work: 0,
             waits: waits_of_all.div_ceil(4),
@@ -234,6 +240,7 @@ pub struct Shares {
 struct Table {
     of_device: Limits,
     of_token: Limits,
+    of_user: Limits,
     of_visitor: Limits,
     of_all_visitors: Limits,
     by_owner: Mutex<BTreeMap<Owner, Weak<Share>>>,
@@ -245,6 +252,7 @@ impl Shares {
         let table = Table {
             of_device: Limits::of_device(waits),
             of_token: Limits::of_token(connections, waits),
+            of_user: Limits::of_user(waits),
             of_visitor: Limits::of_visitor(waits),
             of_all_visitors: Limits::of_all_visitors(connections, waits),
             by_owner: Mutex::default(),
@@ -295,7 +303,8 @@ impl Shares {
 impl Table {
     fn limits(&self, owner: Owner) -> &Limits {
         match owner {
-            Owner::Device(_) | Owner::User(_) => &self.of_device,
+            Owner::Device(_) => &self.of_device,
+            Owner::User(_) => &self.of_user,
             Owner::Visitor(_) => &self.of_visitor,
             Owner::AllVisitors => &self.of_all_visitors,
             Owner::Token(_) => &self.of_token,
