@@ -35,12 +35,12 @@ const FEW_LISTENERS: usize = 10;
 const MANY_LISTENERS: usize = 2000;
 /// A user may have 64 streams at each node.
 const STREAMS_PER_USER: usize = 64 * NODES;
-/// A user may have this many open calls at a node.
+/// Streams that are being opened at once.
 const OPENING_MAX: usize = 16;
 /// A busy room.
 const MESSAGES_A_SECOND: u32 = 5;
 /// A message that takes longer counts as lost.
-const PATIENCE: Duration = Duration::from_secs(30);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// As in the other rates.
 const ASSET_CLIENTS: usize = 64;
 
@@ -114,7 +114,7 @@ async fn talk(site: &Site<'_>, cookie: &str, listeners: &mut Vec<Listener>, numb
 
     let mut delays = Vec::new();
     for task in receiving {
-        let (listener, receipts) = timeout(PATIENCE, task).await.expect("a listener lacks a message").unwrap();
+        let (listener, receipts) = timeout(MESSAGE_TIMEOUT, task).await.expect("a listener lacks a message").unwrap();
         delays.extend(receipts.iter().zip(&sent).map(|(received, sent)| *received - *sent));
         listeners.push(listener);
     }

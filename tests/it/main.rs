@@ -40,7 +40,10 @@ mod apps {
     mod jobs;
     mod objects;
     mod packages;
+    mod pages;
     mod queues;
+    mod secrets;
+    mod served;
     mod test_command;
     mod tries;
     mod upgrades;
@@ -61,6 +64,8 @@ mod backup {
 mod browser {
     mod actions;
     mod app;
+    mod app_pages;
+    mod chat;
     mod cluster;
     mod cors;
     mod documents;

@@ -55,6 +55,7 @@ pub mod timing;
 pub mod transfer;
 pub mod update;
 pub mod watch;
+pub mod web;
 pub mod wire;
 
 // Nearly every test needs these.

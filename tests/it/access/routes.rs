@@ -328,7 +328,7 @@ impl House {
 
     /// Whoever may gets in.
     async fn welcome(&mut self, row: Row) {
-        for scope in opens(row.route.need) {
+        for scope in opens(row.route.need).into_iter().filter(|scope| !scope.is_for_pages()) {
             let got = self.ask(row.route.method, &row.path(), &[of(&self.keys.tokens, scope)], "").await;
             let named = format!("{} {} with {}: {}", row.route.method, row.path(), scope.name(), got.text);
             assert!(!got.text.contains("no_such_path") && got.status != 405, "{named}");
@@ -484,6 +484,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/application", "PUT", "/v1/app"),
     ("/application/plan", "POST", "/v1/app/plan"),
     ("/application/objects", "POST", "/v1/app/call"),
+    ("/application/secret", "PUT", "/v1/app/secrets/{name}"),
     ("/application/server", "PUT", "/v1/app/servers/{name}"),
     ("/settings/users", "PUT", "/v1/users/{name}"),
     ("/settings/users/{name}/password", "PUT", "/v1/users/{name}"),

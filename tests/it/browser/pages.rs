@@ -9,7 +9,8 @@ use crate::support::browser::inspect::Inspector;
 use crate::support::{fleets, maps};
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 16] = [
+const NO_PAGES: [(&str, &str); 17] = [
+    ("/sign-in/app", "leads on to the app at once"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),
     ("/static/{version}/{*file}", "style, script and icons"),

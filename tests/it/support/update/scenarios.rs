@@ -30,6 +30,8 @@ pub async fn level_waits_for_finish(site: &Site) {
         ("PUT", "/v1/sinks/erp", r#"{"buckets":["watched"],"to":"pull"}"#),
         ("PUT", "/v1/tasks/inside", r#"{"every":"400d","call":"app:nightly"}"#),
         ("POST", "/v1/tokens", r#"{"name":"dispatch","scopes":["routes"]}"#),
+        ("PUT", "/v1/users/clerk", r#"{"scopes":["app"]}"#),
+        ("PUT", "/v1/users/analyst", r#"{"scopes":["data"],"groups":["depot"]}"#),
     ];
     let owner = site.nodes[0].owner();
     assert_eq!(call(&owner, "PUT", "/v1/buckets/watched", &[], "{}").await.status, 201);

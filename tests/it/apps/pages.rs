@@ -1,0 +1,258 @@
+//! The web port: the files of an app's pages, its users and its visitors.
+
+use std::io::Read;
+use std::net::TcpListener;
+
+use serde_json::{Value, json};
+
+use crate::support::apps::{Vendor, apply, set};
+use crate::support::console::{Browser, HTML, until_it_says};
+use crate::support::http::{assert_refused, get};
+use crate::support::manual::{code_blocks, run_manual};
+use crate::support::metrics::metric;
+use crate::support::queues::until_alarm;
+use crate::support::web::{WebSite, fetch, pages_url, script};
+use crate::support::{api, call, client, eventually};
+
+#[tokio::test]
+async fn the_example_of_the_manual_runs() {
+    let page = include_str!("../../../docs/guides/app-pages.md");
+    let vendor = Vendor::new();
+    std::fs::create_dir(vendor.path("dist")).unwrap();
+    vendor.write("dist/index.html", "board");
+    vendor.write("app.toml", code_blocks(page, "toml")[0]);
+    vendor.write("app.js", code_blocks(page, "js")[0]);
+    let node = vendor.site("data").await;
+    apply(&node.owner(), vendor.pack_with(&["--key", "vendor.key"])).await;
+    call(&node.owner(), "PUT", "/v1/files/plans/depot.png", &[], "plan").await;
+
+    let printed = run_manual(&page.replace("7443", "any"), &node).await;
+    let link = printed[printed.rfind("/sign-in").unwrap()..].split_whitespace().next().unwrap();
+    let mut browser = Browser { client: client(&pages_url(&node.owner()).await, None), cookie: String::new() };
+    assert_eq!(fetch(&browser, "GET", "/app/hours").await.json(), json!({ "opens": "08:00" }));
+    browser.keep_cookie(&Browser::new(&node).await.get(link).await);
+
+    for (path, body) in [("/", "board"), ("/app/door", "4711-0815"), ("/app/plan", "plan")] {
+        assert_eq!(browser.page(path).await, body);
+    }
+    let (mut notes, mut events) = (browser.stream("/app/notes").await, String::new());
+    until_it_says(&mut notes, &mut events, "event: reset").await;
+    assert_eq!(fetch(&browser, "PUT", "/app/note").await.status, 204);
+    until_it_says(&mut notes, &mut events, r#""by":"dispatcher""#).await;
+}
+
+#[tokio::test]
+async fn files_have_types_validators_gzip_and_ranges() {
+    let site = WebSite::start().await;
+    let visitor = site.visitor().client;
+    let with = async |header| call(&visitor, "GET", "/assets/1.js", &[header], "").await;
+
+    let plain = with(("accept-encoding", "gzip;q=0")).await;
+    assert_eq!((plain.text(), plain.header("content-type")), (&*script("1"), Some("text/javascript; charset=utf-8")));
+    assert!(plain.header("content-security-policy").unwrap().starts_with("default-src 'self';"));
+    assert_eq!(with(("if-none-match", plain.header("etag").unwrap())).await.status, 304);
+    assert_eq!(with(("range", "bytes=8-10")).await.text(), "log");
+    assert_eq!(with(("range", "bytes=900000-")).await.status, 416);
+
+    let (packed, mut unpacked) = (with(("accept-encoding", "br, gzip")).await, String::new());
+    flate2::read::GzDecoder::new(&*packed.body).read_to_string(&mut unpacked).unwrap();
+    assert_eq!(unpacked, script("1"));
+    assert_ne!(packed.header("etag"), plain.header("etag"));
+
+    let head = call(&visitor, "HEAD", "/assets/1.js", &[], "").await;
+    assert_eq!((head.header("content-length"), head.text()), (Some("160000"), ""));
+    assert_eq!(metric(&site.owner, "ringfort_web_files_total").await, 6);
+    assert_eq!(call(&visitor, "POST", "/assets/1.js", &[], "x").await.status, 405);
+}
+
+#[tokio::test]
+async fn deep_links_get_the_nearest_index_and_open_tabs_their_older_scripts() {
+    let site = WebSite::start().await;
+    let user = site.user("clerk", "app").await;
+
+    for (path, body) in [("/orders/7", "index 1"), ("/help/a/b", "help"), ("/%C3%BCber%20uns", "about")] {
+        assert_eq!(user.page(path).await, format!("private {body}"));
+    }
+    assert_eq!(user.get("/help?a=1").await.header("location"), Some("/help/?a=1"));
+    for path in ["/assets/2.js", "/.env", "/app.js", "/v1/status", "/metrics"] {
+        assert_eq!(fetch(&user, "GET", path).await.status, 404, "{path}");
+    }
+
+    site.deploy("2").await;
+    assert_eq!(user.page("/").await, "private index 2");
+    assert_eq!(fetch(&user, "GET", "/assets/1.js").await.text(), script("1"));
+    assert_eq!(fetch(&user, "GET", "/assets/1.pdf").await.status, 404);
+
+    assert_eq!(call(&site.owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+    assert_eq!(user.page("/").await, "private index 1");
+    assert_eq!(fetch(&user, "GET", "/assets/2.js").await.text(), script("2"));
+}
+
+#[tokio::test]
+async fn no_spelling_of_a_private_path_reaches_a_visitor() {
+    let site = WebSite::start().await;
+    let visitor = site.visitor();
+    assert_eq!(fetch(&visitor, "GET", "/%61pp/%6Fpen/who").await.json()["pathname"], "/app/open/who");
+
+    let steps = ["../", "%2e%2e/", ".%2E/", "..%2f", "..%5c", "%252e%252e/", "..;/", "./../", "/../", "%09../", "%ff/"];
+    let escapes = steps.iter().flat_map(|step| [format!("/app/open/{step}who"), format!("/assets/{step}index.html")]);
+    for path in escapes {
+        assert_eq!(fetch(&visitor, "GET", &path).await.problem(), (400, "bad_path".to_owned()), "{path}");
+    }
+
+    for path in
+        ["/", "/%69ndex.html", "/assets/x", "/app", "/app/open", "/app/open%2Fwho", "/app/OPEN/who", "/app/opener/"]
+    {
+        let reply = visitor.get(path).await;
+        assert_refused(&reply, 401, "/sign-in/app?next=");
+        assert!(!reply.text().contains("private"), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn the_scopes_for_pages_open_them_and_nothing_else() {
+    let site = WebSite::start().await;
+    let console = client(&site.node.url().await, None);
+
+    for (name, scope, read, write) in [("a", "app", 200, 200), ("b", "app:read", 200, 403), ("c", "data", 403, 403)] {
+        let user = site.user(name, scope).await;
+        assert_eq!(user.get("/").await.status, read, "{scope}");
+        assert_eq!(fetch(&user, "GET", "/app/who").await.status, read, "{scope}");
+        assert_eq!(fetch(&user, "POST", "/app/who").await.status, write, "{scope}");
+
+        for path in ["/v1/status", "/v1/buckets", "/v1/kv/notes/a", "/v1/app", "/app/who", "/logs"] {
+            let status = call(&console, "GET", path, &[("cookie", &user.cookie)], "").await.status;
+            assert!(scope == "data" || [401, 403].contains(&status), "{scope} gets {status} for {path}");
+        }
+    }
+
+    let token = api::ask(&site.owner, "POST", "tokens", json!({ "name": "t", "scopes": ["app"] })).await;
+    assert_refused(&token, 422, "user");
+}
+
+#[tokio::test]
+async fn another_origin_cannot_act_for_a_user() {
+    let site = WebSite::start().await;
+    let user = site.user("clerk", "app").await;
+    let foreign = [("cookie", &*user.cookie), ("sec-fetch-site", "same-site"), ("sec-fetch-mode", "no-cors")];
+
+    for (method, path) in [("POST", "/app/who"), ("GET", "/app/who"), ("GET", "/"), ("POST", "/_ringfort/sign-out")] {
+        assert_eq!(call(&user.client, method, path, &foreign, "").await.problem().1, "cross_origin", "{path}");
+    }
+    let public = call(&user.client, "POST", "/app/open/who", &foreign, "").await.json();
+    assert_eq!((&public["user"], &public["visitor"]), (&Value::Null, &json!({ "address": "127.0.0.1" })));
+
+    let link = [foreign[0], foreign[1], HTML, ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")];
+    assert_eq!(call(&user.client, "GET", "/", &link, "").await.status, 200);
+    assert_eq!(user.get("/_ringfort/return?next=//example.invalid").await.header("location"), Some("/"));
+
+    assert_eq!(fetch(&user, "POST", "/_ringfort/sign-out").await.status, 303);
+    assert_eq!(fetch(&user, "GET", "/app/who").await.status, 401);
+}
+
+#[tokio::test]
+async fn the_handler_gets_a_user_with_groups_or_a_device_with_claims() {
+    let site = WebSite::start().await;
+    let user = site.user("clerk", "app").await;
+    site.set_groups("clerk", &["depot"]).await;
+    let first = fetch(&user, "GET", "/app/who").await.json()["user"].take();
+    assert_eq!(first, json!({ "id": first["id"], "name": "clerk", "scopes": ["app"], "groups": ["depot"] }));
+    assert_eq!(fetch(&user, "GET", "/app/echo").await.header("cookie"), None);
+
+    call(&site.owner, "DELETE", "/v1/users/clerk", &[], "").await;
+    let second = fetch(&site.user("clerk", "app").await, "GET", "/app/who").await.json()["user"].take();
+    assert!(second["id"] != first["id"] && second["groups"] == json!([]), "{second}");
+
+    // A claim cannot make a user of a device.
+    let claims = json!({ "model": "x2", "user": first });
+    let token = site.vendor.factory.token_with_claims("meters", "m-1", None, claims.as_object().unwrap()).unwrap();
+    for url in [site.url.clone(), site.node.url().await] {
+        let seen = get(&client(&url, Some(&token)), "/app/who").await.json();
+        assert_eq!((&seen["claims"]["model"], &seen["user"]), (&json!("x2"), &Value::Null));
+    }
+    assert_eq!(get(&client(&site.url, Some("wrong")), "/app/open/who").await.status, 401);
+}
+
+#[tokio::test]
+async fn visitors_in_a_loop_cause_no_rollback_and_others_are_served() {
+    let site = WebSite::start().await;
+    set(&site.owner, "web_proxies", "127.0.0.1").await;
+    site.deploy("2").await;
+    let (proxy, user) = (site.visitor().client, site.user("clerk", "app").await);
+    let device = site.vendor.device(&site.node.url().await, "m-1");
+
+    // Each request has its own address, because the failures of a single caller never count.
+    let visit = async |host: usize, action: &str| {
+        call(&proxy, "GET", &format!("/app/open/{action}"), &[("x-forwarded-for", &format!("192.0.2.{host}"))], "")
+            .await
+    };
+    for (host, action) in [["later", "object"].repeat(20), vec!["spin"; 6]].concat().into_iter().enumerate() {
+        let (bad, staff, meter) =
+            tokio::join!(visit(host, action), fetch(&user, "GET", "/app/who"), get(&device, "/app/who"));
+        assert!(bad.status >= 500, "{bad:?}");
+        assert_eq!((staff.status, meter.status), (200, 200));
+    }
+    assert_eq!(visit(45, "spin").await.problem(), (429, "share_used_up".to_owned()));
+    until_alarm(&site.owner, "app_failing", true).await;
+    assert_eq!(user.page("/").await, "private index 2");
+
+    // The same failures count if staff and devices have them.
+    let is_rolled_back = async || {
+        tokio::join!(fetch(&user, "GET", "/app/open/throw"), get(&device, "/app/open/throw"));
+        (user.page("/").await == "private index 1").then_some(())
+    };
+    eventually("the rollback", is_rolled_back).await;
+}
+
+#[tokio::test]
+async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
+    let site = WebSite::start().await;
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap();
+    set(&site.owner, "web_port", &address.port().to_string()).await;
+    until_alarm(&site.owner, "web_port_failing", true).await;
+
+    drop(taken);
+    until_alarm(&site.owner, "web_port_failing", false).await;
+    assert_eq!(get(&client(&format!("http://{address}"), None), "/assets/1.js").await.status, 200);
+}
+
+#[tokio::test]
+async fn a_proxy_gets_the_sign_in_links_and_its_clients_are_not_local() {
+    let site = WebSite::start().await;
+    site.user("clerk", "app").await;
+    set(&site.owner, "web_proxies", "127.0.0.1").await;
+    set(&site.owner, "web_console_url", "https://site.example:8443").await;
+    let link = api::ask(&site.owner, "POST", "sign-in-links", json!({ "user": "clerk" })).await.json();
+    let path = link["url"].as_str().unwrap().strip_prefix("https://site.example:8443").unwrap();
+
+    let (proxy, forwarded) = (client(&site.node.url().await, None), [("x-forwarded-for", "192.0.2.1")]);
+    assert_eq!(call(&proxy, "GET", path, &forwarded, "").await.header("set-cookie"), None);
+    assert_eq!(call(&proxy, "GET", "/metrics", &forwarded, "").await.status, 401);
+}
+
+#[tokio::test]
+async fn a_refused_form_gets_a_page() {
+    let site = WebSite::start().await;
+    for (path, status) in [("/app/who", 401), ("/app/open/throw", 500)] {
+        let reply = call(&site.visitor().client, "POST", path, &[("sec-fetch-mode", "navigate")], "a=1").await;
+        assert_refused(&reply, status, "</html>");
+        assert_eq!(reply.header("content-type"), Some("text/html; charset=utf-8"));
+    }
+}
+
+#[tokio::test]
+async fn packing_refuses_a_key_and_warns_of_pages_that_cannot_work() {
+    let site = WebSite::start().await;
+    let vendor = &site.vendor;
+    vendor.write("dist/404.html", "<script>alert()</script>");
+    apply(&site.owner, vendor.pack_setup("2", "web = { dir = 'dist', public = ['/help'] }")).await;
+    assert_refused(&site.user("clerk", "app").await.get("/nowhere").await, 404, "alert()");
+
+    let warned = vendor.run(&["app", "pack", "--unsigned"]).err;
+    assert!(warned.contains("inline script of /404.html") && warned.contains(r#"write "/help/""#), "{warned}");
+
+    std::fs::copy(vendor.path("vendor.key"), vendor.path("dist/copy")).unwrap();
+    let refused = vendor.run(&["app", "pack", "--unsigned"]);
+    assert!(refused.code == 65 && refused.err.contains("is a private key"), "{refused:?}");
+}
