@@ -138,7 +138,8 @@ async fn fail(cluster: &Cluster, way: &Way, worker: Pid, memory: &Memory) -> Opt
             eventually("a write meets the fault", async || {
                 let put =
                     client.send(hyper::Method::PUT, "/v1/kv/t/fault", &[], ringfort::net::client::full_body("x")).await;
-                put.is_err().then_some(())
+                // A sync in the background may end the worker between two writes.
+                (put.is_err() || rustix::process::test_kill_process(worker).is_err()).then_some(())
             })
             .await;
             return Some(strace);
