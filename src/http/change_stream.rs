@@ -16,6 +16,7 @@ use ringfort_base::time::WallTime;
 use ringfort_features::watch::subscription::{Event, Subscription};
 use ringfort_node::Node;
 use ringfort_runtime::admission::WaitPlace;
+use ringfort_runtime::admission::share::{Part, Pool};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::error::NodeError;
@@ -91,12 +92,36 @@ fn open(node: Node, caller: Caller, source: impl Source, grant: Option<Box<LiveG
         if let Some(retry_ms) = retry_ms {
             piece.insert_str(0, &format!("retry: {retry_ms}\n\n"));
         }
-        Some((Ok::<Bytes, Infallible>(piece.into()), (goes_on.then_some(open), None)))
+        Some((Ok::<Bytes, Infallible>(open.charge(piece)), (goes_on.then_some(open), None)))
     });
     Ok(sse::answer(Body::from_stream(pieces)))
 }
 
+/// Counts against its caller's share until the connection has sent it.
+struct ChargedPiece {
+    text: String,
+    _usage: Part,
+}
+
+impl AsRef<[u8]> for ChargedPiece {
+    fn as_ref(&self) -> &[u8] {
+        self.text.as_bytes()
+    }
+}
+
 impl<S: Source> Stream<S> {
+    /// Anybody can open the streams of a public path and stop reading. Large events that exceed a browser's share
+    /// therefore become a `reset`.
+    fn charge(&self, text: String) -> Bytes {
+        let is_charged = text.len() > 2 * PIECE_BYTES && self.grant.as_ref().is_some_and(|it| it.is_of_browser());
+        let Some(share) = self.caller.share.as_ref().filter(|_| is_charged) else { return text.into() };
+
+        match share.take(Pool::Answers, text.len()) {
+            Ok(usage) => Bytes::from_owner(ChargedPiece { text, _usage: usage }),
+            Err(_) => Bytes::from_static(b"event: reset\ndata: {}\n\n"),
+        }
+    }
+
     /// The next piece, and whether more follow.
     async fn next(&mut self) -> (String, bool) {
         let Self { node, caller, source, grant, beats, .. } = self;

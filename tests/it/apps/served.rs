@@ -4,8 +4,9 @@ use ringfort::cli::client::Answer;
 
 use crate::support::console::{Browser, until_it_says};
 use crate::support::http::get;
+use crate::support::metrics::metric;
 use crate::support::web::{WebSite, fetch};
-use crate::support::{Reply, TIMEOUT, call, watch};
+use crate::support::{Reply, TIMEOUT, call, eventually, watch};
 
 async fn listen(browser: &Browser) -> Answer {
     let mut stream = browser.stream("/app/open/live?prefix=room/").await;
@@ -129,4 +130,25 @@ async fn all_images_of_a_large_gallery_load() {
         });
         futures_util::future::join_all(lanes).await;
     }
+}
+
+#[tokio::test]
+async fn a_visitor_who_stops_reading_gets_resets_instead_of_holding_memory() {
+    let site = WebSite::start().await;
+    let mut streams = Vec::new();
+    for _ in 0..16 {
+        streams.push(listen(&site.visitor()).await);
+    }
+
+    // Each event has 360 KB. The sockets' buffers take the first few.
+    let is_limited = async || {
+        call(&site.owner, "PUT", "/v1/kv/notes/room/1", &[("content-type", "text/plain")], vec![1; 60_000]).await;
+        (metric(&site.owner, "ringfort_share_refusals_total").await > 0).then_some(())
+    };
+    eventually("the visitor's share", is_limited).await;
+
+    let resets = streams
+        .iter_mut()
+        .map(|stream| Box::pin(async { until_it_says(stream, &mut String::new(), "event: reset").await }));
+    futures_util::future::select_all(resets).await;
 }
