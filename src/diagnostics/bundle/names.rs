@@ -11,6 +11,7 @@ use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
 use ringfort_proto::legacy::TOKEN_AREAS;
+use ringfort_proto::resource::{USERS, VISITORS};
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
@@ -112,7 +113,7 @@ impl Names {
     pub fn replace(&mut self, name: &str) -> String {
         match self {
             Self::Shown => name.to_owned(),
-            Self::Hidden(_) if name.is_empty() => String::new(),
+            Self::Hidden(_) if ["", USERS, VISITORS].contains(&name) => name.to_owned(),
             Self::Hidden(hidden) => hidden.pseudonym("name", name),
         }
     }
@@ -276,6 +277,7 @@ mod tests {
         assert!(!shown.contains("anna ") && !shown.contains("10.1.2.3") && !shown.contains("fd00"), "{shown}");
         assert!(shown.contains(":7480, and annabel from 127.0.0.1 at 12:30:01. See ip-"), "{shown}");
         assert_eq!(names.show("anna"), names.replace("anna"), "the same everywhere");
+        assert_eq!(names.replace("web:visitors"), "web:visitors");
         assert_eq!(names.show("ringfort::node::diagnostics"), "ringfort::node::diagnostics");
         assert!(
             !names.show("removes user `zacharias` for ever").contains("zacharias"),
