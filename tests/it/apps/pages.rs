@@ -2,17 +2,19 @@
 
 use std::io::Read;
 use std::net::TcpListener;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
 use crate::support::apps::{Vendor, apply, set};
+use crate::support::cluster::{Cluster, kill};
 use crate::support::console::{Browser, HTML, until_it_says};
 use crate::support::http::{assert_refused, get};
 use crate::support::manual::{code_blocks, run_manual};
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::web::{WebSite, fetch, pages_url, script};
-use crate::support::{api, call, client, eventually};
+use crate::support::{BINARY, api, call, client, eventually};
 
 #[tokio::test]
 async fn the_example_of_the_manual_runs() {
@@ -255,4 +257,29 @@ async fn packing_refuses_a_key_and_warns_of_pages_that_cannot_work() {
     std::fs::copy(vendor.path("vendor.key"), vendor.path("dist/copy")).unwrap();
     let refused = vendor.run(&["app", "pack", "--unsigned"]);
     assert!(refused.code == 65 && refused.err.contains("is a private key"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn dev_records_pages_that_come_later_and_a_browser_signs_out_without_a_majority() {
+    let vendor = Vendor::new();
+    vendor.pack_setup("1", "");
+    let arguments = ["--nodes", "3", "--app", vendor.dir.path().to_str().unwrap()];
+    let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), Command::new(BINARY), &arguments).await;
+    assert_eq!(cluster.document["web"], Value::Null);
+
+    vendor.write("app.js", "export default { fetch: () => new Response() };");
+    vendor.pack_setup("2", "[web]");
+    let url = eventually("the pages in dev.json", async || {
+        let file = std::fs::read(cluster.data(0).with_file_name("dev.json")).unwrap();
+        serde_json::from_slice::<Value>(&file).unwrap()["web"].as_str().map(str::to_owned)
+    });
+    let mut user = Browser { client: client(&url.await, None), cookie: String::new() };
+    let link = api::ask(&cluster.owner(0), "POST", "sign-in-links", json!({ "user": "dev" })).await.json();
+    user.keep_cookie(&get(&client(&cluster.urls()[0], None), link["path"].as_str().unwrap()).await);
+
+    for node in [1, 2] {
+        kill(&cluster, node).await;
+    }
+    let reply = fetch(&user, "POST", "/_ringfort/sign-out").await;
+    assert!(reply.status >= 503 && reply.header("set-cookie").unwrap().contains("Max-Age=0"), "{reply:?}");
 }
