@@ -212,6 +212,40 @@ async fn the_lockers_page_follows_a_parcel_and_keeps_staff_and_devices_apart() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_admin_sets_a_secret_and_groups_in_the_console() {
+    let house = House::empty().await;
+    house.sign_in().await;
+    let (browser, vendor) = (&house.browser, Vendor::new());
+    vendor.write(
+        "app.js",
+        "export default { fetch: (_, ctx) => new Response(`${ctx.secret('door')}:${ctx.user.groups}`) };",
+    );
+    let pages = serve(&house, &vendor, vendor.pack_setup("1", "secrets.door = {}\nweb = {}")).await;
+
+    house.go(&format!("/settings/users/{KEEPER}")).await;
+    browser.click("#rights summary").await;
+    browser.fill("#groups", "west, east\n").await;
+    browser.shows("east, west").await;
+
+    // The second save is of the unchanged form.
+    for typed in ["4711\n", ""] {
+        house.go("/application").await;
+        browser.click("#secret-door-edit summary").await;
+        browser.fill("#secret-door-value", typed).await;
+        browser.click("#secret-door-save").await;
+        browser.until("the result", "return !document.querySelector('#secret-door-edit[open]')").await;
+    }
+
+    browser.click("#secret-door-edit summary").await;
+    let mut inspector = Inspector::new();
+    inspector.state(browser, "app-secret").await;
+    inspector.done("app-secret");
+
+    browser.go(&format!("{pages}/app/")).await;
+    browser.shows("4711:east,west").await;
+}
+
 /// Returns a package with nothing but the output of Vite.
 fn build_react(vendor: &Vendor, version: &str) -> Vec<u8> {
     const BUILD: &str = "[ -d node_modules ] || npm ci --silent; npm run build -- --emptyOutDir --outDir \"$0\"";
