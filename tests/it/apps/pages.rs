@@ -283,3 +283,19 @@ async fn dev_records_pages_that_come_later_and_a_browser_signs_out_without_a_maj
     let reply = fetch(&user, "POST", "/_ringfort/sign-out").await;
     assert!(reply.status >= 503 && reply.header("set-cookie").unwrap().contains("Max-Age=0"), "{reply:?}");
 }
+
+#[tokio::test]
+async fn the_golden_backup_restores_its_pages_and_a_user_with_id_and_groups() {
+    let vendor = Vendor::new();
+    let node = vendor.site("data").await;
+    set(&node.owner(), "app_unsigned", "true").await;
+    let file = include_bytes!("../../fixtures/backup-4-pages.gz").to_vec();
+    assert_eq!(call(&node.owner(), "POST", "/v1/restore", &[], file).await.status, 200);
+
+    let pages = client(&pages_url(&node.owner()).await, None);
+    let user = Browser { client: pages, ..Browser::signed_in(&node, "clerk", &["app"]).await };
+    assert_eq!(user.page("/").await, "board");
+
+    let expected = json!({ "id": "af04c332bf308a517ab8dbe3", "name": "clerk", "scopes": ["app"], "groups": ["depot"] });
+    assert_eq!(fetch(&user, "GET", "/app/").await.json(), expected);
+}
