@@ -115,8 +115,16 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
             fields.remove("warnings");
             text = fleet.to_string();
         } else if !STORED_VALUES.contains(&path) {
+            let mut document = reply.json();
+            // Release 0.5.0 adds two fields to each user, and gives an older one no groups.
+            for user in document.get_mut("users").and_then(Value::as_array_mut).into_iter().flatten() {
+                let fields = user.as_object_mut().unwrap();
+                assert!(fields.remove("groups").is_none_or(|groups| groups == json!([])), "{reply:?}");
+                fields.remove("id");
+            }
+
             // Releases write the fields of their own JSON objects in different orders.
-            text = reply.json().to_string();
+            text = document.to_string();
             // Release 0.4.0 adds this to each user.
             text = text.replace(r#","single_sign_on":false"#, "");
             // Release 0.5.0 adds this to each bucket. Any other value would still differ.
