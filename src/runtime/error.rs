@@ -27,12 +27,12 @@ pub enum NodeError {
     Busy,
     /// A device or token has reached its share: the part of this node's capacity that one caller may use. `has`
     /// describes what it is using.
-    #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.in_words())]
+    #[error("{} has {has} at this machine, which is its share; nothing was changed", owner.label())]
     ShareUsedUp { owner: Owner, has: String },
     /// A device or token has used up its volume: its quota of bytes written per hour.
     #[error(
         "{} has written the {volume} that it may write in an hour; nothing was changed{}",
-        owner.in_words(),
+        owner.label(),
         owner.volume_advice()
     )]
     VolumeUsedUp { owner: Owner, volume: String, wait_s: u64 },

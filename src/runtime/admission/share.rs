@@ -70,7 +70,7 @@ impl Owner {
         Self::Visitor(VISITOR_PREFIX << VISITOR_BITS | hash >> (u64::BITS - VISITOR_BITS))
     }
 
-    pub(crate) fn in_words(self) -> &'static str {
+    pub(crate) fn label(self) -> &'static str {
         match self {
             Self::Device(_) => "this device",
             Self::Token(_) => "this token",
