@@ -10,8 +10,12 @@ use super::{FilterForm, LOGS};
 
 /// More bars would be too narrow on a phone.
 const BARS_MAX: u64 = 60;
+/// A period of a few seconds still needs an axis with room for labels.
+const BARS_MIN: u64 = 8;
 /// Labels on the time axis that fit on a phone.
 const TICKS_MAX: u64 = 4;
+/// A label is centred on its tick, so one that is nearer to an edge would reach out of the plot on a phone.
+const TICK_PERCENTS: RangeInclusive<f64> = 12.5..=87.5;
 /// The least height of a segment in percent, so that one error shows among many other lines.
 const HEIGHT_MIN: f64 = 3.0;
 
@@ -81,7 +85,7 @@ impl Histogram {
             Some(Bar { x, since, link, summary: summary.join(", "), segments: segments(&counts, peak) })
         });
 
-        let width = x_of(until_ms) + 1;
+        let width = (x_of(until_ms) + 1).max(BARS_MIN);
         Self {
             since: time::rfc3339(since_ms),
             until: time::rfc3339(until_ms),
@@ -131,5 +135,22 @@ fn ticks(start_ms: u64, step_ms: u64, width: u64) -> Vec<Tick> {
         let text = time::rfc3339(at_ms).get(range.clone()).unwrap_or_default().to_owned();
         Tick { at_ms, percent: 100.0 * x as f64 / width as f64, text, form }
     };
-    (0..width).filter(|x| x % bars_per_tick == bars_per_tick / 2).map(tick).collect()
+    let ticks = (0..width).filter(|x| x % bars_per_tick == bars_per_tick / 2).map(tick);
+    ticks.filter(|tick| TICK_PERCENTS.contains(&tick.percent)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{FilterForm, Histogram};
+
+    #[test]
+    fn every_period_has_labels_and_none_is_at_an_edge() {
+        for span_s in (0..200).chain([3600, 86_400, 30 * 86_400]) {
+            let histogram = Histogram::new(&[], 13_000..=13_000 + span_s * 1000, &FilterForm::default());
+            let percents = Vec::from_iter(histogram.ticks.iter().map(|tick| tick.percent));
+
+            assert!(percents.len() >= 2, "{span_s} s: {percents:?}");
+            assert!(percents.iter().all(|percent| (12.0..88.0).contains(percent)), "{span_s} s: {percents:?}");
+        }
+    }
 }
