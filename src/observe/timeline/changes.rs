@@ -98,7 +98,7 @@ pub fn shared_resource(change: &EventFacts, problem: &[Resource], code: Option<C
 
     // Only a change to a token or a fleet explains refused tokens. A change to a bucket does not.
     let is_relevant = |kind: &ResourceKind| {
-        // For a fleet, a plain change is one of its volume.
+        // A plain change of a fleet removes no key and no pattern.
         let changes_access = *kind == ResourceKind::Token || (*kind == ResourceKind::Fleet && action != Action::Change);
         code != Some(Code::AccessRefused) || changes_access
     };

@@ -167,6 +167,16 @@ impl fmt::Display for Pattern {
 }
 
 impl Definition {
+    /// Whether this definition can refuse a request that `old` accepts.
+    #[must_use]
+    pub fn restricts(&self, old: &Self) -> bool {
+        let drops = |old: &[Pattern], new: &[Pattern]| old.iter().any(|it| !new.contains(it));
+        self.rate < old.rate
+            || old.keys.iter().any(|key| !self.keys.contains(key))
+            || drops(&old.read, &self.read)
+            || drops(&old.write, &self.write)
+    }
+
     pub fn patterns(&self) -> impl Iterator<Item = &Pattern> {
         self.read.iter().chain(&self.write)
     }

@@ -247,10 +247,13 @@ fn schema_record(state: &State, command: &SchemaCommand) -> AuditRecord {
 
 fn fleet_record(state: &State, command: &FleetCommand) -> AuditRecord {
     match command {
-        FleetCommand::Put { name, .. } if state.sections.fleets.contains_key(name) => {
-            Action::ChangeRights.on(Fleet, name)
+        FleetCommand::Put { name, definition } => {
+            let action = match state.sections.fleets.get(name) {
+                Some(old) if definition.restricts(&old.definition) => Action::ChangeRights,
+                old => create_or_change(old.is_some()),
+            };
+            action.on(Fleet, name)
         }
-        FleetCommand::Put { name, .. } => Action::Create.on(Fleet, name),
         FleetCommand::Remove { name } => Action::Remove.on(Fleet, name),
         FleetCommand::Block { name, .. } => Action::Block.on(Fleet, name),
         FleetCommand::Unblock { name, .. } => Action::Unblock.on(Fleet, name),
@@ -271,14 +274,39 @@ fn app_action(command: &AppCommand) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Attribution, Bucket, Command, Level, State};
+    use super::{Action, Attribution, Bucket, Command, FleetCommand, Level, State};
     use crate::access::audit::Via;
     use crate::access::audit::record::Detail;
+    use crate::access::fleet::{Definition, Pattern};
+    use crate::control::fleets::Fleet;
 
     fn note(state: &mut State, what: &str) {
         let by = Attribution { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
         let record = Action::EditValue.on(Bucket, "b").with_detail(Detail::Key(9));
         state.apply(Command::NoteAccess.with_audit(by, what.to_owned(), record, state.level())).unwrap();
+    }
+
+    #[test]
+    fn only_a_restriction_of_a_fleet_counts_as_a_change_of_rights() {
+        let definition = |read: &[&str], rate| Definition {
+            keys: Vec::new(),
+            read: read.iter().map(|pattern| Pattern::parse(pattern).unwrap()).collect(),
+            write: Vec::new(),
+            rate,
+        };
+        let mut state = State::default();
+        let fleet = Fleet { definition: definition(&["a"], 100).into(), blocked: <_>::default() };
+        state.sections.fleets.insert("f".to_owned(), fleet);
+
+        for (read, rate, action) in [
+            (&["a"][..], 200, Action::Change),
+            (&["a", "b"], 100, Action::Change),
+            (&["a"], 50, Action::ChangeRights),
+            (&["b"], 200, Action::ChangeRights),
+        ] {
+            let put = FleetCommand::Put { name: "f".to_owned(), definition: definition(read, rate) };
+            assert_eq!(Command::Fleet(put).audit_record(&state), action.on(super::Fleet, "f"), "{read:?} {rate}");
+        }
     }
 
     #[test]
