@@ -101,6 +101,7 @@ impl Tally {
             || product(failures, before.calls) > 2 * product(before.failures, calls)
             || 2 * product(calls - failures, before.calls) < product(before.calls - before.failures, calls);
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
-        (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed"))
+        // A handler that only passes on the failure of a method or a server is not among `failures`.
+        (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed in their own code"))
     }
 }
