@@ -109,6 +109,9 @@ impl Reply {
                     ..Self::without_answer(Answer::Rejected, says)
                 }
             }
+            Answer::Unavailable if response.head.status.is_redirection() => {
+                Self::without_answer(Answer::Unavailable, format!("{says}, and a sink follows no redirect"))
+            }
             answer @ (Answer::Failed | Answer::Unavailable) => {
                 let retry_after = call::retry_after(&response.head.headers).unwrap_or_default();
                 let asks = format!("{says}, and asks for a pause of {} s", retry_after.as_secs());
