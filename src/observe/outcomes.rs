@@ -248,6 +248,12 @@ impl Series {
         self.interpret().1.is_none()
     }
 
+    /// Whether the requested item does not exist.
+    #[must_use]
+    pub fn is_miss(&self) -> bool {
+        self.meaning() == Meaning::Missed
+    }
+
     fn meaning(&self) -> Meaning {
         self.interpret().0
     }

@@ -12,7 +12,7 @@ use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
 /// How long a changed setting, such as a TTL or a paused sink, may take to cause a problem.
-const DEFINITION_ACTS_MS: u64 = 3_600_000;
+pub const DEFINITION_ACTS_MS: u64 = 3_600_000;
 /// How long changed content may take to cause a problem. This is short, because content takes effect at once.
 const CONTENT_ACTS_MS: u64 = 20_000;
 /// How long a change may take to reach all machines and to show in a step's counts.

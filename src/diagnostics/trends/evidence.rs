@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use super::advice;
 use super::view::{Impact, LastingChange, OutcomesView, SeriesView};
 use crate::timeline::EntryView;
-use crate::timeline::suspects::{Change, Onset, Suspects};
+use crate::timeline::suspects::{Change, DEFINITION_ACTS_MS, Onset, Suspects};
 use ringfort_base::{sort, time};
 use ringfort_observe::outcomes::causes::Cause;
 use ringfort_observe::outcomes::dependencies::{Dependencies, Obstacle};
@@ -115,6 +115,9 @@ impl Site<'_> {
         if suspects.linked.is_empty() && code.is_none() {
             self.add_isolated_writes(cause, &resources, &mut suspects);
         }
+        if suspects.linked.is_empty() && lead.series.is_miss() {
+            self.add_changed_task(lead, &resources, &changes, &mut suspects);
+        }
 
         // An export or a server that fails from its first call on was set up by those changes, and not broken by them.
         if lead.is_fault() && [EXPORT, SERVER].contains(&lead.series.kind.as_str()) {
@@ -129,6 +132,29 @@ impl Site<'_> {
             }
         }
         suspects
+    }
+
+    /// Keys that a task renews go missing one TTL after it has changed, so look further back than for other changes. The
+    /// change is evidence only if the writes to the bucket ended with it.
+    fn add_changed_task(&self, misses: &Trend, resources: &[Resource], changes: &[Change], suspects: &mut Suspects) {
+        let is_write = |it: &Series| it.activity == WRITES && it.result == OK;
+        let writes = self.traffic.periods(&|it| is_write(it) && it.component() == misses.series.component());
+
+        for Change { at, text, facts, .. } in changes.iter().filter(|it| it.effects.alters()) {
+            let task = facts.resources.iter().find(|it| it.kind == ResourceKind::Task && resources.contains(it));
+            let age_s = time::parse_rfc3339(at).map(|at_ms| self.now_ms.saturating_sub(at_ms) / 1000);
+            let Some((task, age_s)) = task.zip(age_s) else { continue };
+
+            let is_in_reach = (misses.age_s..=misses.age_s + DEFINITION_ACTS_MS / 1000).contains(&age_s);
+            if is_in_reach && has_ended_at(&writes, age_s, misses.age_s) {
+                suspects
+                    .linked
+                    .push(format!("The writes to this bucket stopped with a change of {task}, at {at}: {text}"));
+                suspects.changed.insert(task.clone());
+                suspects.shortly_before.clear();
+                return;
+            }
+        }
     }
 
     /// The timeline does not record the writes of programs, so search their series for some that came only at the onset.
@@ -280,6 +306,13 @@ fn may_cause(writes: &Series, symptom: &Series) -> bool {
     writes.activity != "uploads" && !is_refused
 }
 
+/// Whether `periods` have calls shortly before a change, and none from then until a later onset. Both are given as ages.
+fn has_ended_at(periods: &[Period], change_s: u64, onset_s: u64) -> bool {
+    let last = periods.iter().find(|it| it.calls > 0.0 && it.age_s >= onset_s);
+    // Keys that last from the change to the onset were renewed at least that often.
+    last.is_some_and(|it| it.began_s() >= change_s && it.age_s <= change_s + (change_s - onset_s).max(MINUTE_S))
+}
+
 /// How long ago a trend may have begun.
 fn onset_ages_s(trend: &Trend) -> RangeInclusive<u64> {
     // A fault began within its first slot. Slots are longer than a step only after about half an hour.
@@ -322,7 +355,25 @@ fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) 
 
 #[cfg(test)]
 mod tests {
-    use super::{DELETES, Measure, OK, Series, WRITES, may_cause};
+    use super::{DELETES, Measure, OK, Period, Series, WRITES, has_ended_at, may_cause};
+
+    #[test]
+    fn a_change_of_a_task_explains_missing_keys_only_if_the_writes_ended_with_it() {
+        let writes_at = |ages_s: &[u64]| {
+            let period = |age_s: &u64| {
+                let mut period = Period::default();
+                (period.age_s, period.span_s, period.calls) = (*age_s, 10, 1.0);
+                period
+            };
+            has_ended_at(&Vec::from_iter(ages_s.iter().map(period)), 220, 160)
+        };
+
+        assert!(writes_at(&[220, 240]));
+        assert!(writes_at(&[20, 230]), "the new schedule has run since the onset");
+        assert!(!writes_at(&[180, 200, 220]), "the writes went on");
+        assert!(!writes_at(&[900]), "the writes had ended long before");
+        assert!(!writes_at(&[]));
+    }
 
     #[test]
     fn neither_a_new_file_nor_a_write_is_blamed_for_refused_requests() {

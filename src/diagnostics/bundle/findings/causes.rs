@@ -32,6 +32,8 @@ struct Cause {
     impact: Impact,
     is_fault: bool,
     affected: Vec<Resource>,
+    /// For missing keys: the sources that fill their bucket.
+    sources: Vec<Resource>,
 }
 
 /// Moves failures into `now`, each with the alarms that follow from it. Returns the changes that may be intended.
@@ -187,7 +189,9 @@ impl Cause {
             shortly_before: texts("/shortly_before"),
         };
         let affected = known_resources(value, "/affected");
-        Self { finding, series: parse_at(value, "").unwrap_or_default(), change, impact, is_fault, affected }
+        let series: Series = parse_at(value, "").unwrap_or_default();
+        let sources = sources_of_missing_keys(documents, &series);
+        Self { finding, series, change, impact, is_fault, affected, sources }
     }
 
     /// Whether the alarm lies deeper than this cause's lead, or says the same more exactly.
@@ -204,6 +208,9 @@ impl Cause {
         }
         if matches!(code, Code::AppFailing | Code::AppBehind) {
             return result == "app_unavailable" && alarm.resources == [Resource::APP];
+        }
+        if code == Code::SourceFailed && self.sources.iter().any(|it| alarm.resources.contains(it)) {
+            return self.finding.linked.is_empty() && alarm.since <= self.finding.since;
         }
         if matches!(code, Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed) {
             return names_component && matches!(self.series.kind.as_str(), "sink" | "source");
@@ -298,6 +305,13 @@ impl Cause {
 /// Skips the kinds of resources that only a newer release knows.
 fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
     items(value, pointer).iter().filter_map(|it| parse_at(it, "")).collect()
+}
+
+fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
+    let fills_bucket =
+        |it: &&Value| series.is_miss() && series.kind == "bucket" && text(it, "/bucket") == series.object;
+    let sources = list(documents, "sources", "/sources").iter().filter(fills_bucket);
+    sources.map(|it| ResourceKind::Source.named(&text(it, "/name"))).collect()
 }
 
 fn missing_secret(documents: &Documents, change: &Value) -> Option<String> {

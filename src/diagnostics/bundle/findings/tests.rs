@@ -185,6 +185,27 @@ fn a_missing_secret_and_a_rejected_delivery_are_evidence() {
 }
 
 #[test]
+fn keys_that_go_missing_after_their_source_has_failed_are_part_of_its_finding() {
+    let of_misses = |bucket: &str, since: &str| {
+        let misses = json!({ "kind": "bucket", "object": bucket, "activity": "reads", "result": "no_such_key",
+            "token": "t", "detail": "", "measure": "count", "change": "began", "text": "Reads miss.", "since": since });
+        let facts = json!({ "resources": [{ "kind": "source", "object": "list" }] });
+        let alarm = json!({ "code": "source_failed", "since": "2027-01-03T08:00:00.000Z", "facts": facts });
+        let documents = [
+            ("outcomes", json!({ "changes": [misses] })),
+            ("sources", json!({ "sources": [{ "name": "list", "bucket": "cards" }] })),
+            ("alarms", json!({ "alarms": [{ "alarm": alarm }] })),
+        ];
+        Findings::of(&documents.into())
+    };
+
+    let after = of_misses("cards", "2027-01-03T08:00:30.000Z");
+    assert_eq!((after.now[0].beside.as_slice(), after.trends.len()), (&["Reads miss.".to_owned()][..], 0));
+    assert_eq!(of_misses("cards", "2027-01-03T07:00:00.000Z").trends.len(), 1);
+    assert_eq!(of_misses("other", "2027-01-03T08:00:30.000Z").trends.len(), 1);
+}
+
+#[test]
 fn a_refusal_is_not_blamed_on_a_change_after_which_its_caller_was_served() {
     let linked = |changed: &str, last_success: &str| {
         let fleet = json!([{ "kind": "fleet", "object": "tills" }]);
