@@ -19,7 +19,10 @@ use ringfort_runtime::error::NodeError;
 /// Masking a shorter text would garble ordinary words.
 const MASKED_BYTES_MIN: usize = 4;
 const MASKED_PREFIX_BYTES_MIN: usize = 8;
+/// The current values and the latest replaced ones.
+const MASKED_VALUES_MAX: usize = 256;
 const MASK: &str = "[secret]";
+const ELLIPSIS: &str = "…";
 
 pub(crate) type SecretValues = Arc<BTreeMap<String, Secret>>;
 
@@ -68,34 +71,68 @@ pub(crate) fn list(state: &State, manifest: Option<&Manifest>) -> Vec<AppSecret>
     names.into_iter().map(view).collect()
 }
 
-/// Hides secrets in a text that the app has logged or thrown. It matches each line on its own, and also in JSON.
-pub(crate) fn mask(secrets: &SecretValues, text: &str) -> String {
-    let lines = secrets.values().flat_map(|secret| secret.reveal().lines()).filter(|it| it.len() >= MASKED_BYTES_MIN);
-    let in_json = |line: &str| line.replace('\\', "\\\\").replace('"', "\\\"").replace('\t', "\\t");
-    let mut patterns = Vec::from_iter(lines.flat_map(|line| [in_json(line), line.to_owned()]));
-    // One secret may contain another.
-    patterns.sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
+/// Hides secrets in the texts that one process logs or throws. It remembers replaced values, because the process may
+/// still hold them, and they are often still valid.
+#[derive(Default)]
+pub(crate) struct Mask {
+    /// Oldest first.
+    values: Vec<Secret>,
+    /// Each line of each value, also as JSON. Longest first, because one secret may contain another.
+    patterns: Vec<String>,
+}
 
-    patterns.iter().fold(text.to_owned(), |text, pattern| {
-        let text = text.replace(pattern, MASK);
+impl Mask {
+    pub(crate) fn add(&mut self, current: &SecretValues) {
+        self.values.retain(|known| !current.values().any(|it| it == known));
+        self.values.extend(current.values().cloned());
+        self.values.drain(..self.values.len().saturating_sub(MASKED_VALUES_MAX));
 
-        // The engine may have cut the text within a secret.
-        let mut prefixes = (MASKED_PREFIX_BYTES_MIN..pattern.len()).rev().filter_map(|length| pattern.get(..length));
-        prefixes.find_map(|prefix| Some(format!("{}{MASK}", text.strip_suffix(prefix)?))).unwrap_or(text)
-    })
+        let lines = self.values.iter().flat_map(|it| it.reveal().lines()).filter(|it| it.len() >= MASKED_BYTES_MIN);
+        let in_json = |line: &str| line.replace('\\', "\\\\").replace('"', "\\\"").replace('\t', "\\t");
+        self.patterns = Vec::from_iter(lines.flat_map(|line| [in_json(line), line.to_owned()]));
+        self.patterns.sort_by_key(|pattern| std::cmp::Reverse(pattern.len()));
+    }
+
+    pub(crate) fn apply(&self, text: &str) -> String {
+        self.patterns.iter().fold(text.to_owned(), |text, pattern| {
+            // The engine cuts a long text at its end, and `console.log` cuts each nested string before an ellipsis.
+            let text = text.replace(pattern, MASK);
+            Vec::from_iter(text.split(ELLIPSIS).map(|part| mask_cut_secret(part, pattern))).join(ELLIPSIS)
+        })
+    }
+}
+
+fn mask_cut_secret(text: &str, pattern: &str) -> String {
+    let lengths = MASKED_PREFIX_BYTES_MIN..=pattern.len().min(text.len());
+    let rest = lengths.rev().find_map(|length| text.strip_suffix(pattern.get(..length)?));
+    rest.map_or_else(|| text.to_owned(), |rest| format!("{rest}{MASK}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Secret, mask};
+    use super::{Arc, Mask, Secret, SecretValues};
+
+    fn secrets<const N: usize>(values: [(&str, &str); N]) -> SecretValues {
+        Arc::new(values.map(|(name, value)| (name.to_owned(), Secret::new(value.to_owned()))).into())
+    }
 
     #[test]
     fn nested_escaped_and_cut_secrets_are_masked() {
-        let values = [("account", "acme"), ("key", "acme-12345\t67890")];
-        let secrets = Arc::new(values.map(|(name, value)| (name.to_owned(), Secret::new(value.to_owned()))).into());
+        let mut mask = Mask::default();
+        mask.add(&secrets([("account", "acme"), ("key", "acme-12345\t67890")]));
 
         for text in ["is acme", "is acme-12345\t67890", "is acme-12345\\t67890", "is acme-1234"] {
-            assert_eq!(mask(&secrets, text), "is [secret]", "{text}");
+            assert_eq!(mask.apply(text), "is [secret]", "{text}");
         }
+        assert_eq!(mask.apply("{ a: acme-1234…, b: [1, …] }"), "{ a: [secret]…, b: [1, …] }");
+    }
+
+    #[test]
+    fn a_replaced_secret_stays_masked() {
+        let mut mask = Mask::default();
+        mask.add(&secrets([("key", "the old value")]));
+        mask.add(&secrets([("key", "the new value")]));
+
+        assert_eq!(mask.apply("the old value, the new value"), "[secret], [secret]");
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::{Interval, MissedTickBehavior, timeout};
 use crate::blame::Obstacle;
 use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
 use crate::failure::{Failure, NativeStack};
-use crate::secrets::{self, SecretValues};
+use crate::secrets::{Mask, SecretValues};
 use crate::version::{Queue, Version};
 use crate::{messages, served};
 use ringfort_base::{program, time};
@@ -72,6 +72,7 @@ pub(crate) struct Process {
     clock_moved_ms: i64,
     /// The secrets that were last sent to the process.
     secrets: SecretValues,
+    mask: Mask,
     /// A cancelled job may have left memory or a lock behind, so new jobs go to a new process.
     has_cancelled: bool,
     /// False while too many replaced processes still finish their jobs.
@@ -153,6 +154,7 @@ impl Process {
             silent_ticks: 0,
             clock_moved_ms: 0,
             secrets: SecretValues::default(),
+            mask: Mask::default(),
             has_cancelled: false,
             is_replaceable: true,
             obstacles: VecDeque::new(),
@@ -347,6 +349,7 @@ impl Process {
         if !Arc::ptr_eq(&secrets, &self.secrets) {
             let readable = BTreeMap::from_iter(secrets.iter().filter(|(name, _)| declared.contains_key(*name)));
             wire::write(&mut self.output, &ToEngine::SetSecrets { json: &serde_json::json!(readable).to_string() });
+            self.mask.add(&secrets);
             self.secrets = secrets;
         }
     }
@@ -409,7 +412,7 @@ impl Process {
         let is_loading = self.phase == Phase::Loading;
         match message {
             ToNode::Log { level, parts } => {
-                let parts = Vec::from_iter(parts.iter().map(|part| secrets::mask(&self.secrets, part)));
+                let parts = Vec::from_iter(parts.iter().map(|part| self.mask.apply(part)));
                 self.version.log(level, &Vec::from_iter(parts.iter().map(String::as_str)));
             }
             ToNode::Unconfined { why } if is_loading => {
@@ -438,7 +441,7 @@ impl Process {
             ToNode::Responded { call, status, content } => self.handle_response(call, status, content),
             ToNode::Failed { call, cause, thrown } => {
                 let [class, message, stack] =
-                    [&thrown.class, &thrown.message, &thrown.stack].map(|text| secrets::mask(&self.secrets, text));
+                    [&thrown.class, &thrown.message, &thrown.stack].map(|text| self.mask.apply(text));
                 self.fail_call(call, cause, ThrownError { class, message, stack, ..thrown });
             }
             ToNode::MissingSecret { call, name } => self.handle_missing_secret(call, name),
