@@ -89,7 +89,9 @@ impl Host {
         self.control.catch_up_if_possible().await;
         let state = self.control.state();
         let app = &state.sections.app;
-        let Some(current) = app.current() else { return AppStatus { revision: app.revision, ..AppStatus::default() } };
+        let Some(current) = app.current() else {
+            return AppStatus { revision: app.revision, secrets: secrets::list(&state, None), ..AppStatus::default() };
+        };
 
         let (mut machines, unanswered) = self.machine_statuses(&state).await;
         sort::by(&mut machines, |one, other| one.machine.cmp(&other.machine));

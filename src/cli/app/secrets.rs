@@ -71,7 +71,7 @@ fn read_value(file: Option<&Path>) -> Result<String, Failure> {
 
 fn print(secrets: Vec<AppSecret>) {
     let row = |it: AppSecret| {
-        let about = it.about.unwrap_or_else(|| "This version does not declare it".to_owned());
+        let about = it.about.unwrap_or_else(|| "No running app declares it".to_owned());
         [it.name, if it.is_set { "yes" } else { "no" }.to_owned(), about]
     };
     print_table(secrets, ["SECRET", "SET", "ABOUT"], row, "the app declares no secret");

@@ -91,6 +91,7 @@ async fn an_optional_secret_may_be_missing_and_outlasts_the_app() {
 
     set_secret(&site.owner, SECRET).await;
     assert_eq!(call(&site.owner, "DELETE", "/v1/app", &[], "").await.status, 204);
+    assert_eq!(api::get(&site.owner, "app").await["secrets"][0]["name"], "webhook");
     site.deploy("2").await;
     assert_eq!(get(&site.owner, "/app/optional").await.json(), SECRET);
 }
