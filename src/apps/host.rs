@@ -57,7 +57,7 @@ const PREVIOUS_PACKAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// devices may show meanwhile that the version works.
 const SINGLE_DEVICE_ROLLBACK_DELAY_MS: u64 = 5_000;
 /// The `AppFailing` alarm is based on the calls in the current and the previous period of this length.
-const ALARM_PERIOD: Duration = Duration::from_secs(5 * 60);
+const ALARM_PERIOD: Duration = Duration::from_secs(150);
 
 /// The version of the app that this node runs, with its call queues and health.
 #[derive(Clone, Default)]

@@ -291,10 +291,9 @@ impl Subsystem for Host {
             return vec![Finding::new(Code::AppFailing, me, cause, to_do)];
         }
 
-        let failure_reason = |tally: &Tally| tally.failure_reason(&Tally::default());
-        if let Some(why) = [record.recent, last_period].iter().find_map(failure_reason) {
-            // The current period may be only seconds old.
-            let why = failure_reason(&record.recent.plus(&last_period)).unwrap_or(why);
+        // Both periods come first, because the current one may be only seconds old.
+        let tallies = [record.recent.plus(&last_period), record.recent, last_period];
+        if let Some(why) = tallies.iter().find_map(|tally| tally.failure_reason(&Tally::default())) {
             let to_do = "`ringfort app status` names the causes. Send a bundle to the vendor, or roll the app back.";
             let finding =
                 Finding::new(Code::AppFailing, me, format!("The app fails: in the last minutes {why}."), to_do);

@@ -38,7 +38,7 @@ use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppAlarmState;
 use ringfort_proto::app::tally::Tally;
 use ringfort_proto::resource::{Resource, ResourceKind};
-use ringfort_runtime::admission::share::{WRITE_WEIGHT, is_number_of_visitor};
+use ringfort_runtime::admission::share::{WRITE_WEIGHT, is_number_of_browser, is_number_of_visitor};
 use ringfort_runtime::caller::{APP_PREFIX, Caller};
 use ringfort_runtime::{outcomes, worker};
 
@@ -403,6 +403,10 @@ impl Version {
         record
             .tallies(call.work.role(), Some(&call))
             .for_each(|tally| tally.count_call(call.sender, has_failed && !met_obstacle));
+        // One broken device raises no alarm. One clerk, or the one address of a webhook, does.
+        if has_failed && !met_obstacle && call.sender.is_some_and(is_number_of_browser) {
+            record.recent.blame_no_device();
+        }
         record.exports.entry(call.work.export().to_owned()).or_default().record_call(has_failed, took);
 
         // Skip status 500, which comes from a failed method whose own process reports the failure. Also skip abandoned

@@ -56,6 +56,11 @@ impl Tally {
         self.blamed.add(device);
     }
 
+    /// Records that a failure came from a caller whose failures are never ignored.
+    pub fn blame_no_device(&mut self) {
+        self.blamed.add(None);
+    }
+
     /// Merges in another node's record of who sent calls and whose calls failed. The counts do not change.
     pub fn add_senders_of(&mut self, other: &Self) {
         self.senders.join(other.senders);

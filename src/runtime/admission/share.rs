@@ -33,7 +33,9 @@ const WRITERS_MAX: usize = 16_384;
 const WRITER_FROM_ONE_IN: u64 = 64;
 /// The leading 24 bits of a visitor's [`Share::number`], by which other nodes recognise it too.
 const VISITOR_PREFIX: u64 = 0x76_6973;
-const VISITOR_BITS: u32 = 40;
+/// Those of a user's.
+const USER_PREFIX: u64 = 0x75_7372;
+const HASH_BITS: u32 = 40;
 /// What all visitors together may write through one node in an hour.
 const ALL_VISITORS_VOLUME: u64 = 1 << 30;
 
@@ -57,7 +59,7 @@ impl Owner {
 
     #[must_use]
     pub fn user(id: &str) -> Self {
-        Self::User(checksum::sha256_u64(&[id.as_bytes()]))
+        Self::User(with_prefix(USER_PREFIX, checksum::sha256_u64(&[id.as_bytes()])))
     }
 
     /// An IPv6 client counts by its /64 network, within which it can change its address at will.
@@ -67,7 +69,7 @@ impl Owner {
             IpAddr::V4(address) => checksum::sha256_u64(&[&address.octets()]),
             IpAddr::V6(address) => checksum::sha256_u64(&[address.octets().split_at(8).0]),
         };
-        Self::Visitor(VISITOR_PREFIX << VISITOR_BITS | hash >> (u64::BITS - VISITOR_BITS))
+        Self::Visitor(with_prefix(VISITOR_PREFIX, hash))
     }
 
     pub(crate) fn label(self) -> &'static str {
@@ -89,10 +91,20 @@ impl Owner {
     }
 }
 
+fn with_prefix(prefix: u64, hash: u64) -> u64 {
+    prefix << HASH_BITS | hash >> (u64::BITS - HASH_BITS)
+}
+
+/// Whether a [`Share::number`] is a user's or a visitor's.
+#[must_use]
+pub fn is_number_of_browser(number: u64) -> bool {
+    [USER_PREFIX, VISITOR_PREFIX].contains(&(number.saturating_sub(1) >> HASH_BITS))
+}
+
 /// Whether a [`Share::number`] is a visitor's. One device in 16 million passes for one too.
 #[must_use]
 pub fn is_number_of_visitor(number: u64) -> bool {
-    number.saturating_sub(1) >> VISITOR_BITS == VISITOR_PREFIX
+    number.saturating_sub(1) >> HASH_BITS == VISITOR_PREFIX
 }
 
 /// The resources that a share limits.

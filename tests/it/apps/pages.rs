@@ -207,6 +207,18 @@ async fn visitors_in_a_loop_cause_no_rollback_and_others_are_served() {
 }
 
 #[tokio::test]
+async fn the_failures_of_one_user_raise_the_alarm_while_others_are_served() {
+    let site = WebSite::start().await;
+    let (clerk, other) = (site.user("clerk", "app").await, site.user("other", "app").await);
+
+    for _ in 0..12 {
+        assert_eq!(fetch(&clerk, "GET", "/app/throw").await.status, 500);
+        assert_eq!(fetch(&other, "GET", "/app/who").await.status, 200);
+    }
+    until_alarm(&site.owner, "12 of its 24 calls failed", true).await;
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
