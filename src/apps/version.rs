@@ -31,7 +31,7 @@ use crate::view::HandlerStats;
 use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
-use ringfort_observe::outcomes::{EXPORT, HANDLER, METHOD_CALLS, OK};
+use ringfort_observe::outcomes::{EXPORT, HANDLER, METHOD_CALLS, OK, VISITOR_REFUSED};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
 use ringfort_proto::access::scope::Scope;
@@ -394,7 +394,11 @@ impl Version {
             Err(error) => matches!(error, CallError::Failed(_)) || call.work.role().runs_jobs(),
         };
         // An uncaught error of a nested request does not count towards a rollback, but the call did not succeed.
-        let result = if has_failed || outcome.is_err() { "failed" } else { OK };
+        let result = match outcome {
+            Err(CallError::Store { status: 429 }) if call.sender.is_some_and(is_number_of_visitor) => VISITOR_REFUSED,
+            Ok(_) if !has_failed => OK,
+            Ok(_) | Err(_) => "failed",
+        };
         let took = call.began.elapsed();
         let counted = outcomes::Outcome::new(call.work.activity(), (EXPORT, call.work.export()), result);
         self.shared.outcomes.add(&outcomes::Outcome { took, ..counted }, 1);

@@ -27,7 +27,7 @@ use ringfort_base::time::WallTime;
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS,
+    APP_CALLS, BROKE_OFF, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series, TASK_POLLS, VISITOR_REFUSED,
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
@@ -185,6 +185,7 @@ impl<'r> RequestTracker<'r> {
     /// Like [`Self::identify_token`], for a request of the app.
     pub(super) fn identify_app(&mut self, request: &Request, app: &Caller) {
         self.is_nested = true;
+        self.is_of_visitor = app.share.as_ref().is_some_and(|share| share.is_of_visitor());
         self.summarize(request, PresentedCredential::Token(app.name.clone()), None);
     }
 
@@ -244,6 +245,8 @@ impl<'r> RequestTracker<'r> {
             // The verdict knows only some codes as a client's fault, and a visitor must not be able to choose another.
             if self.is_of_visitor && response.extensions().get::<ProblemNote>().is_some() {
                 outcome.result = match status.as_u16() {
+                    400 | 413..=416 | 422 | 429 if self.is_nested => VISITOR_REFUSED,
+                    _ if self.is_nested => outcome.result,
                     429 => "too_many_requests",
                     400 | 405..=412 | 414..500 => "bad_request",
                     _ => outcome.result,

@@ -48,6 +48,8 @@ pub const EMPTY: &str = "empty";
 pub const NOTHING_NEW: &str = "nothing_new";
 /// The client closed its connection before the end of the response.
 pub const BROKE_OFF: &str = "broke_off";
+/// The app's work for a visitor was refused for that visitor's input or limits. Anybody can cause this.
+pub const VISITOR_REFUSED: &str = "visitor_refused";
 /// The `detail` of a call to a server that has no address, or one that the setting `may_call` forbids.
 pub const NO_ADDRESS: &str = "no_address";
 /// The `result` of a gauge that is reported when it falls, such as the number of present devices.
@@ -136,6 +138,7 @@ impl Series {
             NOTHING_NEW => (Meaning::Load, "find nothing new"),
             "uncounted" => (Meaning::Idle, "find no room in the table"),
             "no_token" => (Meaning::Idle, "have no token of this cluster"),
+            VISITOR_REFUSED => (Meaning::Idle, "are refused for a visitor's input or limits"),
             "first" => (Meaning::Idle, "are first tries"),
             "free" => (Meaning::Load, "were free"),
             "unchanged" => (Meaning::Idle, "are unchanged"),

@@ -367,6 +367,11 @@ impl Share {
         matches!(self.owner, Owner::Device(_) | Owner::User(_) | Owner::Visitor(_))
     }
 
+    #[must_use]
+    pub fn is_of_visitor(&self) -> bool {
+        matches!(self.owner, Owner::Visitor(_))
+    }
+
     /// A compact id of the owner, for large tables.
     pub fn number(&self) -> NonZeroU64 {
         NonZeroU64::MIN.saturating_add(match self.owner {

@@ -218,6 +218,24 @@ async fn the_failures_of_one_user_raise_the_alarm_while_others_are_served() {
     until_alarm(&site.owner, "12 of its 24 calls failed", true).await;
 }
 
+/// Waits for a series of the outcomes with this result.
+async fn series_with(site: &WebSite, result: &str) -> Value {
+    let find = async || {
+        let outcomes = api::get(&site.owner, "outcomes").await;
+        outcomes["series"].as_array().unwrap().iter().find(|it| it["result"] == result).cloned()
+    };
+    eventually(result, find).await
+}
+
+#[tokio::test]
+async fn a_write_that_is_refused_for_a_visitors_input_is_no_failure_of_the_site() {
+    let site = WebSite::start().await;
+    let path = format!("/app/open/note?key={}", "k".repeat(2000));
+    assert_eq!(fetch(&site.visitor(), "GET", &path).await.status, 400);
+
+    assert_eq!(series_with(&site, "visitor_refused").await["object"], "notes");
+}
+
 #[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;

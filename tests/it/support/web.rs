@@ -37,6 +37,7 @@ export default {
       case "secret": return new Response(ctx.secret("webhook"));
       case "optional": return Response.json(ctx.secret("webhook", { optional: true }));
       case "leak": console.log("key", ctx.secret("webhook")); throw new Error(ctx.secret("webhook"));
+      case "note": return ctx.put("notes", query.key, 1).then(() => new Response(), () => new Response(null, { status: 400 }));
       case "throw": throw new Error("bad input");
       case "object": return Response.json(await ctx.call("Counter", "a", "fail"));
       case "later":
