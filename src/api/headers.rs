@@ -47,6 +47,8 @@ pub(crate) fn scoped_idempotency_key(headers: &HeaderMap, caller: Option<&Caller
 
     let device = match (&caller.device, &caller.share) {
         (Some(device), _) => format!("/{}", device.id),
+        // A visitor's address is no identity: a webhook is retried from another one.
+        (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
         (None, Some(share)) if caller.is_app() => format!("/{}", share.number()),
         (None, _) => String::new(),
     };

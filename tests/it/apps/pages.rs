@@ -237,6 +237,17 @@ async fn a_write_that_is_refused_for_a_visitors_input_is_no_failure_of_the_site(
 }
 
 #[tokio::test]
+async fn a_webhook_that_is_retried_from_another_address_puts_one_job() {
+    let site = WebSite::start().await;
+    set(&site.owner, "web_proxies", "127.0.0.1").await;
+    let proxy = site.visitor().client;
+    let deliver = async |from| call(&proxy, "POST", "/app/open/event?id=7", &[("x-forwarded-for", from)], "").await;
+
+    let (first, second) = (deliver("192.0.2.1").await, deliver("192.0.2.2").await);
+    assert_eq!((second.status, second.text()), (200, first.text()));
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

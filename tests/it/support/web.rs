@@ -38,6 +38,7 @@ export default {
       case "optional": return Response.json(ctx.secret("webhook", { optional: true }));
       case "leak": console.log("key", ctx.secret("webhook")); throw new Error(ctx.secret("webhook"));
       case "note": return ctx.put("notes", query.key, 1).then(() => new Response(), () => new Response(null, { status: 400 }));
+      case "event": return Response.json(await ctx.enqueue("jobs", 1, { once: query.id, delay: "1h" }));
       case "throw": throw new Error("bad input");
       case "object": return Response.json(await ctx.call("Counter", "a", "fail"));
       case "later":
