@@ -37,6 +37,7 @@ pub mod query;
 mod quick;
 pub mod range;
 pub mod reach;
+pub mod readiness;
 pub mod rescue;
 pub mod route;
 pub mod served;

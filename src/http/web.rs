@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::gate::{self, Gate};
 use crate::problem::{Problem, ProblemNote};
-use crate::{body, cors, host, path, peer};
+use crate::{body, cors, host, path, peer, readiness};
 use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
@@ -22,6 +22,7 @@ use ringfort_node::Node;
 use ringfort_runtime::caller::Caller;
 
 const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
+const READY_PATH: &str = "/_ringfort/ready";
 
 /// Marks a request on the web port, where a response of the app may be a page.
 #[derive(Clone)]
@@ -60,6 +61,10 @@ async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Proble
     normalize_path(request)?;
 
     let path = request.uri().path();
+    if path == READY_PATH {
+        readiness::check(node)?;
+        return node.web.pages().map(|_| readiness::READY.into_response()).ok_or_else(app_unavailable);
+    }
     if path.starts_with(RESERVED_PREFIX) {
         return Box::pin(sign_in::respond(node, request)).await;
     }
@@ -186,7 +191,10 @@ fn no_pages(error: &CallError) -> Problem {
     if matches!(error, CallError::NoApp) {
         return Problem::new(StatusCode::NOT_FOUND, "no_app", "this cluster has no app with web pages");
     }
+    app_unavailable()
+}
 
+fn app_unavailable() -> Problem {
     let detail = "the app does not run on this machine yet; nothing was changed; try again";
     let problem = Problem::new(StatusCode::SERVICE_UNAVAILABLE, "app_unavailable", detail);
     Problem { retry_after_s: Some(1), outcome: Some("failed"), ..problem }

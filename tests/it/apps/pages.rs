@@ -248,6 +248,17 @@ async fn a_webhook_that_is_retried_from_another_address_puts_one_job() {
 }
 
 #[tokio::test]
+async fn a_node_without_its_pages_is_not_ready_on_the_web_port() {
+    let site = WebSite::start().await;
+    let balancer = site.visitor().client;
+    assert_eq!(get(&balancer, "/_ringfort/ready").await.text(), "ready\n");
+
+    assert_eq!(call(&site.owner, "DELETE", "/v1/app", &[], "").await.status, 204);
+    let is_refused = async || (get(&balancer, "/_ringfort/ready").await.status == 503).then_some(());
+    eventually("a failed probe", is_refused).await;
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
