@@ -19,7 +19,10 @@ use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
 use ringfort_node::Node;
+use ringfort_observe::outcomes::APP_CALLS;
+use ringfort_proto::resource::{USERS, VISITORS};
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::outcomes::Outcome;
 
 const HANDLER_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE";
 const READY_PATH: &str = "/_ringfort/ready";
@@ -40,7 +43,7 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
     }
 
     let mut response = dispatch(gate, &mut request).await.unwrap_or_else(|problem| {
-        node.web.count_refusal();
+        count_refusal(node, &request, &problem);
         sign_in::refuse(node, &request, problem)
     });
     body::discard(request.version(), request.into_body());
@@ -53,6 +56,19 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
         remove_body(&mut response);
     }
     response
+}
+
+/// The gate counts the calls of the handler, but never sees a request that this node cannot serve at all.
+fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
+    if request.uri().path() == READY_PATH {
+        return;
+    }
+
+    node.web.count_refusal();
+    if problem.status.is_server_error() {
+        let token = if sign_in::authorize(node, request).is_ok() { USERS } else { VISITORS };
+        node.outcomes.add(&Outcome { token, ..Outcome::new(APP_CALLS, ("", ""), problem.code) }, 1);
+    }
 }
 
 async fn dispatch(gate: &Gate, request: &mut Request) -> Result<Response, Problem> {

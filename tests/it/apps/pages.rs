@@ -259,6 +259,20 @@ async fn a_node_without_its_pages_is_not_ready_on_the_web_port() {
 }
 
 #[tokio::test]
+async fn requests_for_the_pages_of_a_held_app_count_as_failures() {
+    let source = WebSite::start().await;
+    let node = source.vendor.site("restored").await;
+    let owner = node.owner();
+    let backup = get(&source.owner, "/v1/backup").await.body;
+    assert_eq!(call(&owner, "POST", "/v1/restore?hold_app=true", &[], backup).await.status, 200);
+    set(&owner, "web_port", "any").await;
+
+    let site = WebSite { url: pages_url(&owner).await, owner, node, vendor: source.vendor };
+    assert_eq!(get(&site.visitor().client, "/assets/1.js").await.status, 503);
+    assert_eq!(series_with(&site, "app_unavailable").await["activity"], "calls of the app");
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
