@@ -113,10 +113,19 @@ pub const NO_PASSWORD: &str = "!";
 pub struct Session {
     /// Each request gets this user's current scopes.
     pub user: String,
-    /// The creation time, by the wall clock.
+    /// The cluster's time at its creation. Sessions that have expired by then are removed.
     pub made_ms: u64,
     /// The wall time after which the session is refused.
     pub expires_ms: u64,
+}
+
+impl Session {
+    /// A session that was made under a clock far ahead is refused too, or it would last as much longer.
+    #[must_use]
+    pub fn is_valid_at(&self, now_ms: u64) -> bool {
+        let left = std::time::Duration::from_millis(self.expires_ms.saturating_sub(now_ms));
+        !left.is_zero() && left <= 2 * ringfort_base::limits::SESSION_TTL
+    }
 }
 
 /// SHA-256 of a session's secret.

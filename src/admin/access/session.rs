@@ -119,7 +119,7 @@ impl Access {
         let wrong = |error| if matches!(error, SignInError::Wrong) { SignInError::WrongCurrent } else { error };
         let proved_hash = self.check_password(&caller.name, current, caller.from).await.map_err(wrong)?;
         let password_hash = self.hash_new(&caller.name, new).await?;
-        let (begun, key, session) = new_session(&caller.name)?;
+        let (begun, key, session) = new_session(&caller.name, self.cluster.time_ms())?;
         let command = Command::ChangePassword { key, session, proved_hash, password_hash };
         match self.control.submit(caller, command).await {
             // An admin removed the user or changed its password during the check.
@@ -143,7 +143,7 @@ impl Access {
         let key = checksum::sha256(&[secret.as_bytes()]);
         let state = self.control.state();
         let session = state.sessions.get(&key).ok_or(BadToken::Unknown)?;
-        if WallTime::now().as_millis() >= session.expires_ms {
+        if !session.is_valid_at(WallTime::now().as_millis()) {
             return Err(BadToken::Expired);
         }
         let user = state.users.get(&session.user).ok_or(BadToken::Unknown)?;
@@ -205,7 +205,7 @@ impl Access {
         what: &str,
         proved: Option<String>,
     ) -> Result<Session, SignInError> {
-        let (begun, key, session) = new_session(user)?;
+        let (begun, key, session) = new_session(user, self.cluster.time_ms())?;
         let command = match proved {
             Some(password_hash) => Command::SignIn { key, session, password_hash },
             None => Command::AddSession { key, session },
@@ -220,12 +220,11 @@ impl Access {
 }
 
 /// Returns the session for the browser, the hash of its secret, and the record to store.
-fn new_session(user: &str) -> Result<(Session, SessionKey, control::Session), NodeError> {
+fn new_session(user: &str, made_ms: u64) -> Result<(Session, SessionKey, control::Session), NodeError> {
     let secret = codec::base64url(&random_secret()?);
-    let made = WallTime::now();
-    let expires = made + SESSION_TTL;
+    let expires = WallTime::now() + SESSION_TTL;
     let key = checksum::sha256(&[secret.as_bytes()]);
-    let kept = control::Session { user: user.to_owned(), made_ms: made.as_millis(), expires_ms: expires.as_millis() };
+    let kept = control::Session { user: user.to_owned(), made_ms, expires_ms: expires.as_millis() };
     Ok((Session { secret: Redacted::new(secret), user: user.to_owned(), expires }, key, kept))
 }
 

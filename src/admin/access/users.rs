@@ -120,7 +120,7 @@ impl Access {
         let state = self.control.state();
         let now_ms = WallTime::now().as_millis();
         let mut sessions = BTreeMap::<&str, usize>::new();
-        for session in state.sessions.values().filter(|session| session.expires_ms > now_ms) {
+        for session in state.sessions.values().filter(|session| session.is_valid_at(now_ms)) {
             *sessions.entry(&session.user).or_default() += 1;
         }
         let view = |(name, user): (&String, &User)| UserView {

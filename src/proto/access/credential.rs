@@ -26,7 +26,7 @@ impl Credential {
             }
             Self::Device(device) => state.check_device(device, now_ms).ok().map(|()| device.definition.scopes()),
             Self::Session(key, _) => {
-                let session = state.sessions.get(key).filter(|session| now_ms < session.expires_ms)?;
+                let session = state.sessions.get(key).filter(|session| session.is_valid_at(now_ms))?;
                 Some(&state.users.get(&session.user)?.scopes)
             }
         }

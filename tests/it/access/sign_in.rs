@@ -14,6 +14,7 @@ use ringfort::proto::access::audit::Via;
 use ringfort::proto::access::scope::{Need, Scope};
 use ringfort::runtime::caller::Caller;
 
+use crate::support::console::Browser;
 use crate::support::node::open_in_process;
 use crate::support::{self, assert_speed, call, command, ended, eventually};
 
@@ -410,4 +411,26 @@ async fn a_link_ends_with_its_user_and_with_a_new_password() {
     assert!(node.access.use_link(link().await.reveal(), None).await.is_ok());
     assert!(node.access.set_password(&owner, "carl", secret("tall ships at dawn")).await.is_err());
     close(open).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sign_in_under_a_clock_far_ahead_ends_no_other_session_and_does_not_outlast_that_clock() {
+    let cluster = support::cluster::Cluster::start(3).await;
+    let sign_in = async |node: usize| {
+        let user = serde_json::json!({ "user": "dev" });
+        let link = support::api::ask(&cluster.owner(node), "POST", "sign-in-links", user).await.json();
+        let mut browser = Browser { client: support::client(&cluster.urls()[node], None), cookie: String::new() };
+        browser.keep_cookie(&browser.get(link["path"].as_str().unwrap()).await);
+        browser
+    };
+    let other = sign_in(0).await;
+
+    cluster.cut("clock=31536000@2");
+    support::queues::until_alarm(&cluster.owner(1), "clock_skew", true).await;
+    let ahead = sign_in(1).await;
+    assert_eq!((other.get("/").await.status, ahead.get("/").await.status), (200, 200));
+
+    cluster.cut("");
+    eventually("the end of that session", async || (ahead.get("/").await.status == 303).then_some(())).await;
+    assert_eq!(other.get("/").await.status, 200);
 }
