@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
+use crate::manifest::web::opened_path;
 use crate::manifest::{Manifest, ObjectClass};
 use crate::package::{Package, TrustPolicy};
 use crate::setup::{self, Setup, Step};
@@ -162,14 +163,16 @@ impl Deployments {
         let earlier = self.host.packages.open_stored(previous.package).await?;
         // Use the cluster's active package, which this node may not be running yet.
         let current = self.active_package(&state).await?;
-        if current.is_some_and(|it| report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
+        if current.as_ref().is_some_and(|it| report_class_changes(&earlier.manifest, &it.manifest, &mut Vec::new())) {
             return Err(unsuitable_error(
                 "the version before refuses migrated objects; apply a fix, or that package if you must",
             ));
         }
 
         Box::pin(self.record_outputs(caller, &earlier)).await?;
-        let why = format!("from {} to {} by hand", state.current_app()?.version, previous.version);
+        let opened = current.and_then(|it| opened_path(&it.manifest, &earlier.manifest));
+        let opened = opened.map(|path| format!(", which makes `{path}` public again")).unwrap_or_default();
+        let why = format!("from {} to {} by hand{opened}", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
         self.control.submit(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
 use crate::failure::{Failure, NativeStack, RedactedFailure};
+use crate::manifest::web::opened_path;
 use crate::messages;
 use crate::object_stats::ObjectStats;
 use crate::package::Package;
@@ -413,8 +414,10 @@ impl Host {
         }
         let Some(verdict) = verdict(&tallies) else { return Ok(()) };
 
-        // Keep the failing version if the previous one has no code or is no longer trusted.
-        if self.packages.open_stored(state.previous_app()?.package).await?.source.is_none() {
+        // Keep the failing version if the previous one has no code or is no longer trusted. Only an admin may reopen a
+        // public path, which the new version may have closed for its safety.
+        let previous = self.packages.open_stored(state.previous_app()?.package).await?;
+        if previous.source.is_none() || opened_path(&version.package.manifest, &previous.manifest).is_some() {
             return Ok(());
         }
 

@@ -5,6 +5,8 @@ use std::borrow::Cow;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
+use super::Manifest;
+
 /// The node serves sign-in and sign-out below this path.
 pub const RESERVED_PREFIX: &str = "/_ringfort/";
 const PUBLIC_PATHS_MAX: usize = 64;
@@ -61,6 +63,12 @@ impl WebSection {
     pub(crate) fn has_public_calls(&self) -> bool {
         self.public.iter().any(|entry| is_handler_path(entry))
     }
+}
+
+/// An entry of `public` that a switch from `current` to `next` would open.
+pub(crate) fn opened_path<'m>(current: &Manifest, next: &'m Manifest) -> Option<&'m String> {
+    let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
+    next.web.as_ref()?.public.iter().find(|entry| !is_public(entry))
 }
 
 #[must_use]

@@ -273,6 +273,24 @@ async fn requests_for_the_pages_of_a_held_app_count_as_failures() {
 }
 
 #[tokio::test]
+async fn only_an_admins_rollback_makes_a_closed_path_public_again() {
+    let site = WebSite::start().await;
+    site.deploy_with_public("2", r#"["/assets/"]"#).await;
+    let users = [site.user("clerk", "app").await, site.user("other", "app").await];
+
+    for user in users.iter().cycle().take(20) {
+        assert_eq!(fetch(user, "GET", "/app/throw").await.status, 500);
+    }
+    until_alarm(&site.owner, "20 of its 20 calls failed", true).await;
+    // The app's health is checked every second.
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    assert_eq!(fetch(&site.visitor(), "GET", "/app/open/who").await.status, 401);
+
+    let status = api::ask(&site.owner, "POST", "app/rollback", json!({})).await.json();
+    assert_eq!(status["rolled_back"], "from 2 to 1 by hand, which makes `/app/open/` public again");
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
