@@ -511,11 +511,13 @@ export class Context {
 
   /** @type {(bucket: string, prefix: unknown) => Response} */
   live(bucket, prefix) {
+    served.makers.add(this);
     return served.live(this.#about, bucket, prefix);
   }
 
   /** @type {(bucket: string, key: unknown, options?: { download?: unknown }) => Response} */
   file(bucket, key, options = {}) {
+    served.makers.add(this);
     return served.file(this.#about, bucket, key, options);
   }
 

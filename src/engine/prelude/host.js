@@ -15,6 +15,7 @@ import { CryptoKey } from "./keys.js";
 import { native } from "./native.js";
 import { Request, incomingRequest } from "./request.js";
 import { Response, responseParts } from "./response.js";
+import * as served from "./served.js";
 import { runTest, testNames } from "./testing.js";
 import { TextDecoder, TextEncoder } from "./text.js";
 import { clearTimeout, setTimeout } from "./timers.js";
@@ -138,6 +139,7 @@ export async function fetch(call, method, url, headers, body, fleet, id, identit
         : new Context(call, about, new Device(fleet, id, identity));
     const response = await handler.fetch(incomingRequest(method, url, headers, body), ctx);
     if (!(response instanceof Response) || response.status < 200) throw new TypeError("fetch must return a Response");
+    if (served.makers.has(ctx)) served.checkCopy(response);
     const parts = responseParts(response);
     native.respond(call, parts[0], parts[1], typeof parts[2] === "function" ? await parts[2]() : parts[2]);
   } catch (error) {

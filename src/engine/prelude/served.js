@@ -5,9 +5,32 @@ import { Response } from "./response.js";
 
 /** @typedef {import("./context.js").About} About */
 
+const HEADER = "ringfort-serve";
+
+/** @returns {Promise<never>} */
+const unreadable = () => Promise.reject(new TypeError("the body of ctx.file or ctx.live cannot be read by the app"));
+/** They would otherwise return an empty body. */
+const READERS = Object.fromEntries(
+  ["arrayBuffer", "blob", "bytes", "formData", "json", "text"].map((name) => [name, { value: unreadable }]),
+);
+
 /** @type {(kind: string, bucket: string, key: string, headers?: Record<string, string>) => Response} */
-const served = (kind, bucket, key, headers) =>
-  new Response(null, { headers: { ...headers, "ringfort-serve": `${kind}/${bucket}/${encodeURIComponent(key)}` } });
+function served(kind, bucket, key, headers) {
+  const order = `${kind}/${bucket}/${encodeURIComponent(key)}`;
+  return Object.defineProperties(new Response(null, { headers: { ...headers, [HEADER]: order } }), READERS);
+}
+
+/** The contexts of the calls that have made such a response. */
+export const makers = new WeakSet();
+
+/**
+ * Throws if the handler has copied such a response without its headers, which would send an empty 200.
+ * @type {(response: Response) => void}
+ */
+export function checkCopy(response) {
+  if (response.status === 200 && response.body === null && !response.headers.has(HEADER))
+    throw new TypeError("a copy of the response of ctx.file or ctx.live needs its headers: new Response(r.body, r)");
+}
 
 /** @type {(about: About, bucket: string, prefix: unknown) => Response} */
 export function live(about, bucket, prefix) {

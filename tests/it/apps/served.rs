@@ -79,6 +79,16 @@ async fn only_the_handler_chooses_what_is_served_and_only_within_the_manifest() 
 }
 
 #[tokio::test]
+async fn a_handler_that_reads_a_served_file_or_drops_its_headers_fails() {
+    let site = WebSite::start().await;
+    assert!(call(&site.owner, "PUT", "/v1/files/uploads/a", &[], "content").await.status < 300);
+    let get = async |action: &str| call(&site.owner, "GET", &format!("/app/{action}"), &[], "").await;
+
+    assert_eq!(get("copy?whole=yes").await.text(), "content");
+    assert_eq!((get("copy").await.status, get("read").await.status), (500, 500));
+}
+
+#[tokio::test]
 async fn a_file_larger_than_any_response_of_the_engine_is_served_with_ranges() {
     let site = WebSite::start().await;
     let content = Vec::from_iter((0..=250).cycle().take(20 << 20));

@@ -39,6 +39,8 @@ export default {
       case "leak": console.log("key", ctx.secret("webhook")); throw new Error(ctx.secret("webhook"));
       case "note": return ctx.put("notes", query.key, 1).then(() => new Response(), () => new Response(null, { status: 400 }));
       case "event": return Response.json(await ctx.enqueue("jobs", 1, { once: query.id, delay: "1h" }));
+      case "copy": { const file = ctx.file("uploads", "a"); return new Response(file.body, query.whole && file); }
+      case "read": return Response.json(await ctx.file("uploads", "a").text());
       case "throw": throw new Error("bad input");
       case "object": return Response.json(await ctx.call("Counter", "a", "fail"));
       case "later":
