@@ -30,9 +30,10 @@ impl WebPort {
         let failed = |error| Failure::io(self.config_file.display(), &error);
         let text = std::fs::read_to_string(&self.config_file).map_err(failed)?;
 
-        // After a restart, the node itself holds the port.
-        let is_held = text.contains(&format!("web_port = \"{}\"", self.preferred)) && url(&self.node).await.is_ok();
-        let is_usable = is_held || TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok();
+        // After a restart, the node itself holds the port. It reports its URL only once it has loaded the app.
+        let is_configured = text.contains(&format!("web_port = \"{}\"", self.preferred));
+        let is_usable = TcpListener::bind((Ipv4Addr::LOCALHOST, self.preferred)).is_ok()
+            || (is_configured && patiently(|| url(&self.node)).await.is_ok());
         let port = if is_usable { self.preferred.to_string() } else { "any".to_owned() };
 
         let others = Vec::from_iter(text.lines().filter(|line| !line.starts_with("web_port"))).join("\n");
