@@ -6,6 +6,8 @@ const state = /** @type {HTMLElement} */ (document.querySelector("#state"));
 const list = /** @type {HTMLElement} */ (document.querySelector("#sensors"));
 /** @type {Map<string, HTMLElement>} */
 const items = new Map();
+// Three beats. A frozen machine closes no connection, so nothing else shows it.
+const SILENCE_MS = 15_000;
 
 /** @param {Entry} entry */
 function show({ key, value }) {
@@ -33,11 +35,17 @@ async function load() {
   }
 }
 
-/** @returns {Promise<void>} Rejects when the stream is lost. */
+/** @returns {Promise<void>} Rejects when the stream is lost or silent. */
 function follow() {
   const events = new EventSource("/app/live");
 
   const lost = new Promise((_never, reject) => {
+    let silence = setTimeout(reject, SILENCE_MS);
+    events.addEventListener("beat", () => {
+      clearTimeout(silence);
+      silence = setTimeout(reject, SILENCE_MS);
+    });
+
     // A change waits for the list that it updates.
     let shown = Promise.resolve();
     events.addEventListener("reset", () => (shown = shown.then(load).catch(reject)));
