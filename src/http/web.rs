@@ -58,14 +58,17 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
     response
 }
 
-/// The gate counts the calls of the handler, but never sees a request that this node cannot serve at all.
+/// The gate counts the calls of the handler, but never sees the requests that are refused here.
 fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
     if request.uri().path() == READY_PATH {
         return;
     }
 
     node.web.count_refusal();
-    if problem.status.is_server_error() {
+    // A webhook whose path is no longer public gets 401. A browser that is led to the sign-in is routine.
+    let is_shut_out =
+        problem.status == StatusCode::UNAUTHORIZED && is_handler_path(request.uri().path()) && !shows_response(request);
+    if problem.status.is_server_error() || is_shut_out {
         let token = if sign_in::authorize(node, request).is_ok() { USERS } else { VISITORS };
         node.outcomes.add(&Outcome { token, ..Outcome::new(APP_CALLS, ("", ""), problem.code) }, 1);
     }

@@ -291,6 +291,14 @@ async fn only_an_admins_rollback_makes_a_closed_path_public_again() {
 }
 
 #[tokio::test]
+async fn a_webhook_that_calls_a_private_path_is_counted() {
+    let site = WebSite::start().await;
+    assert_eq!(call(&site.visitor().client, "POST", "/app/event", &[], "").await.status, 401);
+
+    assert_eq!(series_with(&site, "unauthorized").await["activity"], "calls of the app");
+}
+
+#[tokio::test]
 async fn a_port_that_is_taken_raises_an_alarm_until_it_is_free() {
     let site = WebSite::start().await;
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
