@@ -2,7 +2,7 @@
 
 use rust_embed::RustEmbed;
 use self_update::VerifyingKey;
-use zipsign_api::keys::parse_verifying_key;
+use zipsign_api::keys::{parse_signing_key, parse_verifying_key};
 
 use ringfort_base::codec;
 
@@ -14,7 +14,10 @@ const INLINE: &str = "ed25519:";
 struct BuiltIn;
 
 fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
-    parse_verifying_key(bytes).map(|key| key.to_bytes()).map_err(|error| error.to_string())
+    parse_verifying_key(bytes).map(|key| key.to_bytes()).map_err(|error| match parse_signing_key(bytes) {
+        Ok(_) => "this is a private key, which stays with the vendor; give its public key".to_owned(),
+        Err(_) => error.to_string(),
+    })
 }
 
 fn read(word: &str) -> Result<VerifyingKey, String> {
@@ -41,4 +44,16 @@ pub fn inline(list: &str) -> Result<String, String> {
     let words = list.split(',').map(str::trim).filter(|word| !word.is_empty());
     let keys = words.map(|word| read(word).map(|key| format!("{INLINE}{}", codec::hex(&key))));
     Ok(keys.collect::<Result<Vec<_>, _>>()?.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use zipsign_api::SigningKey;
+    use zipsign_api::keys::encode_signing_key;
+
+    #[test]
+    fn a_private_key_is_named_as_one() {
+        let private = encode_signing_key(&SigningKey::from_bytes(&[7; 32]));
+        assert!(super::parse(private.as_bytes()).unwrap_err().starts_with("this is a private key"));
+    }
 }
