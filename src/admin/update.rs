@@ -71,6 +71,16 @@ impl Order {
     }
 }
 
+/// Writes a release into a file. Returns false if there is none. Blocks.
+pub type Download = Box<dyn FnOnce(&mut File) -> Result<bool, String> + Send>;
+
+/// What the vendor has said about a download.
+#[derive(Debug, Clone)]
+pub struct Expected {
+    pub release: String,
+    pub sha256: Option<[u8; 32]>,
+}
+
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io { doing: RECEIVING, source }
 }
@@ -109,7 +119,8 @@ impl Updates {
     pub async fn offer_release(&self, caller: &Caller, pieces: Pieces, waits: bool) -> Result<UpdateView, NodeError> {
         let _alone = self.receiving.lock().await;
         self.receive(pieces).await?;
-        self.offer_received(caller, waits).await
+        let preview = self.verify_received(None).await?;
+        self.offer_verified(caller, preview, waits).await
     }
 
     /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already runs it.
@@ -122,22 +133,56 @@ impl Updates {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
         let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
+        let download = move |file: &mut File| Ok(vendor.fetch_newest_release(release::own(), channel, file)?.is_some());
+
+        let Some(preview) = self.download(Box::new(download), None).await? else { return Ok(None) };
+        self.offer_verified(caller, preview, waits).await.map(Some)
+    }
+
+    /// Downloads and verifies a release, and stores it on this machine.
+    pub async fn download(&self, download: Download, expected: Option<Expected>) -> Result<Option<Preview>, NodeError> {
         let data = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
         let fetched = worker::block(RECEIVING, move || {
             let mut file = data_dir::unnamed(&data).map_err(io_error)?;
-            Ok(vendor
-                .fetch_newest_release(release::own(), channel, &mut file)
-                .map_err(NodeError::Unsuitable)?
-                .map(|_release| file))
+            Ok(download(&mut file).map_err(NodeError::Unsuitable)?.then_some(file))
         });
         let Some(mut file) = fetched.await? else { return Ok(None) };
+
         let _alone = self.receiving.lock().await;
         let upload = self.incoming().await?.join("upload");
-        let copy =
-            move || file.rewind().and_then(|()| io::copy(&mut file, &mut File::create(upload)?)).map_err(io_error);
+        let sha256 = expected.as_ref().and_then(|it| it.sha256);
+        let copy = move || {
+            file.rewind().and_then(|()| io::copy(&mut file, &mut File::create(&upload)?)).map_err(io_error)?;
+            if sha256.is_some() && sha256 != Some(about(&upload).map_err(io_error)?.sha256) {
+                fs::remove_file(&upload).map_err(io_error)?;
+                return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
+            }
+            Ok(())
+        };
         worker::block(RECEIVING, copy).await?;
-        self.offer_received(caller, waits).await.map(Some)
+        self.verify_received(expected.map(|it| it.release)).await.map(Some)
+    }
+
+    /// Offers a release that this machine has stored to all machines. The rollout starts at once unless `waits` is set.
+    pub async fn offer_verified(
+        &self,
+        caller: &Caller,
+        preview: Preview,
+        waits: bool,
+    ) -> Result<UpdateView, NodeError> {
+        let control = &self.control;
+        if !waits {
+            begin(control, caller, preview).await?;
+        } else if control
+            .state()
+            .check_offer(&preview.release, preview.file, Level::NEWEST)
+            .map_err(NodeError::Control)?
+            .is_some()
+        {
+            control.record_audit(caller, preview.audit_record(AuditAction::CheckRelease), preview.in_words()).await?;
+        }
+        Ok(self.view())
     }
 
     pub async fn order(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
@@ -206,35 +251,28 @@ impl Updates {
         Ok(())
     }
 
-    async fn offer_received(&self, caller: &Caller, waits: bool) -> Result<UpdateView, NodeError> {
+    async fn verify_received(&self, expected: Option<String>) -> Result<Preview, NodeError> {
         let upload = slots::directory(self.disk.dir(), "incoming").join("upload");
         let strip = move || archive::strip_outer_gzip(&upload).and_then(|()| about(&upload)).map_err(io_error);
         let file = worker::block(RECEIVING, strip).await?;
+
         let release =
-            self.unpack().await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
-        let control = &self.control;
-        let preview = Preview { release, file };
-        if !waits {
-            begin(control, caller, preview).await?;
-        } else if control
-            .state()
-            .check_offer(&preview.release, file, Level::NEWEST)
-            .map_err(NodeError::Control)?
-            .is_some()
-        {
-            control.record_audit(caller, preview.audit_record(AuditAction::CheckRelease), preview.in_words()).await?;
-        }
-        Ok(self.view())
+            self.unpack(expected).await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
+        Ok(Preview { release, file })
     }
 
     /// Verifies the received file and moves it into its slot. Returns the release, or a message for the operator as the
     /// inner error.
-    async fn unpack(&self) -> Result<Result<String, String>, NodeError> {
+    async fn unpack(&self, expected: Option<String>) -> Result<Result<String, String>, NodeError> {
         let data = self.disk.dir().to_owned();
         let keys = self.configuration.now().update_keys.clone();
         worker::block("unpacking a release", move || {
             let incoming = slots::directory(&data, "incoming");
             let unpacked = archive::unpack(&incoming, &incoming.join("upload"), &release_keys::trusted(&keys));
+            let unpacked = unpacked.and_then(|release| match expected.filter(|expected| *expected != release) {
+                Some(expected) => Err(format!("the file is release {release}, but it was offered as {expected}")),
+                None => Ok(release),
+            });
             let Ok(release) = &unpacked else {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);

@@ -283,7 +283,7 @@ impl Updates {
         let others: Vec<_> = self.cluster.reached().into_iter().filter(|node| *node != self.cluster.who.node).collect();
         for node in others {
             if self.copy_release(node, &rollout.release, file).await? {
-                return match self.unpack().await? {
+                return match self.unpack(None).await? {
                     Ok(_release) => Ok(true),
                     Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
                 };
