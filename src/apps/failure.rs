@@ -32,6 +32,7 @@ pub struct NativeStack {
 
 /// A description of a failure without device data, which may therefore be sent to the vendor.
 pub struct RedactedFailure {
+    pub version: String,
     pub reason: String,
     pub backtrace: Vec<String>,
     pub log: Vec<String>,
@@ -121,7 +122,8 @@ impl Failure {
         let location = app_frame.map(|frame| format!(", at {frame}")).unwrap_or_default();
         let what = self.describe(|thrown| source.map(|source| source.redacted_error(thrown)).unwrap_or_default());
         let reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
-        RedactedFailure { reason, backtrace, log: log.iter().map(|entry| entry.redacted(source)).collect() }
+        let log = log.iter().map(|entry| entry.redacted(source)).collect();
+        RedactedFailure { version: package.manifest.version.clone(), reason, backtrace, log }
     }
 }
 

@@ -172,7 +172,14 @@ impl CrashReports {
     }
 
     /// Reports a failure of the app. `log` is the app's own, without any text of devices.
-    pub async fn report_app(&self, reason: String, backtrace: Vec<String>, log: Vec<String>, stack: Option<StackCopy>) {
+    pub async fn report_app(
+        &self,
+        version: String,
+        reason: String,
+        backtrace: Vec<String>,
+        log: Vec<String>,
+        stack: Option<StackCopy>,
+    ) {
         let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
             return;
         };
@@ -184,7 +191,7 @@ impl CrashReports {
             }
             None => None,
         };
-        self.keep_own(Report { backtrace, log, ..report }, native).await;
+        self.keep_own(Report { backtrace, log, app_version: Some(version), ..report }, native).await;
     }
 
     /// Completes, stores and delivers the report of a failure that this process has survived.

@@ -179,6 +179,9 @@ pub struct Report {
     pub release: String,
     /// The commit that was built.
     pub build: String,
+    /// For a failure of the app, the app's version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app_version: Option<String>,
     pub kind: Kind,
     pub reason: String,
     /// The exit code of the process, or 128 plus the number of the signal that ended it.
@@ -261,6 +264,9 @@ pub struct Short {
     /// Equal for crashes with the same cause.
     pub fingerprint: String,
     pub release: String,
+    /// For a failure of the app, the app's version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub app_version: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rescue: bool,
     #[serde(default)]
@@ -305,6 +311,7 @@ impl Report {
             at_ms,
             release: String::new(),
             build: String::new(),
+            app_version: None,
             kind,
             reason,
             exit_status: None,
@@ -334,7 +341,12 @@ impl Report {
     /// Adds the fingerprint, and makes the report printable and bounded.
     #[must_use]
     pub fn finish(self) -> Self {
-        let fingerprint = fingerprint(self.kind, &self.reason, &self.backtrace);
+        // The reason names the app's version, and `2.0` or `2.0.0-beta` must give the same fingerprint as `1.0.0`.
+        let reason = match &self.app_version {
+            Some(version) => self.reason.replacen(&format!(" {version}: "), " 0.0.0: ", 1),
+            None => self.reason.clone(),
+        };
+        let fingerprint = fingerprint(self.kind, &reason, &self.backtrace);
         Self { fingerprint, ..self }.bounded()
     }
 
@@ -370,6 +382,7 @@ impl Report {
             fatal: self.fatal,
             fingerprint: self.fingerprint.clone(),
             release: self.release.clone(),
+            app_version: self.app_version.clone(),
             rescue: self.rescue,
             task: self.task.clone(),
             repeats: self.repeats,
@@ -420,6 +433,7 @@ impl Report {
             .for_each(|text| short(text, 256));
         self.thread = self.thread.map(|text| line(text, 256));
         self.task = self.task.map(|text| line(text, 256));
+        self.app_version = self.app_version.map(|text| line(text, 256));
         self.cut = said.into_iter().map(|text| line(text, 256)).collect();
         self.cut.dedup();
         self
@@ -439,6 +453,7 @@ impl Short {
             reason: line(short.reason, CRASH_LINE_BYTES),
             fingerprint: line(short.fingerprint, 256),
             release: line(short.release, 256),
+            app_version: short.app_version.map(|version| line(version, 256)),
             task: short.task.map(|task| line(task, 256)),
             ..short
         })
@@ -488,17 +503,18 @@ pub fn line(text: String, max: usize) -> String {
 /// Identifies a cause by the kind, the reason without its numbers, and the innermost frames of Ringfort or the app.
 #[must_use]
 pub fn fingerprint(kind: Kind, reason: &str, backtrace: &[String]) -> String {
-    let own = backtrace
-        .iter()
-        .filter(|frame| kind == Kind::App || frame.contains("ringfort::"))
-        .filter(|frame| !is_ours_to_report(frame));
-    let own: Vec<&str> = own
-        .take(OWN_FRAMES)
-        .map(|frame| if kind == Kind::App { without_position(frame) } else { bare(frame) })
-        .collect();
+    let own = own_frames(kind, backtrace).map(|frame| if kind == Kind::App { without_position(frame) } else { frame });
+    let own = Vec::from_iter(own);
     let digest =
         checksum::sha256(&[kind.name().as_bytes(), b"\n", normal(reason).as_bytes(), b"\n", own.join("\n").as_bytes()]);
     codec::hex(digest.get(..8).unwrap_or_default())
+}
+
+/// The innermost frames of Ringfort, or for a failure of the app those of the app.
+pub fn own_frames(kind: Kind, backtrace: &[String]) -> impl Iterator<Item = &str> {
+    let own = backtrace.iter().filter(move |frame| kind == Kind::App || frame.contains("ringfort::"));
+    let own = own.filter(|frame| !is_ours_to_report(frame)).take(OWN_FRAMES);
+    own.map(move |frame| if kind == Kind::App { frame.as_str() } else { bare(frame) })
 }
 
 /// The panic hook is in the backtrace of every panic.
