@@ -225,6 +225,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         // Counted as settings.
         format: _,
         settings: _,
+        hub: _,
         restored_ms: _,
         first_bucket_of_level_two: _,
     } = sections;

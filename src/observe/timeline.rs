@@ -482,6 +482,7 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
         | Code::MailFailing
         | Code::SnmpFailing
         | Code::WebPortFailing
+        | Code::CheckInFailing
         | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing
@@ -576,6 +577,7 @@ fn rules_for_cleared(code: Code) -> Vec<Rule> {
         | Code::MailFailing
         | Code::SnmpFailing
         | Code::WebPortFailing
+        | Code::CheckInFailing
         | Code::AuthorityStuck
         | Code::SignOnFailing
         | Code::SyslogFailing

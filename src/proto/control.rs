@@ -24,6 +24,7 @@ use crate::control::rejection::Reason;
 use crate::control::stored::Sections;
 use crate::control::update::{Update, UpdateCommand};
 use crate::documents::DocumentCommand;
+use crate::hub::HubCommand;
 use crate::kv::bucket::{Definition, OutOfRange, Word, word};
 use crate::log::sink::SinkCommand;
 use crate::site::SiteCommand;
@@ -359,6 +360,7 @@ pub enum Command {
         name: String,
         made_ms: u64,
     },
+    Hub(HubCommand),
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
@@ -543,6 +545,7 @@ impl State {
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::App(command) => self.apply_to_app(command),
+            Command::Hub(command) => Ok(self.apply_to_hub(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),
             Command::Audited { by, what, record, command } => self.apply_audited(by, what, Some(*record), *command),

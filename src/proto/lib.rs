@@ -17,6 +17,7 @@ pub mod diagnostics;
 pub mod documents;
 pub mod due;
 pub mod files;
+pub mod hub;
 pub mod kv;
 pub mod legacy;
 pub mod log;

@@ -33,6 +33,7 @@ pub fn link(code: Code) -> &'static str {
             "/manual/operation/alarms#clock-configuration-and-updates"
         }
         Code::AccessRefused | Code::RequestsRefused => "/manual/operation/refusals-and-failing-jobs#refused-requests",
+        Code::CheckInFailing => "/manual/operation/hub#when-a-check-in-fails",
         Code::WebPortFailing => "/manual/operation/alarms#the-app",
         Code::TaskFailing | Code::MailFailing | Code::SnmpFailing => {
             "/manual/operation/refusals-and-failing-jobs#jobs-that-fail"

@@ -62,6 +62,7 @@ impl State {
             | Command::StartCacheDrops
             | Command::StopPresence { .. }
             | Command::App(_)
+            | Command::Hub(_)
             | Command::Trust(_)
             | Command::Document(_)
             | Command::Source(_)

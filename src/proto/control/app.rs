@@ -7,6 +7,7 @@ use crate::app::{
 use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
 use crate::control::{Applied, Refused, State};
+use crate::hub::OfferKind;
 use crate::kv::bucket::{Definition, Kind};
 use crate::log::sink::SinkCommand;
 use crate::tasks::state::Change;
@@ -40,9 +41,9 @@ impl State {
             AppCommand::RollBack { revision, rollback } => {
                 self.previous_app()?;
                 app.is_on_trial = false;
-                app.versions.pop();
+                let version = app.versions.pop().map(|it| it.version).unwrap_or_default();
                 let at_ms = app.rolled_back.insert(rollback).at_ms;
-                self.switch_app(app, revision, at_ms)
+                self.switch_app(app, revision, at_ms).inspect(|_| self.record_rollback(OfferKind::App, version))
             }
             AppCommand::Remove { revision } => {
                 self.current_app()?;

@@ -77,6 +77,7 @@ impl Command {
             | Self::NoteAccess
             | Self::RaiseFloors { .. }
             | Self::StartCacheDrops
+            | Self::Hub(_)
             | Self::UpdateRestore { .. } => Action::Internal.into(),
 
             Self::Cluster(change) => cluster_record(change),

@@ -52,7 +52,7 @@ impl Command {
             }
             Self::ChangePassword { .. } => "changes their own password, which ends their other sessions".to_owned(),
             Self::RemoveSession { .. } => "signs out".to_owned(),
-            Self::Note | Self::NoteAccess => "notes something".to_owned(),
+            Self::Note | Self::NoteAccess | Self::Hub(_) => "notes something".to_owned(),
             Self::Recovered { generation } => {
                 format!("begins generation {generation} of the control plane, without the voters that are lost")
             }
@@ -128,6 +128,7 @@ impl Command {
             | Self::RaiseStamps { .. }
             | Self::UpdateRestore { .. }
             | Self::StartCacheDrops
+            | Self::Hub(_)
             | Self::StopPresence { .. }
             | Self::Document(_)
             | Self::Source(_)

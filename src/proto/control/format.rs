@@ -77,7 +77,7 @@ impl Command {
     fn own_level(&self) -> Level {
         match self {
             Self::Ordered { .. } => Level::BASE,
-            Self::Audited { .. } => Level::THREE,
+            Self::Audited { .. } | Self::Hub(_) => Level::THREE,
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
                 Kind::Strong | Kind::Register | Kind::Map => Level::ONE,

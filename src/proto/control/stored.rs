@@ -23,6 +23,7 @@ use crate::control::secret::Secret;
 use crate::control::trust::Trust;
 use crate::control::update::Update;
 use crate::documents::Documents;
+use crate::hub::HubState;
 use crate::kv::object::Stamp;
 use crate::log::sink::AllSinks;
 use crate::register::Fences;
@@ -61,6 +62,7 @@ const STAMP_FLOORS: u32 = 20;
 const AUDIT_RECORDS: u32 = 21;
 const APP_SECRETS: u32 = 22;
 const USER_GROUPS: u32 = 23;
+const HUB: u32 = 24;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -95,6 +97,7 @@ pub struct Sections {
     pub app_secrets: Shared<BTreeMap<String, Secret>>,
     /// See [`State::groups_of`].
     pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
+    pub hub: Shared<HubState>,
 }
 
 impl Sections {
@@ -121,6 +124,7 @@ impl Sections {
             stamp_floors,
             app_secrets,
             user_groups,
+            hub,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let records = [state.audit.records(), state.access_audit.records()];
@@ -149,6 +153,7 @@ impl Sections {
             records.iter().any(|chain| !chain.is_empty()).then(|| (AUDIT_RECORDS, postcard::to_stdvec(&records))),
             (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_stdvec(app_secrets))),
             (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_stdvec(user_groups))),
+            (**hub != HubState::default()).then(|| (HUB, postcard::to_stdvec(hub))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -179,6 +184,7 @@ impl Sections {
                 STAMP_FLOORS => sections.stamp_floors = decode_exact(bytes)?,
                 APP_SECRETS => sections.app_secrets = decode_exact(bytes)?,
                 USER_GROUPS => sections.user_groups = decode_exact(bytes)?,
+                HUB => sections.hub = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
                     state.audit.attach_records(all);

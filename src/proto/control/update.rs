@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::format::Level;
 use crate::control::members::{Member, MemberState};
 use crate::control::{Applied, Refused, State};
+use crate::hub::OfferKind;
 use crate::legacy::CRASH_LOOP;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
@@ -272,6 +273,12 @@ impl State {
         let Some(rollout) = &mut self.update.rollout else { return refuse("there is no update") };
         let is_complete = rollout.is_complete(&self.members);
         let is_finished = rollout.stage == Stage::Finished;
+        let gives_up = matches!(
+            command,
+            UpdateCommand::RollBack { .. } | UpdateCommand::Report { progress: Progress::Failed { .. }, .. }
+        );
+        let failed_release = (gives_up && !rollout.is_back).then(|| rollout.release.clone());
+
         match command {
             UpdateCommand::Pause | UpdateCommand::Resume if is_complete => return refuse("the update is complete"),
             UpdateCommand::Pause if is_finished => return refuse("the update is finished"),
@@ -307,6 +314,10 @@ impl State {
                 }
             }
             UpdateCommand::Offer { .. } => {}
+        }
+
+        if let Some(release) = failed_release {
+            self.record_rollback(OfferKind::Release, release);
         }
         Ok(Applied::Changed)
     }

@@ -113,12 +113,14 @@ pub enum Code {
     LogFull,
     /// A new release failed on a node.
     UpdateFailed,
+    /// The vendor's hub or list of releases stays unreachable.
+    CheckInFailing,
     /// Lines of the log were dropped, or the device contacts cannot be saved.
     LogDropped,
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 62] = [
+pub const CODES: [Code; 63] = [
     Code::Removed,
     Code::Twin,
     Code::Recovering,
@@ -180,10 +182,11 @@ pub const CODES: [Code; 62] = [
     Code::CleanupFailing,
     Code::LogFull,
     Code::UpdateFailed,
+    Code::CheckInFailing,
     Code::LogDropped,
 ];
 
-/// A set of codes for gossip. Each code keeps its bit in all releases.
+/// A set of codes for gossip. Each code keeps its bit in all releases. All 64 bits are taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CodeSet(u64);
 
@@ -424,6 +427,7 @@ impl Code {
             }
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
+            Self::CheckInFailing => warning(62, "check_in_failing", "cannot check in with the vendor"),
             // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
                 .patience_ms(0, 60_000)
@@ -470,6 +474,7 @@ impl Code {
                 | Self::BackupFailed
                 | Self::TaskFailing
                 | Self::MailFailing
+                | Self::CheckInFailing
                 | Self::SnmpFailing
                 | Self::AuthorityStuck
                 | Self::SignOnFailing

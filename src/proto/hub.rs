@@ -1,0 +1,366 @@
+//! What a site knows of its vendor: requests for bundles, offered versions, and the versions that it has rolled back
+//! (ADR 52). The crate `hub` drives these rules.
+//!
+//! The hub is not trusted. Its responses are bounded here, and none of them is a command.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::control::format::Level;
+use crate::control::{Applied, State};
+use ringfort_base::release;
+
+pub mod address;
+pub mod schedule;
+#[cfg(test)]
+mod tests;
+pub mod window;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+/// The entries in each list of the state. It is also the most requests that a site accepts in a day.
+pub const RECORDS_MAX: usize = 16;
+/// A request that nobody has decided expires after this time, even if the hub has gone.
+pub const REQUEST_LIFETIME_MS: u64 = 14 * DAY_MS;
+/// The bundles that leave in a day without an admin's decision.
+pub const AUTOMATIC_BUNDLES_MAX: usize = 4;
+/// The new offers in a day that bring a mail.
+const OFFER_MAILS_MAX: usize = 4;
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OfferKind {
+    /// A release of Ringfort.
+    Release,
+    /// A package of the app.
+    App,
+}
+
+/// A version of Ringfort or of the app.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct VersionId {
+    pub kind: OfferKind,
+    pub version: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Offer {
+    pub id: VersionId,
+    pub notes: String,
+    /// `None` for a release in the list of `update_url`.
+    pub file: Option<OfferFile>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OfferFile {
+    /// Its key in the hub's bucket `offers`.
+    pub key: String,
+    pub sha256: [u8; 32],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BundleRequest {
+    pub id: String,
+    pub reason: String,
+}
+
+/// Stored: variants are appended, never reordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "BundleRequestStatus")]
+pub enum RequestStatus {
+    Open,
+    Sent,
+    /// Sent because `hub_bundles` is `always`.
+    SentAutomatically,
+    Declined,
+    /// The hub no longer asks for it, or it has expired.
+    Withdrawn,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestRecord {
+    pub request: BundleRequest,
+    pub received_ms: u64,
+    pub status: RequestStatus,
+}
+
+/// A validated response of the hub, or what the list of releases offers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubResponse {
+    /// Identifies the server, without a secret.
+    pub origin: String,
+    pub request: Option<BundleRequest>,
+    /// At most one of each kind.
+    pub offers: Vec<Offer>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HubState {
+    /// The server that the offers and the open request came from.
+    pub origin: String,
+    /// Oldest first. At most one is open.
+    pub requests: Vec<RequestRecord>,
+    pub offers: Vec<Offer>,
+    /// When each of the latest versions was first offered, so that an offer that returns brings no second mail.
+    pub seen: Vec<(VersionId, u64)>,
+    /// Versions that have failed here or were rolled back, however they were installed.
+    pub rolled_back: Vec<VersionId>,
+}
+
+/// Stored in the control journal: variants are appended, never reordered. Each is idempotent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HubCommand {
+    Receive { response: HubResponse, at_ms: u64 },
+    Decide { id: String, status: RequestStatus },
+}
+
+/// What a response has brought that the admin has not been told yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct News {
+    pub request: Option<BundleRequest>,
+    pub offers: Vec<Offer>,
+}
+
+/// The setting `hub_bundles`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "BundleConsent")]
+pub enum Consent {
+    #[default]
+    Ask,
+    Always,
+    Never,
+}
+
+impl Consent {
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Ask, Self::Always, Self::Never].into_iter().find(|consent| consent.name() == name)
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ask => "ask",
+            Self::Always => "always",
+            Self::Never => "never",
+        }
+    }
+}
+
+impl OfferKind {
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        [Self::Release, Self::App].into_iter().find(|kind| kind.name() == name)
+    }
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Release => "release",
+            Self::App => "app",
+        }
+    }
+}
+
+impl std::fmt::Display for VersionId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.kind {
+            OfferKind::Release => write!(f, "release {} of Ringfort", self.version),
+            OfferKind::App => write!(f, "version {} of the app", self.version),
+        }
+    }
+}
+
+impl RequestStatus {
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Sent => "sent",
+            Self::SentAutomatically => "sent automatically",
+            Self::Declined => "declined",
+            Self::Withdrawn => "withdrawn or expired",
+        }
+    }
+}
+
+impl RequestRecord {
+    #[must_use]
+    pub fn status_at(&self, now_ms: u64) -> RequestStatus {
+        let has_expired = now_ms.saturating_sub(self.received_ms) >= REQUEST_LIFETIME_MS;
+        if self.status == RequestStatus::Open && has_expired { RequestStatus::Withdrawn } else { self.status }
+    }
+}
+
+impl HubState {
+    pub fn apply(&mut self, command: HubCommand) -> News {
+        match command {
+            HubCommand::Receive { response, at_ms } => {
+                // Another hub must learn nothing of this one's requests, and may use the same ids.
+                if self.origin != response.origin {
+                    self.requests.clear();
+                }
+                self.origin = response.origin;
+
+                let request = self.receive_request(response.request, at_ms);
+                News { request, offers: self.receive_offers(response.offers, at_ms) }
+            }
+            HubCommand::Decide { id, status } => {
+                // Two admins may decide at once. A bundle that has left must show as sent.
+                let is_sent = |it| matches!(it, RequestStatus::Sent | RequestStatus::SentAutomatically);
+                let record = self.requests.iter_mut().find(|it| it.request.id == id && !is_sent(it.status));
+                record.into_iter().for_each(|record| record.status = status);
+                News::default()
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn open_request(&self, now_ms: u64) -> Option<&RequestRecord> {
+        self.requests.iter().find(|record| record.status_at(now_ms) == RequestStatus::Open)
+    }
+
+    #[must_use]
+    pub fn offer(&self, kind: OfferKind) -> Option<&Offer> {
+        self.offers.iter().find(|offer| offer.id.kind == kind)
+    }
+
+    #[must_use]
+    pub fn automatic_bundles_today(&self, now_ms: u64) -> usize {
+        let is_counted = |it: &&RequestRecord| {
+            it.status == RequestStatus::SentAutomatically && is_within_day(it.received_ms, now_ms)
+        };
+        self.requests.iter().filter(is_counted).count()
+    }
+
+    fn receive_request(&mut self, request: Option<BundleRequest>, at_ms: u64) -> Option<BundleRequest> {
+        // A withdrawn request reopens, because an older response may have been stored late. It keeps its first reason.
+        let undecided = [RequestStatus::Open, RequestStatus::Withdrawn];
+        for record in self.requests.iter_mut().filter(|it| undecided.contains(&it.status)) {
+            let is_asked = request.as_ref().is_some_and(|it| it.id == record.request.id);
+            record.status = if is_asked { RequestStatus::Open } else { RequestStatus::Withdrawn };
+            // The hub ends its requests by its own clock, and this site's may have been wrong.
+            if is_asked && record.status_at(at_ms) != RequestStatus::Open {
+                record.received_ms = at_ms;
+            }
+        }
+
+        let request = request.filter(|new| self.requests.iter().all(|known| known.request.id != new.id))?;
+        if self.requests.iter().filter(|it| is_within_day(it.received_ms, at_ms)).count() >= RECORDS_MAX {
+            return None;
+        }
+
+        let record = RequestRecord { request: request.clone(), received_ms: at_ms, status: RequestStatus::Open };
+        push_bounded(&mut self.requests, record);
+        Some(request)
+    }
+
+    fn receive_offers(&mut self, offers: Vec<Offer>, at_ms: u64) -> Vec<Offer> {
+        let mut new = Vec::new();
+        for offer in &offers {
+            if self.seen.iter().any(|(id, _)| *id == offer.id) {
+                continue;
+            }
+
+            if self.seen.iter().filter(|(_, seen_ms)| is_within_day(*seen_ms, at_ms)).count() < OFFER_MAILS_MAX {
+                new.push(offer.clone());
+            }
+            push_bounded(&mut self.seen, (offer.id.clone(), at_ms));
+        }
+
+        self.offers = offers;
+        new
+    }
+}
+
+impl State {
+    pub(crate) fn apply_to_hub(&mut self, command: HubCommand) -> Applied {
+        let mut next = HubState::clone(&self.sections.hub);
+        next.apply(command);
+        if next == *self.sections.hub {
+            return Applied::Unchanged;
+        }
+
+        self.sections.hub = next.into();
+        Applied::Changed
+    }
+
+    /// Keeps the update window from installing this version again. The rules below level 3 have no such record.
+    pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
+        let id = VersionId { kind, version };
+        if self.level() >= Level::THREE && !self.sections.hub.rolled_back.contains(&id) {
+            push_bounded(&mut self.sections.hub.rolled_back, id);
+        }
+    }
+
+    /// The version that runs: for Ringfort, the oldest release of any machine.
+    #[must_use]
+    pub fn running_version(&self, kind: OfferKind) -> Option<&str> {
+        match kind {
+            OfferKind::App => self.sections.app.current().map(|app| app.version.as_str()),
+            OfferKind::Release => {
+                let releases = self.members.keys().filter_map(|node| Some(self.member(*node)?.release.as_str()));
+                releases.min_by(|one, other| release::compare(one, other))
+            }
+        }
+    }
+
+    /// Whether this version would be an upgrade. Any version of an app is one for a site that has no app.
+    #[must_use]
+    pub fn is_upgrade(&self, id: &VersionId) -> bool {
+        self.running_version(id.kind).is_none_or(|running| is_higher(&id.version, running))
+    }
+
+    /// The rolled-back versions, without one that an admin has since installed again.
+    #[must_use]
+    pub fn rolled_back_versions(&self) -> Vec<VersionId> {
+        // During a rollback of Ringfort, all machines may still run the bad release.
+        let leaving = self.update.rollout.as_ref().filter(|it| it.is_back).map(|it| it.before.as_str());
+        let is_back_in_use = |id: &&VersionId| {
+            let is_leaving = id.kind == OfferKind::Release && leaving == Some(&id.version);
+            self.running_version(id.kind) == Some(&id.version) && !is_leaving
+        };
+        self.sections.hub.rolled_back.iter().filter(|id| !is_back_in_use(id)).cloned().collect()
+    }
+
+    /// What in the control state keeps the update window from installing anything, as a phrase after "waits for".
+    #[must_use]
+    pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
+        let is_updating = self.update.rollout.as_ref().is_some_and(|it| !it.is_complete(&self.members));
+        let obstacles = [
+            (self.level() < Level::THREE, "format level 3"),
+            (self.is_being_restored() || self.is_app_held(), "the end of a restore"),
+            (is_updating, "the end of an update"),
+            (self.waiting_release().is_some(), "a decision on the release that an admin has checked"),
+            (self.sections.app.is_on_trial_at(now_ms), "the end of the app's first ten minutes"),
+        ];
+        obstacles.into_iter().find_map(|(applies, what)| applies.then_some(what))
+    }
+}
+
+/// Compares two semantic versions, or two lists of numbers such as `2027.1`. Other versions have no order.
+#[must_use]
+pub fn is_higher(version: &str, than: &str) -> bool {
+    if release::is_one(version) && release::is_one(than) {
+        return release::is_newer(version, than);
+    }
+
+    let numbers = |text: &str| {
+        let mut numbers = text.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u64>>>()?;
+        while numbers.pop_if(|last| *last == 0).is_some() {}
+        Some(numbers)
+    };
+    numbers(version).zip(numbers(than)).is_some_and(|(version, than)| version > than)
+}
+
+/// An entry from a clock that was far ahead must not count for as long as it lies in the future.
+fn is_within_day(at_ms: u64, now_ms: u64) -> bool {
+    at_ms.abs_diff(now_ms) < DAY_MS
+}
+
+fn push_bounded<T>(list: &mut Vec<T>, item: T) {
+    list.push(item);
+    list.drain(..list.len().saturating_sub(RECORDS_MAX));
+}

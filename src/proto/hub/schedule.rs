@@ -1,0 +1,43 @@
+//! Decides when a site contacts its vendor: at an interval, sooner after a change, and again after a failure. Times are
+//! those of a monotonic clock.
+
+/// The delay before the first retry. It doubles up to the interval.
+const RETRY_MS: u64 = 60_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pace {
+    pub every_ms: u64,
+    /// The delay of the first contact, so that restarts do not multiply a rare one.
+    pub first_ms: u64,
+    /// The least time between two contacts after a change.
+    pub spacing_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Schedule {
+    begun_ms: u64,
+    last_ms: Option<u64>,
+    failures: u32,
+}
+
+impl Schedule {
+    #[must_use]
+    pub fn new(now_ms: u64) -> Self {
+        Self { begun_ms: now_ms, last_ms: None, failures: 0 }
+    }
+
+    #[must_use]
+    pub fn is_due(&self, pace: Pace, has_changed: bool, now_ms: u64) -> bool {
+        let (since_ms, delay_ms) = match (self.last_ms, self.failures) {
+            (None, _) => (self.begun_ms, pace.first_ms),
+            (Some(last_ms), 0) => (last_ms, if has_changed { pace.spacing_ms } else { pace.every_ms }),
+            (Some(last_ms), failures) => (last_ms, RETRY_MS.saturating_mul(2_u64.saturating_pow(failures - 1))),
+        };
+        now_ms >= since_ms + delay_ms.min(pace.every_ms)
+    }
+
+    pub fn record<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
+        self.last_ms = Some(now_ms);
+        self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };
+    }
+}

@@ -1,0 +1,234 @@
+//! Tests of the rules for requests, offers, rollbacks, the window and the schedule.
+
+use super::address::HubAddress;
+use super::schedule::{Pace, Schedule};
+use super::window::Window;
+use super::{
+    BundleRequest, DAY_MS, HubCommand, HubResponse, HubState, Offer, OfferFile, OfferKind, RECORDS_MAX,
+    REQUEST_LIFETIME_MS, RequestStatus, VersionId, is_higher,
+};
+use crate::app::{AppCommand, DeployedVersion, Rollback};
+use crate::control::format::Level;
+use crate::control::{Command, State};
+use ringfort_base::{codec, time};
+
+fn request(id: &str, at_ms: u64) -> HubCommand {
+    let request = Some(BundleRequest { id: id.to_owned(), reason: "why".to_owned() });
+    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), request, offers: Vec::new() }, at_ms }
+}
+
+fn nothing() -> HubCommand {
+    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), ..HubResponse::default() }, at_ms: 0 }
+}
+
+fn decide(id: &str, status: RequestStatus) -> HubCommand {
+    HubCommand::Decide { id: id.to_owned(), status }
+}
+
+fn app(version: &str) -> VersionId {
+    VersionId { kind: OfferKind::App, version: version.to_owned() }
+}
+
+fn offer(version: &str, at_ms: u64) -> HubCommand {
+    let file = Some(OfferFile { key: "k".to_owned(), sha256: [7; 32] });
+    let offers = vec![Offer { id: app(version), notes: "n".to_owned(), file }];
+    HubCommand::Receive { response: HubResponse { origin: "o".to_owned(), request: None, offers }, at_ms }
+}
+
+fn at_level(level: Level) -> State {
+    let mut state = State::default();
+    state.sections.format = level.format();
+    state
+}
+
+fn deploy(state: &mut State, version: &str) {
+    let revision = state.sections.app.revision;
+    let version = Box::new(DeployedVersion {
+        name: "a".to_owned(),
+        version: version.to_owned(),
+        package: [u8::try_from(revision).unwrap(); 32],
+        at_ms: 0,
+        jobs: [].into(),
+        alarms: [].into(),
+    });
+    let command =
+        AppCommand::Activate { revision, version, is_on_trial: true, fleet_keys: [].into(), paused: [].into() };
+    state.apply(Command::App(command)).unwrap();
+}
+
+#[test]
+fn a_declined_request_stays_declined_and_a_withdrawn_one_reopens() {
+    let mut state = HubState::default();
+    assert!(state.apply(request("a", 0)).request.is_some());
+    state.apply(nothing());
+    assert_eq!(state.open_request(0), None);
+
+    assert_eq!(state.apply(request("a", 1)).request, None, "it is announced once");
+    assert!(state.open_request(1).is_some());
+    assert_eq!(state.open_request(REQUEST_LIFETIME_MS), None);
+
+    state.apply(decide("a", RequestStatus::Declined));
+    state.apply(nothing());
+    state.apply(request("a", 2));
+    assert_eq!(state.open_request(2), None);
+}
+
+#[test]
+fn a_request_lasts_while_its_hub_repeats_it_and_ends_with_that_hub() {
+    let mut state = HubState::default();
+    state.apply(request("a", 0));
+    state.apply(request("a", 365 * DAY_MS));
+    assert!(state.open_request(365 * DAY_MS).is_some());
+
+    let response = HubResponse { origin: "another".to_owned(), ..HubResponse::default() };
+    state.apply(HubCommand::Receive { response, at_ms: 0 });
+    assert_eq!(state.requests, []);
+}
+
+#[test]
+fn a_bundle_that_has_left_shows_as_sent_in_either_order() {
+    for order in [[RequestStatus::Sent, RequestStatus::Declined], [RequestStatus::Declined, RequestStatus::Sent]] {
+        let mut state = HubState::default();
+        state.apply(request("a", 0));
+        for status in order {
+            state.apply(decide("a", status));
+        }
+        assert_eq!(state.requests[0].status, RequestStatus::Sent);
+    }
+}
+
+#[test]
+fn a_hub_in_a_loop_gets_few_requests_and_mails_through() {
+    let mut state = HubState::default();
+    let requests = (0..100).filter(|n| state.apply(request(&n.to_string(), *n)).request.is_some()).count();
+    let mails: usize = (0..100).map(|n| state.apply(offer(&format!("1.{n}"), n)).offers.len()).sum();
+    assert_eq!((requests, mails), (RECORDS_MAX, 4));
+    assert_eq!((state.requests.len(), state.seen.len()), (RECORDS_MAX, RECORDS_MAX));
+
+    assert!(state.apply(request("next", DAY_MS + 100)).request.is_some());
+    assert_eq!(state.apply(offer("2.0", DAY_MS + 100)).offers.len(), 1);
+}
+
+#[test]
+fn an_offer_that_returns_is_announced_once() {
+    let mut state = HubState::default();
+    assert_eq!(state.apply(offer("1.1", 0)).offers.len(), 1);
+    state.apply(nothing());
+    assert_eq!(state.offer(OfferKind::App), None);
+
+    assert_eq!(state.apply(offer("1.1", 2 * DAY_MS)).offers, []);
+    assert!(state.offer(OfferKind::App).is_some());
+}
+
+#[test]
+fn a_rollback_is_remembered_from_level_three_until_that_version_runs_again() {
+    for (level, expected) in [(Level::TWO, vec![]), (Level::THREE, vec![app("1.1")])] {
+        let mut state = at_level(level);
+        deploy(&mut state, "1.0");
+        deploy(&mut state, "1.1");
+        assert!(state.install_obstacle(0).is_some());
+
+        let rollback = Rollback { why: String::new(), at_ms: 0, is_automatic: true };
+        state.apply(Command::App(AppCommand::RollBack { revision: 2, rollback })).unwrap();
+        assert_eq!(state.rolled_back_versions(), expected);
+        assert_eq!(state.install_obstacle(0).is_none(), level == Level::THREE);
+
+        deploy(&mut state, "1.1");
+        assert_eq!(state.rolled_back_versions(), []);
+    }
+}
+
+#[test]
+fn only_comparable_versions_are_higher() {
+    for (version, than) in [("1.10.0", "1.9.0"), ("1.0.0", "1.0.0-rc.1"), ("2027.2", "2027.1.5"), ("2", "1.9.9")] {
+        assert!(is_higher(version, than) && !is_higher(than, version), "{version} {than}");
+    }
+    for (one, other) in [("1.0.0", "1.0.0"), ("1.0", "1.0.0"), ("0.0.1", "spring"), ("b", "a"), ("2.0.0", "")] {
+        assert!(!is_higher(one, other) && !is_higher(other, one), "{one} {other}");
+    }
+}
+
+#[test]
+fn the_hub_has_these_bytes_and_needs_level_three() {
+    let commands = [offer("1", 5), request("r", 6), decide("r", RequestStatus::Declined)].map(Command::Hub);
+    let sha256 = "07".repeat(32);
+    let expected = format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
+    assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), expected);
+    assert!(at_level(Level::TWO).apply(commands[0].clone()).is_err());
+
+    let mut state = at_level(Level::THREE);
+    for command in commands.into_iter().chain([Command::Hub(offer("1", 7))]) {
+        state.apply(command).unwrap();
+    }
+    state.record_rollback(OfferKind::Release, "2".to_owned());
+
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
+    assert!(codec::hex(&bytes).ends_with(&section), "{}", codec::hex(&bytes));
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn a_window_follows_its_days_and_its_zone() {
+    // 2027-01-03 and 2027-07-04 are Sundays.
+    for (window, time, is_open) in [
+        ("Sun 02:00-04:00", "2027-01-03T02:00:00Z", true),
+        ("Sun 02:00-04:00", "2027-01-03T04:00:00Z", false),
+        ("Sun 02:00-04:00", "2027-01-04T03:00:00Z", false),
+        ("sun 2:00–4:00 Europe/Berlin", "2027-01-03T01:00:00Z", true),
+        ("Sun 02:00-04:00 Europe/Berlin", "2027-07-04T02:00:00Z", false),
+        ("Sun 23:00-01:00", "2027-01-04T00:30:00Z", true),
+        ("Sun 23:00-01:00", "2027-01-03T00:30:00Z", false),
+        ("Sat-Mon 00:00-24:00", "2027-01-04T23:59:00Z", true),
+        ("Sat, Mon 00:00-24:00", "2027-01-03T12:00:00Z", false),
+        ("00:00-24:00", "2027-01-06T00:00:00Z", true),
+    ] {
+        let now_ms = time::parse_rfc3339(time).unwrap();
+        assert_eq!(window.parse::<Window>().unwrap().is_open_at(now_ms), is_open, "{window} at {time}");
+    }
+
+    for text in ["Sun", "02:00", "02:00-02:00", "02:00-25:00", "02:60-04:00", "Son 02:00-04:00", "02:00-04:00 Mars"] {
+        assert!(text.parse::<Window>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn an_address_names_its_site_and_no_error_quotes_its_token() {
+    let parsed = HubAddress::parse("https://plant-7:a.s3cret.c@hub.example:8443/ringfort/");
+    assert!(parsed == Ok(HubAddress::Http { site: "plant-7", token: "a.s3cret.c" }));
+    assert!(HubAddress::parse("https://plant-7:a.s3cret.c@[::1]").is_ok());
+    assert!(HubAddress::parse("mailto:sites@vendor.example") == Ok(HubAddress::Mail("sites@vendor.example")));
+
+    for url in [
+        "https://hub.example",
+        "https://a.s3cret.c@hub.example",
+        "https://../x:a.s3cret.c@hub.example",
+        "https://plant:a.s3cret@hub.example",
+        "https://plant:a.s3cret.c@hub.example/?x",
+        "https://plant:a.s3cret.c@hub.example:220000",
+        "https://plant:a.s3cret.c@hub.example/app/",
+        "ftp://plant:a.s3cret.c@hub.example",
+        "mailto:a@b?subject=s3cret",
+    ] {
+        assert!(HubAddress::parse(url).is_err_and(|why| !why.contains("s3cret")), "{url}");
+    }
+}
+
+#[test]
+fn a_change_shortens_the_interval_but_not_the_backoff() {
+    let pace = Pace { every_ms: 900_000, first_ms: 5_000, spacing_ms: 60_000 };
+    let due_ms = |schedule: &Schedule, has_changed| {
+        (0..).step_by(1000).find(|now_ms| schedule.is_due(pace, has_changed, *now_ms)).unwrap()
+    };
+
+    let mut schedule = Schedule::new(0);
+    assert_eq!(due_ms(&schedule, true), 5_000);
+    schedule.record(&Ok::<(), ()>(()), 0);
+    assert_eq!((due_ms(&schedule, false), due_ms(&schedule, true)), (900_000, 60_000));
+
+    let retries = [(); 6].map(|()| {
+        schedule.record(&Err::<(), ()>(()), 0);
+        due_ms(&schedule, true) / 60_000
+    });
+    assert_eq!(retries, [1, 2, 4, 8, 15, 15]);
+}

@@ -1,0 +1,82 @@
+//! The setting `update_window`: the hours of the week in which offers install by themselves.
+
+use std::str::FromStr;
+
+use jiff::Timestamp;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+
+const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+const DAY_MINUTES: u16 = 24 * 60;
+/// A shorter window could pass between two check-ins that fail.
+const MINUTES_MIN: u16 = 15;
+const FORM: &str = "write it as `Sun 02:00-04:00 Europe/Berlin`; without days it is daily, and without a zone UTC";
+
+/// `[DAYS] HH:MM-HH:MM [ZONE]`. A window that crosses midnight belongs to the day on which it opens.
+#[derive(Debug, Clone)]
+pub struct Window {
+    /// From Monday on.
+    days: [bool; 7],
+    opens_minute: u16,
+    length_minutes: u16,
+    zone: TimeZone,
+}
+
+impl Window {
+    #[must_use]
+    pub fn is_open_at(&self, now_ms: u64) -> bool {
+        let now = i64::try_from(now_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+        let Some(now) = now.map(|now| self.zone.to_datetime(now)) else { return false };
+        let minute = u16::from(now.hour().unsigned_abs()) * 60 + u16::from(now.minute().unsigned_abs());
+
+        let opened_on = if minute >= self.opens_minute { now.weekday() } else { now.weekday().previous() };
+        let is_its_day = self.days.get(usize::from(opened_on.to_monday_zero_offset().unsigned_abs())) == Some(&true);
+        is_its_day && (minute + DAY_MINUTES - self.opens_minute) % DAY_MINUTES < self.length_minutes
+    }
+}
+
+impl FromStr for Window {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        // Word processors turn a hyphen into a dash.
+        let text = text.replace('–', "-");
+        let words = Vec::from_iter(text.split_whitespace());
+        let at = words.iter().position(|word| word.contains(':')).ok_or(FORM)?;
+        let (days, hours, zone) = match words.split_at(at) {
+            (days, [hours]) => (days, hours, "UTC"),
+            (days, [hours, zone]) => (days, hours, *zone),
+            _ => return Err(FORM.to_owned()),
+        };
+
+        let (opens, closes) = hours.split_once('-').ok_or(FORM)?;
+        let (opens, closes) = parse_minute(opens).zip(parse_minute(closes)).ok_or(FORM)?;
+        let length_minutes = if closes >= opens { closes - opens } else { closes + DAY_MINUTES - opens };
+        if length_minutes < MINUTES_MIN || opens == DAY_MINUTES {
+            return Err(format!("a window lasts at least {MINUTES_MIN} minutes; a whole day is 00:00-24:00"));
+        }
+
+        let found = TimeZoneDatabase::bundled().get(zone).ok().filter(|zone| zone.iana_name().is_some());
+        let zone = found.ok_or_else(|| format!("`{zone}` is no time zone; write it as Europe/Berlin or UTC"))?;
+        let days = parse_days(&days.join(",")).ok_or("write days as Sun, as Sat,Sun or as Mon-Fri")?;
+        Ok(Self { days, opens_minute: opens, length_minutes, zone })
+    }
+}
+
+fn parse_minute(text: &str) -> Option<u16> {
+    let (hour, minute) = text.split_once(':').filter(|(_, minute)| minute.len() == 2)?;
+    let (hour, minute) = (hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?);
+    Some(u16::from(hour) * 60 + u16::from(minute)).filter(|total| minute < 60 && *total <= DAY_MINUTES)
+}
+
+fn parse_days(text: &str) -> Option<[bool; 7]> {
+    let index = |name: &str| DAYS.iter().position(|day| day.eq_ignore_ascii_case(name));
+    let mut days = [text.is_empty(); 7];
+    for range in text.split(',').filter(|range| !range.is_empty()) {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last) = (index(first)?, index(last)?);
+        for offset in 0..=(last + 7 - first) % 7 {
+            *days.get_mut((first + offset) % 7)? = true;
+        }
+    }
+    days.contains(&true).then_some(days)
+}
