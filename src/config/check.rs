@@ -11,6 +11,9 @@ use ringfort_base::listen::Listen;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::{listen, units};
 use ringfort_proto::control::members::is_address;
+use ringfort_proto::hub::Consent;
+use ringfort_proto::hub::address::HubAddress;
+use ringfort_proto::hub::window::Window;
 
 pub(super) fn check_peer_listen(value: &str) -> Result<(), String> {
     let good = value == "none" || value.parse::<SocketAddr>().is_ok();
@@ -137,6 +140,23 @@ pub(super) fn check_url_or_empty(value: &str) -> Result<(), String> {
     let host = value.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme)).map(|(_, rest)| rest);
     let good = value.is_empty() || host.is_some_and(|host| !host.is_empty() && !host.starts_with('/'));
     good.then_some(()).ok_or_else(|| format!("`{value}` is no address that begins with https:// or http://"))
+}
+
+pub(super) fn check_hub_url(value: &str) -> Result<(), String> {
+    if value.is_empty() { Ok(()) } else { HubAddress::parse(value).map(drop) }
+}
+
+pub(super) fn check_hub_bundles(value: &str) -> Result<(), String> {
+    Consent::named(value).map(drop).ok_or_else(|| format!("`{value}` is not `ask`, `always` or `never`"))
+}
+
+pub(super) fn check_update_window(value: &str) -> Result<(), String> {
+    if value.is_empty() { Ok(()) } else { value.parse::<Window>().map(drop) }
+}
+
+pub(super) fn check_check_in_interval(value: &str) -> Result<(), String> {
+    let good = value.is_empty() || (5_000..=86_400_000).contains(&units::parse_duration_ms(value)?);
+    good.then_some(()).ok_or_else(|| format!("`{value}` is not between 5s and 1d"))
 }
 
 pub(super) fn check_relay(value: &str) -> Result<(), String> {

@@ -21,7 +21,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 66] = [
+pub(super) const KEYS: [KeyDefinition; 70] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -238,6 +238,34 @@ pub(super) const KEYS: [KeyDefinition; 66] = [
         help: "authorities for the vendor's servers, as PEM text or the path of a PEM file; default: those of the system",
         live: true,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "update_window",
+        default: "",
+        help: "when newer signed offers install by themselves, such as `Sun 02:00-04:00 Europe/Berlin`; default: never",
+        live: true,
+        check: check::check_update_window,
+    },
+    KeyDefinition {
+        name: "hub_url",
+        default: "",
+        help: "where this site checks in with its vendor: https://SITE:TOKEN@HOST or mailto:ADDRESS; default: nowhere",
+        live: true,
+        check: check::check_hub_url,
+    },
+    KeyDefinition {
+        name: "hub_bundles",
+        default: "ask",
+        help: "what happens when the hub requests a bundle: `ask` an admin, send it `always`, or `never`",
+        live: true,
+        check: check::check_hub_bundles,
+    },
+    KeyDefinition {
+        name: "check_in_every",
+        default: "",
+        help: "the time between check-ins, from 5s to 1d; default: 15m for a hub, and 1d for mail and `update_url`",
+        live: true,
+        check: check::check_check_in_interval,
     },
     KeyDefinition {
         name: "support_key",

@@ -29,7 +29,7 @@ pub const GUARDS: Group = Group {
     keys: &["may_call", "call_proxy", "call_direct", "import_dir", "update_keys", "app_unsigned"],
 };
 
-pub const GROUPS: [Group; 13] = [
+pub const GROUPS: [Group; 14] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key", "backup_without"] },
     Group { name: "s3", keys: &[S3_URL, "backup_s3_folder", "backup_s3_region", "backup_s3_access_key", S3_SECRET] },
     Group {
@@ -45,8 +45,9 @@ pub const GROUPS: [Group; 13] = [
             "mail_ca",
         ],
     },
+    Group { name: "hub", keys: &["hub_url", "hub_bundles", "check_in_every"] },
     Group { name: "support", keys: &["support_mail", "support_url", "support_key"] },
-    Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca"] },
+    Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca", "update_window"] },
     Group { name: "snmp", keys: &["snmp_master"] },
     Group { name: "address", keys: &["cluster_names"] },
     Group { name: "web", keys: &["web_port", "web_url", "web_console_url", "web_proxies"] },
@@ -113,12 +114,16 @@ pub fn level(key: &str, value: &str) -> Level {
 
     let of_three = [
         "backup_without",
+        "check_in_every",
         "cluster_names",
+        "hub_bundles",
+        "hub_url",
         "mail_alarms",
         "oidc_audiences",
         "oidc_request_scopes",
         "syslog_framing",
         "syslog_resend_from",
+        "update_window",
     ];
     if of_three.contains(&key) || key.starts_with("backup_s3_") {
         return Level::THREE;
@@ -171,6 +176,7 @@ pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
         _ if ["backup_every", "backup_keep", "backup_key", "mail_weekly", "app_unsigned"].contains(&key) => {
             value.to_owned()
         }
+        _ if ["hub_bundles", "check_in_every"].contains(&key) => value.to_owned(),
         _ => difference::private(&short(value)),
     };
     format!("`{key}` from {} to {}", shown(old), shown(new))

@@ -14,6 +14,7 @@ use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::hub::HubClient;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Settings, mail};
 use ringfort_runtime::{Runtime, worker};
@@ -91,7 +92,9 @@ fn of_settings(settings: &Settings) -> Vec<Contact> {
         all.push(Contact { proxy, ..Contact::direct(s3.address(), "backups to S3") });
     }
 
+    let hub = settings.hub.client.as_ref().map(HubClient::inbox);
     let of_vendor = [
+        (&hub, "check-ins with the vendor's hub"),
         (&settings.vendor, "the list of releases, which may lead to other hosts for the files"),
         (&settings.support.upload, "uploads to support"),
     ];

@@ -158,6 +158,7 @@ impl Trials {
                 self.outbox.test(mail, &self.cluster.who.name).await
             }
             "support" => support(settings).await,
+            "hub" => hub(settings).await,
             "updates" => {
                 ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::probe_release_list)
                     .await
@@ -196,7 +197,20 @@ async fn support(settings: &Settings) -> Result<String, String> {
     if to.is_empty() {
         return Err("neither `support_url` nor `support_mail` is set".to_owned());
     }
-    let mail = settings.mail.as_ref().ok_or("`support_mail` needs a relay, and `mail_server` is not set")?;
+    try_recipients(settings, "support_mail", to).await
+}
+
+async fn hub(settings: &Settings) -> Result<String, String> {
+    if let Some(client) = settings.hub.client.clone() {
+        return worker::block("trying a setting", move || Ok(client.probe()))
+            .await
+            .map_err(|error| error.to_string())?;
+    }
+    try_recipients(settings, "hub_url", vec![settings.hub.mail_to.clone().ok_or("`hub_url` is not set")?]).await
+}
+
+async fn try_recipients(settings: &Settings, key: &str, to: Vec<String>) -> Result<String, String> {
+    let mail = settings.mail.as_ref().ok_or_else(|| format!("`{key}` needs a relay, and `mail_server` is not set"))?;
     let accepted = format!("the relay accepts mail for {}; none was sent", to.join(", "));
     Relay::with(mail, TIMEOUT, move |relay| relay.try_recipients(&to)).await.map_err(|failure| failure.why)?;
     Ok(accepted)

@@ -28,6 +28,7 @@ pub mod control;
 pub mod disk;
 pub mod drill;
 pub mod error;
+pub mod hub;
 pub mod join;
 pub mod lease;
 pub mod outcomes;

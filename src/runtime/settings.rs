@@ -2,6 +2,7 @@
 //! Subsystems watch [`Settings`], so a change holds without a restart.
 
 pub mod calls;
+pub mod hub;
 pub mod mail;
 pub mod release_keys;
 pub mod s3;
@@ -82,6 +83,7 @@ pub struct Settings {
     pub mail: Option<MailOptions>,
     pub support: Support,
     pub vendor: Option<Vendor>,
+    pub hub: hub::HubSettings,
     /// Vendors' public keys, or files that contain one.
     pub update_keys: Vec<String>,
     pub app_unsigned: bool,
@@ -268,6 +270,9 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
     });
     // For compatibility, a relative path in a machine's file starts at the working directory.
     let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };
+    let hub = hub::HubSettings::of(&config, |url| vendor("hub_url", url));
+    let support = Support::of(&config, &hub, |url| vendor("support_url", url));
+
     Settings {
         names: config.names(),
         cluster_names: config.list("cluster_names"),
@@ -284,11 +289,8 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         backup_keys: config.list("backup_key").iter().filter_map(|checked| checked.parse().ok()).collect(),
         backup_without: config.list("backup_without").into_iter().collect(),
         mail: MailOptions::of(&config, shared.get(MAIL_PASSWORD), name),
-        support: Support {
-            key: config.support_key(),
-            upload: config.support_url().map(|url| vendor("support_url", url)),
-            mail: config.list("support_mail"),
-        },
+        support,
+        hub,
         vendor: config.update_url().map(|url| vendor("update_url", url)),
         update_keys: config.list("update_keys"),
         app_unsigned: config.named("app_unsigned").is_some_and(|value| value == "true"),

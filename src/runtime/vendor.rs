@@ -3,10 +3,10 @@
 //! and certificate authority, if any. A downloaded release is verified like any other release file.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::Method;
+use http::{Method, StatusCode};
 use self_update::Release;
 use self_update::backends::manifest::parse_manifest;
 use tokio::runtime::Handle;
@@ -21,7 +21,7 @@ use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
 
 /// The timeout for a whole transfer over a slow line.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout for a response's head, in addition to the time that the upload may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
@@ -38,7 +38,7 @@ pub enum Channel {
 }
 
 /// A server of the vendor, and how to reach it.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vendor {
     /// The address of the release list, or of the upload.
     pub url: String,
@@ -52,7 +52,7 @@ pub struct Vendor {
 
 impl Vendor {
     /// Redacts secrets in a failure's text, and adds a likely cause.
-    fn explain_failure(&self, failure: &str) -> String {
+    pub(crate) fn explain_failure(&self, failure: &str) -> String {
         let failure = redact::addresses(failure);
         let Some(key) = self.ignored else { return failure };
         format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
@@ -70,6 +70,33 @@ impl Vendor {
         let failed =
             |error: String| self.explain_failure(&format!("{} failed: {error}; nothing was changed", self.url));
         self.download(current, channel, writer).map_err(failed)
+    }
+
+    /// The version of the newest stable release that is newer than `current`. Blocks.
+    pub fn newest_version(&self, current: &str) -> Result<Option<String>, String> {
+        let newest = self.newest(current, Channel::Stable);
+        let newest = newest.map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+        Ok(newest.map(|(version, _url)| version))
+    }
+
+    /// Sends one request, follows no redirect, and writes the body of a successful response to `writer`. It fails after
+    /// `timeout`, or after a minute of silence. Blocks.
+    pub(crate) fn exchange(
+        &self,
+        method: Method,
+        body: Bytes,
+        timeout: Duration,
+        bytes_max: u64,
+        writer: &mut dyn io::Write,
+    ) -> Result<StatusCode, String> {
+        let deadline = time::mono() + timeout;
+        let response = self.request_until(method, &self.url, body, Some(deadline))?;
+
+        let status = response.head.status;
+        if status.is_success() {
+            copy_body(response, bytes_max, writer, &|| within(RESPONSE_TIMEOUT, Some(deadline)))?;
+        }
+        Ok(status)
     }
 
     /// Tests the connection by reading the list. Blocks.
@@ -110,6 +137,13 @@ impl Vendor {
     }
 
     fn download(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
+        let Some((version, url)) = self.newest(current, channel)? else { return Ok(None) };
+        self.get(&url, RELEASE_FILE_BYTES_MAX, writer)?;
+        Ok(Some(version))
+    }
+
+    /// The version of the newest release above `current`, and the URL of its file.
+    fn newest(&self, current: &str, channel: Channel) -> Result<Option<(String, String)>, String> {
         let releases = self.releases()?;
         let is_candidate = |name: &str| {
             release::is_newer(name, current) && (channel == Channel::PreReleases || !release::is_pre_release(name))
@@ -121,8 +155,7 @@ impl Vendor {
 
         let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
         let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
-        self.get(asset.download_url(), RELEASE_FILE_BYTES_MAX, writer)?;
-        Ok(Some(newest.version().to_owned()))
+        Ok(Some((newest.version().to_owned(), asset.download_url().to_owned())))
     }
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
@@ -145,7 +178,8 @@ impl Vendor {
         for _ in 0..=REDIRECTS_MAX {
             let response = self.request(Method::GET, &url, Bytes::new())?;
             if response.head.status.is_success() {
-                return copy_body(response, bytes_max, writer).map(|()| url);
+                let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
+                return copy_body(response, bytes_max, writer, &|| within(TRANSFER_TIMEOUT, deadline)).map(|()| url);
             }
 
             match absolute_location(&response).or_else(|| call::location(&url, &response)) {
@@ -158,6 +192,16 @@ impl Vendor {
 
     /// Blocks until the head of the response has arrived.
     fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, String> {
+        self.request_until(method, url, body, None)
+    }
+
+    fn request_until(
+        &self,
+        method: Method,
+        url: &str,
+        body: Bytes,
+        deadline: Option<Instant>,
+    ) -> Result<Response, String> {
         let (endpoint, login) = split_login(url)?;
         // Web application firewalls refuse a request without `Accept`.
         let mut headers = vec![("accept", "*/*".to_owned())];
@@ -165,14 +209,16 @@ impl Vendor {
         if method == Method::PUT {
             // Azure refuses a PUT without this header, and other servers ignore it.
             headers.push(("x-ms-blob-type", "BlockBlob".to_owned()));
+        } else if method == Method::POST {
+            headers.push(("content-type", "application/json".to_owned()));
         }
 
-        let stream = self.connect(&endpoint)?;
+        let stream = self.connect(&endpoint, deadline)?;
         let upload_time = Duration::from_secs(body.len() as u64 / UPLOAD_BYTES_PER_S_MIN).min(TRANSFER_TIMEOUT);
-        block_on(RESPONSE_TIMEOUT + upload_time, endpoint.request(stream, method, &headers, body))
+        block_on(within(RESPONSE_TIMEOUT + upload_time, deadline), endpoint.request(stream, method, &headers, body))
     }
 
-    fn connect(&self, endpoint: &Endpoint) -> Result<Box<dyn Stream>, String> {
+    fn connect(&self, endpoint: &Endpoint, deadline: Option<Instant>) -> Result<Box<dyn Stream>, String> {
         let proxy_endpoint =
             self.proxy.as_deref().map(split_login).transpose().map_err(|error| format!("the proxy: {error}"))?;
         let mut authorities = Vec::new();
@@ -183,15 +229,15 @@ impl Vendor {
         let authorities = roots::store(authorities);
 
         let Some((proxy_endpoint, login)) = proxy_endpoint else {
-            return block_on(RESPONSE_TIMEOUT, endpoint.connect(authorities));
+            return block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect(authorities));
         };
         let address = proxy_endpoint.address();
         let (host, port) = proxy::host_and_port(&address).ok_or("the proxy has no valid address")?;
         let proxy = Proxy { host: host.to_owned(), port, authorization: login.map(redact::Redacted::new) };
 
-        let stream = block_on(RESPONSE_TIMEOUT, proxy_endpoint.connect(authorities.clone()))
+        let stream = block_on(within(RESPONSE_TIMEOUT, deadline), proxy_endpoint.connect(authorities.clone()))
             .map_err(|error| format!("the proxy {error}"))?;
-        block_on(RESPONSE_TIMEOUT, endpoint.connect_via_proxy(stream, &proxy, authorities))
+        block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect_via_proxy(stream, &proxy, authorities))
     }
 }
 
@@ -215,10 +261,19 @@ fn absolute_location(response: &Response) -> Option<String> {
     (is_absolute && !location.contains([' ', '#'])).then(|| location.to_owned())
 }
 
-fn copy_body(mut response: Response, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
-    let began = time::mono();
+/// `timeout`, shortened so that it ends by the deadline.
+fn within(timeout: Duration, deadline: Option<Instant>) -> Duration {
+    deadline.map_or(timeout, |deadline| timeout.min(deadline.saturating_duration_since(time::mono())))
+}
+
+fn copy_body(
+    mut response: Response,
+    bytes_max: u64,
+    writer: &mut dyn io::Write,
+    chunk_timeout: &dyn Fn() -> Duration,
+) -> Result<(), String> {
     let mut bytes = 0;
-    while let Some(chunk) = block_on(TRANSFER_TIMEOUT.saturating_sub(began.elapsed()), response.next_chunk())? {
+    while let Some(chunk) = block_on(chunk_timeout(), response.next_chunk())? {
         bytes += chunk.len() as u64;
         if bytes > bytes_max {
             return Err(format!("the response is larger than {} MiB", bytes_max >> 20));

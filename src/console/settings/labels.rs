@@ -14,7 +14,7 @@ pub struct GroupLabel {
     pub about: &'static str,
 }
 
-pub static GROUPS: [GroupLabel; 13] = [
+pub static GROUPS: [GroupLabel; 14] = [
     GroupLabel {
         name: "backups",
         path: super::backups::PATH,
@@ -37,6 +37,13 @@ pub static GROUPS: [GroupLabel; 13] = [
         about: "The cluster mails you each new alarm and crash. The test sends one mail from each machine.",
     },
     GroupLabel {
+        name: "hub",
+        path: VENDOR,
+        page: "Vendor",
+        title: "Your vendor's hub",
+        about: "The site checks in there with a summary, and learns of new versions and of requests for bundles. The hub can run no command and change no setting. The test sends no summary.",
+    },
+    GroupLabel {
         name: "support",
         path: VENDOR,
         page: "Vendor",
@@ -48,7 +55,7 @@ pub static GROUPS: [GroupLabel; 13] = [
         path: VENDOR,
         page: "Vendor",
         title: "New releases",
-        about: "Where the page Updates asks for a newer release. The test reads the list and installs nothing.",
+        about: "Without a hub, the cluster reads this list once a day. The test reads the list and installs nothing.",
     },
     GroupLabel {
         name: "address",
@@ -109,7 +116,7 @@ pub static GROUPS: [GroupLabel; 13] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 49] = [
+const FIELDS: [(&str, &str, &str); 53] = [
     (
         "backup_dir",
         "Directory",
@@ -147,15 +154,31 @@ const FIELDS: [(&str, &str, &str); 49] = [
         "Certificate of the relay",
         "PEM text of the relay's certificate or its authority. Empty: the authorities of the system.",
     ),
+    (
+        "hub_url",
+        "Address of the hub",
+        "As your vendor gave it to you: https://SITE:TOKEN@HOST, or mailto:ADDRESS. Save a proxy or an authority below first. Empty: no check-ins.",
+    ),
+    (
+        "hub_bundles",
+        "When the hub requests a bundle",
+        "ask: an admin decides. always: it is sent, encrypted to the public key below. never: it is declined.",
+    ),
+    ("check_in_every", "Time between check-ins", "Empty: 15m, or 1d for mail and the list of releases."),
     ("support_mail", "Mail address of support", "It gets the file through your relay."),
     ("support_url", "Upload address", "Used instead of mail. The file's name is added if the path ends in a slash."),
     ("support_key", "Public key of support", "It begins with age1. Then only your vendor can open the file."),
     ("update_url", "List of releases", "The address that your vendor gave you."),
-    ("update_proxy", "Proxy", "Such as http://proxy.example.com:3128. Uploads to support use it too."),
+    ("update_proxy", "Proxy", "Such as http://proxy.example.com:3128. The hub and uploads to support use it too."),
     (
         "update_ca",
         "Certificate authority",
         "PEM text, if the vendor's server or your proxy has its own. Empty: those of the system.",
+    ),
+    (
+        "update_window",
+        "Hours for automatic updates",
+        "Such as Sun 02:00-04:00 Europe/Berlin. Newer signed versions then install by themselves, unless they need new rights. Empty: never.",
     ),
     ("snmp_master", "AgentX socket of snmpd", "Such as /var/agentx/master. Empty: no SNMP."),
     (

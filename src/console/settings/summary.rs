@@ -22,7 +22,7 @@ struct Card {
     keys: &'static [&'static str],
 }
 
-static CARDS: [Card; 10] = [
+static CARDS: [Card; 11] = [
     Card {
         title: "Automatic backups",
         about: "Saves the whole cluster by a schedule.",
@@ -43,6 +43,13 @@ static CARDS: [Card; 10] = [
         path: "/settings/sign-on",
         need: Need::Admin,
         keys: &["oidc_issuer"],
+    },
+    Card {
+        title: "Your vendor's hub",
+        about: "Tells your vendor how the site is, and brings new versions.",
+        path: "/settings/vendor#hub",
+        need: Need::Observe,
+        keys: &["hub_url"],
     },
     Card {
         title: "Your vendor's support",

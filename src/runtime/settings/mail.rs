@@ -63,6 +63,7 @@ pub fn check(key: &str, value: &str) -> Result<(), String> {
     match key {
         MAIL_SERVER => place(value).map(drop).ok_or_else(|| "write it as smtp://HOST or smtp://HOST:PORT".to_owned()),
         "mail_from" => mailbox(value).map(drop),
+        "hub_url" => value.strip_prefix("mailto:").map_or(Ok(()), |address| mailbox(address).map(drop)),
         "mail_to" | "support_mail" => {
             value.split(',').map(str::trim).filter(|it| !it.is_empty()).try_for_each(|it| mailbox(it).map(drop))
         }

@@ -5,7 +5,7 @@ use ringfort_base::redact;
 use ringfort_proto::control::settings::{self, Changes, MAIL_PASSWORD, MAIL_SERVER, Settings};
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET, S3_URL};
 
-const ADDRESSES: [&str; 2] = ["update_url", "support_url"];
+const ADDRESSES: [&str; 3] = ["update_url", "support_url", "hub_url"];
 pub(super) const WAYS: [&str; 2] = ["update_proxy", "update_ca"];
 
 /// Whether whoever controls this setting could read a password or a signature in the address.

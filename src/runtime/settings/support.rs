@@ -4,7 +4,10 @@ use std::path::Path;
 use std::{fs, io};
 
 use crate::error::NodeError;
+use crate::hub::HubClient;
+use crate::settings::hub::HubSettings;
 use crate::vendor::Vendor;
+use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
 use ringfort_store::data_dir;
 
@@ -18,6 +21,22 @@ pub struct Support {
     pub upload: Option<Vendor>,
     /// Mail addresses, for a site without an upload.
     pub mail: Vec<String>,
+}
+
+impl Support {
+    /// The hub takes bundles if no other address is set.
+    pub(super) fn of(config: &Config, hub: &HubSettings, server_at: impl Fn(String) -> Vendor) -> Self {
+        let mut support = Self {
+            key: config.support_key(),
+            upload: config.support_url().map(server_at),
+            mail: config.list("support_mail"),
+        };
+        if support.upload.is_none() && support.mail.is_empty() {
+            support.upload = hub.client.as_ref().map(HubClient::inbox);
+            support.mail.extend(hub.mail_to.clone());
+        }
+        support
+    }
 }
 
 /// Blocks.

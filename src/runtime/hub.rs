@@ -1,0 +1,198 @@
+//! The client of the vendor's hub. It validates and bounds each response, reaches only paths below `hub_url`, and
+//! follows no redirect. All its requests block.
+//!
+//! No error quotes a response, which would let an admin read from any server on the site's network.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Method, StatusCode};
+use serde::Deserialize;
+
+use crate::vendor::{TRANSFER_TIMEOUT, Vendor};
+use ringfort_base::codec;
+use ringfort_base::redact::{self, Redacted};
+use ringfort_observe::crash::line;
+use ringfort_proto::hub::address::is_plain_name;
+use ringfort_proto::hub::{BundleRequest, HubResponse, Offer, OfferFile, OfferKind, VersionId};
+
+const CHECK_IN_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+/// A reason or the notes of an offer. Longer ones are cut.
+const TEXT_BYTES_MAX: usize = 1000;
+const ID_BYTES_MAX: usize = 64;
+const KEY_BYTES_MAX: usize = 200;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HubClient {
+    server: Vendor,
+    /// This site's name at the hub.
+    pub site: String,
+    pub token: Redacted<String>,
+}
+
+/// Unknown fields are ignored, because a hub may be years newer than a site.
+#[derive(Deserialize)]
+struct WireResponse {
+    /// Tells a hub's response from that of any other server that sends JSON.
+    hub: u32,
+    request: Option<BundleRequest>,
+    release: Option<WireOffer>,
+    app: Option<WireOffer>,
+}
+
+#[derive(Deserialize)]
+struct WireOffer {
+    version: String,
+    key: String,
+    sha256: String,
+    notes: Option<String>,
+}
+
+impl HubClient {
+    pub(crate) fn new(server: Vendor, site: &str, token: &str) -> Self {
+        Self { server, site: site.to_owned(), token: Redacted::new(token.to_owned()) }
+    }
+
+    /// The hub's address without the login.
+    #[must_use]
+    pub fn address(&self) -> String {
+        redact::addresses(self.server.url.trim_end_matches('/')).replacen("…@", "", 1)
+    }
+
+    /// See [`HubResponse::origin`].
+    #[must_use]
+    pub fn origin(&self) -> String {
+        format!("{} at {}", self.site, self.address())
+    }
+
+    /// The directory that takes this site's bundles.
+    #[must_use]
+    pub fn inbox(&self) -> Vendor {
+        self.at(&format!("v1/files/inbox/{}/", self.site))
+    }
+
+    pub fn check_in(&self, summary: Vec<u8>) -> Result<HubResponse, String> {
+        self.call(Method::POST, summary.into())
+    }
+
+    /// Tests the connection and the token, without a summary.
+    pub fn probe(&self) -> Result<String, String> {
+        self.call(Method::GET, Bytes::new())?;
+        Ok(format!("{} knows this site as {}; no summary was sent", self.address(), self.site))
+    }
+
+    pub fn download(&self, file: &OfferFile, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
+        let server = self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
+        match server.exchange(Method::GET, Bytes::new(), TRANSFER_TIMEOUT, bytes_max, writer) {
+            Ok(StatusCode::OK) => Ok(()),
+            Ok(status) => Err(format!("{} answers {status} for the offered file", self.address())),
+            Err(why) => Err(self.failure(&format!("the download failed: {why}"))),
+        }
+    }
+
+    fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, String> {
+        let server = self.at(&format!("app/check-in?site={}", self.site));
+        let mut response = Vec::new();
+        let status = server.exchange(method, body, CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut response);
+
+        match status.map_err(|why| self.failure(&why))? {
+            StatusCode::OK => parse(&response, self.origin()).map_err(|why| self.failure(&why)),
+            status => Err(format!("{} answers {status}{}", self.address(), likely_cause(status))),
+        }
+    }
+
+    fn at(&self, path: &str) -> Vendor {
+        Vendor { url: format!("{}/{path}", self.server.url.trim_end_matches('/')), ..self.server.clone() }
+    }
+
+    fn failure(&self, why: &str) -> String {
+        self.server.explain_failure(&format!("{}: {why}", self.address()))
+    }
+}
+
+fn likely_cause(status: StatusCode) -> &'static str {
+    match status.as_u16() {
+        _ if status.is_redirection() => ": a site follows no redirect, so `hub_url` must be the final address",
+        400 => ": check whether `hub_url` must begin with https",
+        401 | 403 => ": it does not accept the token in `hub_url`; ask your vendor for a new one",
+        404 => ": no hub runs at that address",
+        409 => ": the token in `hub_url` belongs to a site of another name",
+        _ => "",
+    }
+}
+
+fn parse(bytes: &[u8], origin: String) -> Result<HubResponse, String> {
+    // A struct also deserializes from an array.
+    let is_object = bytes.trim_ascii_start().starts_with(b"{");
+    let response = serde_json::from_slice::<WireResponse>(bytes).ok().filter(|it| is_object && it.hub >= 1);
+    let response = response.ok_or_else(|| format!("its response of {} bytes is not that of a hub", bytes.len()))?;
+
+    let request = response.request.map(parse_request).transpose()?;
+    let offers = [(OfferKind::Release, response.release), (OfferKind::App, response.app)];
+    let offers = offers.into_iter().filter_map(|(kind, offer)| Some(parse_offer(kind, offer?)));
+    Ok(HubResponse { origin, request, offers: offers.collect::<Result<_, _>>()? })
+}
+
+fn parse_request(BundleRequest { id, reason }: BundleRequest) -> Result<BundleRequest, String> {
+    if id.len() > ID_BYTES_MAX || !is_plain_name(&id) {
+        return Err("its request for a bundle has an invalid id".to_owned());
+    }
+    Ok(BundleRequest { id, reason: one_line(&reason) })
+}
+
+fn parse_offer(kind: OfferKind, WireOffer { version, key, sha256, notes }: WireOffer) -> Result<Offer, String> {
+    // A semantic version may have a plus.
+    let is_name = |name: &str, bytes_max| name.len() <= bytes_max && is_plain_name(&name.replace('+', "-"));
+    let sha256 = codec::from_hex(&sha256).filter(|_| is_name(&version, ID_BYTES_MAX) && is_name(&key, KEY_BYTES_MAX));
+    let sha256 = sha256.ok_or_else(|| format!("its offer `{}` has an invalid version, key or digest", kind.name()))?;
+
+    let notes = one_line(&notes.unwrap_or_default());
+    Ok(Offer { id: VersionId { kind, version }, notes, file: Some(OfferFile { key, sha256 }) })
+}
+
+fn one_line(text: &str) -> String {
+    line(Vec::from_iter(text.split_whitespace()).join(" "), TEXT_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::{HubResponse, TEXT_BYTES_MAX};
+
+    fn parse(response: &Value) -> Result<HubResponse, String> {
+        super::parse(response.to_string().as_bytes(), String::new())
+    }
+
+    #[test]
+    fn nonsense_is_no_response_and_is_not_quoted() {
+        let offer =
+            |key: &str| json!({ "hub": 1, "app": { "version": "1.0.0", "key": key, "sha256": "07".repeat(32) } });
+        assert_eq!(parse(&offer("app-1.0.0+7.tar.gz")).unwrap().offers.len(), 1);
+
+        for response in [
+            json!({}),
+            json!([1, null, null, null]),
+            json!({ "status": "s3cret" }),
+            json!({ "hub": 1, "request": { "id": "../s3cret", "reason": "" } }),
+            json!({ "hub": 1, "request": "s3cret" }),
+            offer("../../kv/s3cret"),
+            offer("//s3cret.example/a"),
+            offer("s3cret?x"),
+            offer(".."),
+        ] {
+            assert!(parse(&response).is_err_and(|why| !why.contains("s3cret")), "{response}");
+        }
+    }
+
+    #[test]
+    fn unknown_fields_are_ignored_and_a_reason_becomes_one_short_line() {
+        let reason = format!("a\r\nb\u{1b}[2J{}", "x".repeat(5000));
+        let response = parse(&json!({ "hub": 2, "run": "rm", "request": { "id": "1", "reason": reason, "new": 1 } }));
+
+        let reason = response.unwrap().request.unwrap().reason;
+        assert!(reason.starts_with("a b\u{fffd}[2J") && reason.len() <= TEXT_BYTES_MAX + 3, "{reason}");
+    }
+}
