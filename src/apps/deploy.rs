@@ -60,6 +60,29 @@ pub struct Plan {
     pub raises_format: bool,
 }
 
+/// The plan for a package that the vendor has offered.
+pub struct Review {
+    pub plan: Plan,
+    pub package: Bytes,
+    has_way_back: bool,
+    changes_setup: bool,
+    raises_level: bool,
+}
+
+impl Review {
+    /// Why this package must not install by itself. A rollback restores only code, so nothing else may change.
+    #[must_use]
+    pub fn why_admin_is_needed(&self) -> Option<&'static str> {
+        let reasons = [
+            (!self.plan.new_rights.is_empty(), "it gives the app new rights"),
+            (self.raises_level, "it raises the cluster's format level"),
+            (self.changes_setup, "it changes the site's set-up, which no rollback restores"),
+            (self.plan.raises_format || !self.has_way_back, "it could not be rolled back"),
+        ];
+        reasons.into_iter().find_map(|(applies, why)| applies.then_some(why))
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub struct ApplyOptions {
     /// Refuse if another deployment has happened since the plan with this revision.
@@ -101,6 +124,32 @@ impl Deployments {
         let (package, plan, _) = Box::pin(self.prepare(bytes)).await?;
         *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
         Ok(plan)
+    }
+
+    /// Like [`Self::plan`], for a package that no admin has chosen. It needs a signature even with `app_unsigned`, and
+    /// must have the version under which it was offered.
+    pub async fn review_offer(&self, bytes: Bytes, version: &str) -> Result<Review, NodeError> {
+        let _guard = self.deploy_lock.lock().await;
+        let offered = self.host.packages.open(bytes.clone()).await?;
+        if !offered.is_signed {
+            return Err(unsuitable_error("no trusted key has signed this package, and an offer always needs one"));
+        }
+        if offered.manifest.version != version {
+            let signed = &offered.manifest.version;
+            return Err(unsuitable_error(format!("the package has version {signed}, but it was offered as {version}")));
+        }
+
+        let (package, plan, steps) = Box::pin(self.prepare(bytes)).await?;
+        *self.planned.lock() = Some((plan.sha256.clone(), package.bytes.clone()));
+
+        let has_code = |it: &Package| it.source.is_some();
+        Ok(Review {
+            plan,
+            package: package.bytes.clone(),
+            has_way_back: has_code(&package) && self.host.package().is_some_and(|running| has_code(&running)),
+            changes_setup: !steps.is_empty(),
+            raises_level: setup::required_level(&package) > self.control.state().level(),
+        })
     }
 
     pub fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
