@@ -22,6 +22,8 @@ use ringfort_base::exit::Exit;
 use ringfort_base::{checksum, compressed, user_file};
 use ringfort_net::client::full_body;
 
+pub mod summary;
+
 /// `ringfort bundle …`.
 #[derive(Subcommand, Debug)]
 pub enum BundleCommand {
@@ -34,7 +36,7 @@ pub enum BundleCommand {
         #[command(flatten)]
         choice: Choice,
     },
-    /// Make one and send it to your vendor, to `support_url` or `support_mail`
+    /// Make one and send it to your vendor, to `support_url`, `support_mail` or the hub
     Send {
         #[command(flatten)]
         choice: Choice,
@@ -47,6 +49,15 @@ pub enum BundleCommand {
     },
     /// List which bundle went when to whom
     History,
+    /// Print the summary that this site sends to its vendor's hub, or the one in a file from a site
+    Summary {
+        /// A bundle, all its parts, or the attachment of a mailed summary
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
+        /// Your private key, as age-keygen made it, if the file is encrypted
+        #[arg(short, long, value_name = "FILE", requires = "files")]
+        key: Option<PathBuf>,
+    },
     /// Check a bundle that came from a site, unpack it and open its report
     Open {
         /// The bundle, all its parts, or the directory that it was unpacked into; `-` reads standard input
@@ -105,13 +116,14 @@ pub async fn bundle(client: &Client, command: &BundleCommand, as_json: bool) -> 
         BundleCommand::Send { choice, part, output } => send(client, choice, *part, output.as_deref()).await,
         BundleCommand::Preview { file, choice } => preview(client, choice, file.as_deref(), as_json).await,
         BundleCommand::History => history(client, as_json).await,
+        BundleCommand::Summary { .. } => client.ask(Method::GET, "/v1/hub/summary").await.map(|it| output::json(&it)),
         // It asks nobody.
         BundleCommand::Open { .. } => Ok(()),
     }
 }
 
 /// The bundle that is meant; a new one where none is named.
-async fn chosen(client: &Client, choice: &Choice) -> Result<BundleView, Failure> {
+pub(crate) async fn chosen(client: &Client, choice: &Choice) -> Result<BundleView, Failure> {
     let Some(id) = &choice.id else {
         output::note("asking all machines ...");
         let options = BundleOptions { small: choice.small, hide_names: choice.hide_names };
@@ -181,7 +193,7 @@ async fn download(client: &Client, id: &str, to: &Path) -> Done {
 }
 
 /// Writes what the pseudonyms stand for, where there are any: without it nobody understands the vendor's answer.
-fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
+pub(crate) fn keep_names(made: &BundleView, beside: Option<&Path>) -> Done {
     if made.names.is_empty() {
         return Ok(());
     }
@@ -262,12 +274,17 @@ pub fn open(paths: &[PathBuf], key: Option<&Path>, output: Option<&Path>) -> Don
     Ok(())
 }
 
-/// Joins the parts of a bundle, and removes gzip and encryption.
 fn archive(
     parts: &[PathBuf],
     key: Option<&Path>,
     bad: impl Fn(String) -> Failure,
 ) -> Result<ZipArchive<Cursor<Vec<u8>>>, Failure> {
+    let bytes = read_plain(parts, key, &bad)?;
+    ZipArchive::new(Cursor::new(bytes)).map_err(|error| bad(format!("this is no whole bundle ({error})")))
+}
+
+/// Joins the parts of a file, and removes gzip and encryption. A plain file needs no key, and ignores one.
+fn read_plain(parts: &[PathBuf], key: Option<&Path>, bad: impl Fn(String) -> Failure) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     for path in parts {
         let part = user_file::read(path).map_err(|error| Failure::io(path.display(), &error))?;
@@ -282,13 +299,14 @@ fn archive(
     if let Some(advice) = compressed::advice(&bytes).filter(|_| !bytes.starts_with(b"PK")) {
         return Err(bad(advice));
     }
-    if let Some(key) = key {
+    let is_plain = bytes.starts_with(b"PK") || bytes.starts_with(b"{");
+    if let Some(key) = key.filter(|_| !is_plain) {
         bytes = sealed::decrypt(&crate::secret::read_whole(key, PEM_BYTES_MAX)?, &bytes).map_err(&bad)?;
     }
     if bytes.starts_with(b"age-encryption.org") {
         return Err(bad("it is encrypted; give --key FILE".to_owned()));
     }
-    ZipArchive::new(Cursor::new(bytes)).map_err(|error| bad(format!("this is no whole bundle ({error})")))
+    Ok(bytes)
 }
 
 /// Where a bundle is unpacked by default.

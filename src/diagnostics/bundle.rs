@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{Cursor, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -34,6 +35,7 @@ use crate::crashes::view::CrashQuery;
 use crate::logs::merged::{LineView, LogQuery, LogSearch};
 use crate::series::{Range, Sample};
 use crate::status::StatusReporter;
+use crate::summary::Summaries;
 use crate::timeline::{Filter, Timeline};
 use crate::trends::Trends;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
@@ -60,8 +62,10 @@ mod manifest;
 mod names;
 mod report;
 pub mod sealed;
-mod secrets;
+pub(crate) mod secrets;
 
+/// The one document that lies outside `data/`.
+pub(crate) const SUMMARY: &str = "summary";
 /// The deadline of one part. A hung machine must not hold back the data of the others.
 const BUNDLE_PART_BUDGET: Duration = Duration::from_secs(20);
 /// How much history a bundle covers.
@@ -193,10 +197,13 @@ pub struct Bundles {
     activities: Arc<Activities>,
     status: Arc<StatusReporter>,
     trends: Arc<Trends>,
+    summaries: Arc<Summaries>,
     kept: Mutex<VecDeque<Arc<Bundle>>>,
     making: tokio::sync::Mutex<()>,
     /// Held while the file of [`history`] is rewritten.
     noting: Mutex<()>,
+    /// False once the file of unaudited steps is known to be empty.
+    may_have_unaudited: AtomicBool,
 }
 
 impl Bundles {
@@ -213,6 +220,7 @@ impl Bundles {
         activities: Arc<Activities>,
         status: Arc<StatusReporter>,
         trends: Arc<Trends>,
+        summaries: Arc<Summaries>,
     ) -> Self {
         Self {
             cluster: runtime.cluster.clone(),
@@ -229,9 +237,11 @@ impl Bundles {
             activities,
             status,
             trends,
+            summaries,
             kept: Mutex::default(),
             making: tokio::sync::Mutex::default(),
             noting: Mutex::default(),
+            may_have_unaudited: AtomicBool::new(true),
         }
     }
 
@@ -254,8 +264,7 @@ impl Bundles {
         let state = self.control.state();
         let documents = parts.iter().filter_map(|part| part.said.as_ref().ok());
         let names = if options.hide_names { Names::hidden(&state, documents) } else { Names::Shown };
-        let password = self.configuration.now().mail.as_ref().and_then(|mail| mail.password().ok().flatten());
-        let secrets = Secrets::of(self.disk.dir(), &state, password.as_deref());
+        let secrets = Secrets::of_node(self.disk.dir(), &state, &self.configuration.now());
         let me = self.cluster.who.name.clone();
         let vendor = self.configuration.now().support.key.clone();
         let packing =
@@ -274,6 +283,7 @@ impl Bundles {
         let crashes = if options.small { BUNDLE_CRASHES / 5 } else { BUNDLE_CRASHES };
         let parts: [(&'static str, &'static str, Collector<'_>); _] = [
             ("alarms", ALL, async { value(self.alarms.of_all().await) }.boxed()),
+            (SUMMARY, ALL, async { value(self.summaries.collect().await) }.boxed()),
             ("status", HERE, async { value(self.status.view()) }.boxed()),
             ("machines", ALL, self.machines_inside().boxed()),
             (
@@ -384,7 +394,7 @@ pub(super) fn pack_files(
     vendor: Option<&AgeKey>,
 ) -> Result<Bundle, String> {
     let parts = documents.into_iter().map(|(name, said)| Part { name, source: DISK, said, took_ms: 0 }).collect();
-    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), None), options, me, vendor)
+    pack(parts, Names::Shown, &Secrets::of(data, &State::default(), &[]), options, me, vendor)
 }
 
 fn pack(

@@ -23,6 +23,7 @@ pub mod shared;
 pub mod skew;
 pub mod snmp;
 pub mod status;
+pub mod summary;
 pub mod supervisor;
 pub mod support;
 pub mod syslog;

@@ -39,6 +39,7 @@ mod ledger;
 pub mod outbox;
 mod queue;
 pub(crate) mod relay;
+mod vendor;
 
 /// Bytes of a file in one mail. After base64 encoding this is below the 10 MB that most relays accept.
 const MAIL_PART_BYTES: usize = 7 * 1000 * 1000;
@@ -377,13 +378,15 @@ fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: us
         text += &format!("This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");
     }
     let part = bundle.bytes.chunks(part_bytes).nth(number - 1).unwrap_or_default().to_vec();
-    let part =
-        Body::new_with_encoding(part, ContentTransferEncoding::Base64).map_err(|_bytes| "it cannot be encoded")?;
-    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
-    let parts = MultiPart::mixed()
-        .singlepart(SinglePart::plain(text))
-        .singlepart(Attachment::new(one_line(&file)).body(part, binary));
+    let parts = MultiPart::mixed().singlepart(SinglePart::plain(text)).singlepart(attachment(&file, part)?);
     options.message(&format!("Ringfort: bundle {} ({number}/{count})", bundle.view.id), parts)
+}
+
+fn attachment(name: &str, bytes: Vec<u8>) -> Result<SinglePart, String> {
+    let body =
+        Body::new_with_encoding(bytes, ContentTransferEncoding::Base64).map_err(|_bytes| "it cannot be encoded")?;
+    let binary = ContentType::parse("application/octet-stream").map_err(|error| error.to_string())?;
+    Ok(Attachment::new(one_line(name)).body(body, binary))
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ pub struct Announcement {
     folder: u64,
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
-    pub(super) newest_ms: u64,
+    pub newest_ms: u64,
 }
 
 /// State that carries over between checks.

@@ -13,7 +13,7 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 32] = [
+const OF_CUSTOMER: [&str; 33] = [
     "backup_s3_url",
     "backup_s3_folder",
     "backup_s3_access_key",
@@ -40,6 +40,7 @@ const OF_CUSTOMER: [&str; 32] = [
     "update_url",
     "update_proxy",
     "support_url",
+    "hub_url",
     "mail_server",
     "mail_to",
     "mail_from",

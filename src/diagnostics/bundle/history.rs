@@ -5,6 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -14,6 +15,7 @@ use crate::bundle::Bundles;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
 use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::control::difference::private;
 use ringfort_proto::legacy;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
@@ -74,9 +76,45 @@ impl Bundles {
         }
     }
 
-    /// Records that the caller has made, downloaded or sent a whole bundle.
-    pub(crate) async fn note_bundle(self: &Arc<Self>, caller: &Caller, what: String) {
+    /// Records that the caller has requested, made, downloaded, sent or withheld a whole bundle.
+    pub async fn note_bundle(self: &Arc<Self>, caller: &Caller, what: String) {
         self.record(caller, AuditAction::ShareBundle, what).await;
+    }
+
+    /// Moves the oldest step of the local file into the audit log, if that can be written again.
+    pub async fn audit_earlier_steps(self: &Arc<Self>) {
+        if !self.may_have_unaudited.load(Ordering::Relaxed) {
+            return;
+        }
+        let Some(step) = self.oldest_unaudited(None).await else { return };
+
+        let machine = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
+        let what = format!("records a step that {} took at {}: {}", private(&step.by), step.at, step.what);
+        let action = step.action.unwrap_or(AuditAction::ShareBundle);
+        if let Ok(Ok(())) = tokio::time::timeout(TIMEOUT, self.control.record_audit(&machine, action, what)).await {
+            self.oldest_unaudited(Some(step)).await;
+        }
+    }
+
+    /// The oldest step in the local file, after `audited` is removed from it. `None` also if the disk fails.
+    async fn oldest_unaudited(self: &Arc<Self>, audited: Option<Step>) -> Option<Step> {
+        let this = self.clone();
+        let doing = "reading who got bundles";
+        let reading = worker::block(doing, move || {
+            let _guard = this.noting.lock();
+            let path = this.disk.dir().join(UNAUDITED_FILE);
+            let mut steps = read(&path);
+
+            // A file that cannot be rewritten must not put the same step into the audit again and again.
+            this.may_have_unaudited.store(false, Ordering::Relaxed);
+            if let Some(audited) = audited {
+                steps.retain(|step| *step != audited);
+                write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
+            }
+            this.may_have_unaudited.store(!steps.is_empty(), Ordering::Relaxed);
+            Ok(steps.into_iter().next())
+        });
+        tokio::time::timeout(TIMEOUT, reading).await.ok()?.ok()?
     }
 
     async fn record(self: &Arc<Self>, caller: &Caller, action: AuditAction, what: String) {
@@ -98,6 +136,7 @@ impl Bundles {
         let doing = "noting who got a bundle";
         let writing = worker::block(doing, move || {
             let _guard = this.noting.lock();
+            this.may_have_unaudited.store(true, Ordering::Relaxed);
             append(&this.disk.dir().join(UNAUDITED_FILE), step).map_err(|source| NodeError::Io { doing, source })
         });
         let _already_logged = tokio::time::timeout(TIMEOUT, writing).await;
@@ -120,5 +159,9 @@ fn append(path: &Path, step: Step) -> std::io::Result<()> {
     let mut steps = read(path);
     steps.push(step);
     let steps: Vec<Step> = newest(steps).into_iter().rev().collect();
-    data_dir::write_whole(path, &serde_json::to_vec(&steps)?)
+    write(path, &steps)
+}
+
+fn write(path: &Path, steps: &[Step]) -> std::io::Result<()> {
+    data_dir::write_whole(path, &serde_json::to_vec(steps)?)
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 
 use crate::bundle::documents::{Documents, items, text};
-use crate::bundle::{FileView, report};
+use crate::bundle::{FileView, SUMMARY, report};
 use ringfort_base::{checksum, codec, time};
 
 /// A source of documents, like the next two.
@@ -31,7 +31,7 @@ pub fn files(
     let mut files = Vec::new();
     let mut gaps = Vec::new();
     for (name, Origin { source, took_ms, failed }) in origins {
-        let path = format!("data/{name}.json");
+        let path = if *name == SUMMARY { format!("{name}.json") } else { format!("data/{name}.json") };
         let document = documents.get(name);
         let bytes = document.map(serde_json::to_vec_pretty).transpose().map_err(|error| error.to_string())?;
         // The report names silent machines itself.

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 
 use ringfort_config::age_key::{self, AgeKey};
 
-pub(super) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn encrypt(key: &AgeKey, plain: &[u8]) -> Result<Vec<u8>, String> {
     let writer = age_key::encrypt(std::slice::from_ref(key), Vec::new());
     let sealed = writer.and_then(|mut writer| writer.write_all(plain).and_then(|()| writer.finish()));
     sealed.map_err(|error| format!("the bundle could not be encrypted: {error}"))

@@ -15,6 +15,7 @@ use ringfort_proto::cluster::invite;
 use ringfort_proto::control::State;
 use ringfort_proto::control::settings::{OIDC_SECRET, S3_SECRET};
 use ringfort_proto::log::sink;
+use ringfort_runtime::settings::Settings;
 
 /// Bytes of each piece of a secret to search for: too many for a chance match, fewer than a line of a PEM file.
 const PIECE_BYTES: usize = 12;
@@ -31,8 +32,16 @@ pub struct Secrets {
 }
 
 impl Secrets {
-    /// The secrets of a data directory and of the control state, and the password for the mail relay.
-    pub fn of(data: &Path, state: &State, password: Option<&str>) -> Self {
+    /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. Blocks.
+    pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
+        let password = settings.mail.as_ref().and_then(|mail| mail.password().ok().flatten());
+        let password = password.as_deref().map(|it| ("the password for the mail relay", it));
+        let token = settings.hub.client.as_ref().map(|it| ("the token for the hub", it.token.reveal().as_str()));
+        Self::of(data, state, &Vec::from_iter(password.into_iter().chain(token)))
+    }
+
+    /// The secrets of a data directory and of the control state, and `further` ones with their names.
+    pub fn of(data: &Path, state: &State, further: &[(&'static str, &str)]) -> Self {
         let files = fs::read_dir(data.join("identity")).into_iter().flatten().filter_map(Result::ok);
         let keys =
             files.map(|entry| entry.path()).filter(|path| path.extension().is_some_and(|ending| ending == "key"));
@@ -60,9 +69,9 @@ impl Secrets {
         let of_proxy = setting("call_proxy").and_then(|url| url.rsplit_once('@')?.0.splitn(3, ':').nth(2));
         Self::new(
             keys.chain(birth).chain(of_sinks),
-            password
-                .map(|password| ("the password for the mail relay", password))
-                .into_iter()
+            further
+                .iter()
+                .copied()
                 .chain(setting(MAIL_PASSWORD).map(|it| ("the password for the mail relay", it)))
                 .chain(of_proxy.map(|it| ("the password for the proxy", it)))
                 .chain(authorizations.map(|it| ("the authorization of a sink", it)))
@@ -208,7 +217,7 @@ mod tests {
             .sections
             .sources
             .insert("s".to_owned(), Source { secret, ..Source::new(document.parse().unwrap()) }.into());
-        let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, None);
+        let secrets = Secrets::of(tempfile::tempdir().unwrap().path(), &state, &[]);
         assert_eq!(secrets.find(b"?k=dXNlcjpwYXNzd29yZA%3D%3D").as_deref(), Some("the secret of a source"));
         assert_eq!(secrets.find(b"Basic"), None);
     }

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 
 use super::Rescue;
 use super::look::Overview;
-use crate::bundle::{Bundle, BundleOptions, pack_files};
+use crate::bundle::{Bundle, BundleOptions, SUMMARY, pack_files};
 use crate::crashes::view::CrashQuery;
 use crate::logs::merged::LogQuery;
+use crate::summary::Summary;
 use ringfort_base::limits::{BUNDLE_CRASHES, BUNDLE_LOG_LINES};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -36,6 +37,7 @@ impl Rescue {
             .map_err(|error| error.to_string());
         let more = found.crashes.len() > BUNDLE_CRASHES;
         let documents = vec![
+            (SUMMARY, Ok(json!(Summary::of_rescue(self.0.cluster, &crashes)))),
             ("alarms", Ok(json!({ "alarms": [{ "alarm": problem(&seen) }] }))),
             (
                 "rescue",

@@ -1,0 +1,47 @@
+//! The mails that check-ins cause: the summary for the vendor, and notices for the site's admins.
+
+use lettre::message::{MultiPart, SinglePart};
+
+use super::{Mailer, attachment};
+use crate::bundle::sealed;
+use ringfort_base::time::WallTime;
+use ringfort_runtime::error::NodeError;
+
+impl Mailer {
+    /// Queues a summary as an attachment, which is encrypted if `support_key` is set.
+    pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
+        let settings = self.configuration.now();
+        let no_relay = || NodeError::Unsuitable("`hub_url` is a mail address, but `mail_server` is not set".to_owned());
+        let options = settings.mail.as_ref().ok_or_else(no_relay)?.addressed_to(vec![to.to_owned()]);
+        // Summaries would pile up, and each is outdated by the next.
+        if let Some(why) = self.outbox.paused_because() {
+            return Err(NodeError::Unsuitable(format!("mail is paused: {why}")));
+        }
+
+        let (ending, bytes) = match &settings.support.key {
+            Some(key) => ("json.age", sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?),
+            None => ("json", summary),
+        };
+        let cluster = self.cluster.who.cluster;
+        let name =
+            format!("summary-{cluster:.8}-{}.{ending}", WallTime::now().as_millis(), cluster = cluster.to_string());
+        let parts = MultiPart::mixed()
+            .singlepart(SinglePart::plain("`ringfort bundle summary` reads the attachment.\n".to_owned()))
+            .singlepart(attachment(&name, bytes).map_err(NodeError::Unsuitable)?);
+
+        let mail = options.message(&format!("Ringfort: summary of cluster {cluster}"), parts);
+        self.outbox.queue(&options, mail.map_err(NodeError::Unsuitable)?).await?;
+        self.outbox.wake.notify_one();
+        Ok(())
+    }
+
+    /// Queues a mail to `mail_to`, if that is set.
+    pub async fn mail_notice(&self, subject: &str, text: String) -> Result<(), NodeError> {
+        let settings = self.configuration.now();
+        let Some(options) = settings.mail.as_ref().filter(|options| !options.to.is_empty()) else { return Ok(()) };
+
+        self.outbox.queue(options, options.text(subject, text).map_err(NodeError::Unsuitable)?).await?;
+        self.outbox.wake.notify_one();
+        Ok(())
+    }
+}

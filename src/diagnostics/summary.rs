@@ -1,0 +1,381 @@
+//! The summary of a site, which it sends to its vendor's hub and puts into every bundle. It has only numbers, codes,
+//! versions and function names: no stored data, no message, and no name or address of a machine.
+//!
+//! Hubs and sites may be years apart, so a field is never removed and never changes its meaning.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::alarms::Alarms;
+use crate::availability::Availability;
+use crate::bundle::secrets::Secrets;
+use crate::crashes::CrashReports;
+use crate::trends::Trends;
+use crate::verdict::{self, Verdict};
+use ringfort_admin::update::Updates;
+use ringfort_backup::Backups;
+use ringfort_backup::s3::S3Backups;
+use ringfort_base::id::ClusterId;
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{codec, release, schema, sort};
+use ringfort_cluster::members::Membership;
+use ringfort_cluster::ring::Ring;
+use ringfort_observe::alarm::Alarm;
+use ringfort_observe::crash::{self, CrashId, Kind, Report, Short};
+use ringfort_proto::control::members::MemberState;
+use ringfort_proto::diagnostics::alarm_code::Severity;
+use ringfort_proto::hub::{Consent, RequestStatus, VersionId};
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::program::TARGET;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::{Runtime, worker};
+
+const FORMAT: u32 = 1;
+pub const SUMMARY_BYTES_MAX: usize = 64 * 1024;
+/// Crashes leave this much of a summary to the other fields, which are bounded far below it.
+const CRASHES_BYTES_MAX: usize = SUMMARY_BYTES_MAX - 16 * 1024;
+const CRASHES_MAX: usize = 100;
+/// This drops the generic parameters of a long frame.
+const FRAME_BYTES_MAX: usize = 200;
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SiteSummary")]
+pub struct Summary {
+    pub format: u32,
+    /// The site's name in `hub_url`.
+    pub site: Option<String>,
+    pub cluster: String,
+    #[schemars(transform = schema::time)]
+    pub at: String,
+    /// The time until the next summary; null if the site sends none.
+    pub every_s: Option<u64>,
+    /// The verdict of the overview.
+    pub health: verdict::State,
+    pub target: String,
+    /// The releases that its machines run, oldest first.
+    pub releases: Vec<String>,
+    pub app: Option<AppSummary>,
+    /// Null in the bundle of a machine that fails at every start.
+    pub details: Option<ClusterDetails>,
+    /// Each code once.
+    pub alarms: Vec<AlarmSummary>,
+    /// The latest first.
+    pub crashes: Vec<CrashGroup>,
+    /// Versions that have failed here or were rolled back.
+    pub rolled_back: Vec<VersionId>,
+    /// Null in a bundle.
+    pub check_in: Option<CheckInDetails>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AppSummary {
+    pub name: String,
+    pub version: String,
+    pub sha256: String,
+    /// Whether it would still be rolled back by itself.
+    pub is_on_trial: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct ClusterDetails {
+    pub level: u8,
+    pub machines: usize,
+    pub machines_up: usize,
+    /// How many machines it can lose at once.
+    pub survives: u64,
+    /// Of the fullest disk.
+    pub disk_used_percent: Option<u64>,
+    pub availability_percent: f64,
+    /// The newest automatic backup on a machine that is up, or in S3.
+    #[schemars(transform = schema::time)]
+    pub last_backup: Option<String>,
+    /// The last update of Ringfort.
+    pub update: Option<UpdateSummary>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct UpdateSummary {
+    pub release: String,
+    /// As in `GET /v1/update`.
+    pub state: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AlarmSummary {
+    pub code: String,
+    pub severity: Severity,
+}
+
+/// The crash reports with one fingerprint in one version.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(rename = "SummaryCrash")]
+pub struct CrashGroup {
+    pub fingerprint: String,
+    pub kind: Kind,
+    /// The app's version for the kind `app`, and otherwise the release. Null if an older release made the report.
+    pub version: Option<String>,
+    /// Within the reports that the site still has.
+    pub count: u64,
+    /// The id of the latest report.
+    pub id: CrashId,
+    #[schemars(transform = schema::time)]
+    pub last: String,
+    /// The innermost functions.
+    pub frames: Vec<String>,
+}
+
+/// What the hub needs for its response.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct CheckInDetails {
+    /// The setting `hub_bundles`.
+    pub consent: Consent,
+    /// The latest requests for bundles.
+    pub requests: Vec<RequestOutcome>,
+    /// Whether the site would install an offer in the response by itself.
+    pub installs_now: bool,
+    /// Offers that it does not install by itself.
+    pub skipped: Vec<VersionId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RequestOutcome {
+    pub id: String,
+    pub status: RequestStatus,
+}
+
+impl Summary {
+    /// The summary of a machine that fails at every start, from its own crash reports.
+    pub(crate) fn of_rescue(cluster: ClusterId, reports: &[Report]) -> Self {
+        let mut crashes = group_crashes(reports.iter().map(Report::short));
+        for group in &mut crashes {
+            group.frames = reports.iter().find(|report| report.id == group.id).map(frames_of).unwrap_or_default();
+        }
+
+        Self {
+            format: FORMAT,
+            site: None,
+            cluster: cluster.to_string(),
+            at: WallTime::now().rfc3339(),
+            every_s: None,
+            health: verdict::State::Failing,
+            target: TARGET.to_owned(),
+            releases: vec![release::own().to_owned()],
+            app: None,
+            details: None,
+            alarms: vec![AlarmSummary { code: "crash_loop".to_owned(), severity: Severity::Critical }],
+            crashes: within_limit(crashes),
+            rolled_back: Vec::new(),
+            check_in: None,
+        }
+    }
+}
+
+/// Collects the summary. It needs neither a majority nor a free disk.
+pub struct Summaries {
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    disk: Arc<DataDisk>,
+    membership: Arc<Membership>,
+    ring: Arc<Ring>,
+    updates: Arc<Updates>,
+    backups: Arc<Backups>,
+    s3_backups: Arc<S3Backups>,
+    availability: Arc<Availability>,
+    crash_reports: Arc<CrashReports>,
+    alarms: Arc<Alarms>,
+    trends: Arc<Trends>,
+}
+
+impl Summaries {
+    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    pub fn new(
+        runtime: &Runtime,
+        membership: Arc<Membership>,
+        ring: Arc<Ring>,
+        updates: Arc<Updates>,
+        backups: Arc<Backups>,
+        s3_backups: Arc<S3Backups>,
+        availability: Arc<Availability>,
+        crash_reports: Arc<CrashReports>,
+        alarms: Arc<Alarms>,
+        trends: Arc<Trends>,
+    ) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
+            membership,
+            ring,
+            updates,
+            backups,
+            s3_backups,
+            availability,
+            crash_reports,
+            alarms,
+            trends,
+        }
+    }
+
+    /// The summary without [`Summary::check_in`].
+    pub async fn collect(&self) -> Summary {
+        let (snapshot, details, crashes) = tokio::join!(self.trends.snapshot(), self.details(), self.crashes());
+        let alarms = self.alarms.list();
+        let state = self.control.state();
+        let settings = self.configuration.now();
+
+        let members = state.members.keys().filter_map(|node| state.member(*node));
+        let mut releases = Vec::from_iter(members.map(|it| it.release.clone()).filter(|it| release::is_one(it)));
+        sort::by(&mut releases, |one, other| release::compare(one, other));
+        releases.dedup();
+
+        let app = state.sections.app.current().map(|app| AppSummary {
+            name: app.name.clone(),
+            version: app.version.clone(),
+            sha256: codec::hex(&app.package),
+            is_on_trial: state.sections.app.is_on_trial_at(self.cluster.time_ms()),
+        });
+
+        Summary {
+            format: FORMAT,
+            site: settings.hub.client.as_ref().map(|client| client.site.clone()),
+            cluster: self.cluster.who.cluster.to_string(),
+            at: time::rfc3339(self.cluster.time_ms()),
+            every_s: settings.hub.sends_summaries().then(|| settings.hub.every.as_secs()),
+            health: Verdict::of(snapshot.as_deref(), &alarms, &BTreeMap::new()).state,
+            target: TARGET.to_owned(),
+            releases,
+            app,
+            details: Some(details),
+            alarms: summarize_alarms(&alarms),
+            crashes,
+            rolled_back: state.rolled_back_versions(),
+            check_in: None,
+        }
+    }
+
+    /// The bytes that are sent. Fails if they contain a secret of this cluster.
+    pub async fn encode(&self, summary: &Summary) -> Result<Vec<u8>, NodeError> {
+        let bytes = serde_json::to_vec(summary).map_err(|error| NodeError::Unsuitable(error.to_string()))?;
+        let (data, state, settings) = (self.disk.dir().to_owned(), self.control.state(), self.configuration.now());
+
+        let scan = move || match Secrets::of_node(&data, &state, &settings).find(&bytes) {
+            Some(what) => Err(NodeError::Unsuitable(format!("the summary would contain {what}, so it was not sent"))),
+            None => Ok(bytes),
+        };
+        worker::block("checking a summary", scan).await
+    }
+
+    async fn details(&self) -> ClusterDetails {
+        let (availability, (backups, _unanswered)) =
+            tokio::join!(self.availability.recent_view(), self.backups.cluster_status());
+        let on_disks = backups.iter().filter_map(|machine| time::parse_rfc3339(&machine.backups.first()?.at));
+        let last_backup_ms = on_disks.chain([self.s3_backups.announcement().newest_ms]).filter(|ms| *ms > 0).max();
+
+        let mut members = self.membership.list();
+        members.retain(|member| member.part != MemberState::Removed);
+        let disks = members.iter().filter_map(|member| member.figures.as_ref());
+        let used_percents =
+            disks.filter_map(|it| (it.disk_total.saturating_sub(it.disk_free) * 100).checked_div(it.disk_total));
+
+        let update = self.updates.view().update.filter(|update| !update.is_preview);
+        ClusterDetails {
+            level: self.control.state().level().0,
+            machines: members.len(),
+            machines_up: self.cluster.reached().len(),
+            survives: self.ring.survives().machines as u64,
+            disk_used_percent: used_percents.max(),
+            availability_percent: availability.percent,
+            last_backup: last_backup_ms.map(time::rfc3339),
+            update: update.map(|update| UpdateSummary { release: update.release, state: update.state }),
+        }
+    }
+
+    async fn crashes(&self) -> Vec<CrashGroup> {
+        let mut groups = group_crashes(self.crash_reports.all().await.crashes.into_iter().map(|view| view.crash));
+        for group in &mut groups {
+            // A report that has just been rotated out leaves its group without frames until the next summary.
+            if let Ok(report) = self.crash_reports.report(group.id.as_str()).await {
+                group.frames = frames_of(&report);
+            }
+        }
+        within_limit(groups)
+    }
+}
+
+fn summarize_alarms(alarms: &[Alarm]) -> Vec<AlarmSummary> {
+    let by_code = BTreeMap::from_iter(alarms.iter().map(|alarm| (alarm.code, alarm.severity)));
+    by_code.into_iter().map(|(code, severity)| AlarmSummary { code: code.name().to_owned(), severity }).collect()
+}
+
+/// Groups reports, which come newest first and each once. The groups have no frames yet.
+fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
+    let mut groups: Vec<CrashGroup> = Vec::new();
+    for Short { id, at, kind, fingerprint, release, app_version, repeats, .. } in reports {
+        let version = if kind == Kind::App { app_version } else { Some(release) };
+        let count = repeats.saturating_add(1);
+
+        if let Some(group) = groups.iter_mut().find(|it| it.fingerprint == fingerprint && it.version == version) {
+            group.count = group.count.saturating_add(count);
+        } else if groups.len() < CRASHES_MAX {
+            groups.push(CrashGroup { fingerprint, kind, version, count, id, last: at, frames: Vec::new() });
+        }
+    }
+    groups
+}
+
+fn frames_of(report: &Report) -> Vec<String> {
+    let frames = crash::own_frames(report.kind, &report.backtrace);
+    frames.map(|frame| crash::line(frame.to_owned(), FRAME_BYTES_MAX)).collect()
+}
+
+/// Drops the oldest groups that do not fit.
+fn within_limit(groups: Vec<CrashGroup>) -> Vec<CrashGroup> {
+    let mut bytes = 0;
+    let fits = |group: &CrashGroup| {
+        bytes += serde_json::to_vec(group).map_or(CRASHES_BYTES_MAX, |json| json.len() + 1);
+        bytes <= CRASHES_BYTES_MAX
+    };
+    groups.into_iter().take_while(fits).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{ClusterId, CrashId, Kind, Report, SUMMARY_BYTES_MAX, Summary};
+    use ringfort_base::id::NodeId;
+
+    fn app_failure(number: u32, version: &str, function: &str) -> Report {
+        let reason = format!("app a {version}: it threw TypeError: s3cret");
+        let report = Report::new(CrashId::new(1, NodeId(1), number), String::new(), 1, Kind::App, reason);
+        let backtrace = vec![format!("{function} (app.js:{number}:1)"); 9];
+        Report { app_version: Some(version.to_owned()), backtrace, repeats: 2, ..report }.finish()
+    }
+
+    #[test]
+    fn one_fault_has_one_fingerprint_in_any_version_and_no_message() {
+        let reports = [(1, "2.0-beta"), (2, "1.0.0"), (3, "1.0.0")].map(|(at, version)| app_failure(at, version, "f"));
+        let summary = Summary::of_rescue(ClusterId(1), &reports);
+
+        let [newer, older] = summary.crashes.as_slice() else { panic!("{summary:?}") };
+        assert_eq!(newer.fingerprint, older.fingerprint);
+        assert_eq!((newer.count, older.count, older.frames[0].as_str()), (3, 6, "f (app.js:2:1)"));
+        assert!(!serde_json::to_string(&summary).unwrap().contains("s3cret"));
+    }
+
+    #[test]
+    fn many_long_stacks_fit_and_the_newest_stay() {
+        let reports =
+            Vec::from_iter((0..300).map(|at| app_failure(at, "1.0.0", &format!("f{at}{}", "\"".repeat(500)))));
+        let summary = Summary::of_rescue(ClusterId(1), &reports);
+
+        assert!(serde_json::to_vec(&summary).unwrap().len() <= SUMMARY_BYTES_MAX);
+        assert_eq!(summary.crashes[0].id, reports[0].id);
+    }
+}
