@@ -53,6 +53,7 @@ use ringfort_diagnostics::shared::SharedState;
 use ringfort_diagnostics::skew::Skew;
 use ringfort_diagnostics::snmp::{SnmpAgent, SnmpFailure};
 use ringfort_diagnostics::status::StatusReporter;
+use ringfort_diagnostics::summary::Summaries;
 use ringfort_diagnostics::syslog::Syslog;
 use ringfort_diagnostics::timeline::Timeline;
 use ringfort_diagnostics::timeline::files::FileChanges;
@@ -74,6 +75,8 @@ use ringfort_features::sources::Sources;
 use ringfort_features::tasks::TaskService;
 use ringfort_features::topics::Topics;
 use ringfort_features::watch::Watches;
+use ringfort_hub::Hub;
+use ringfort_hub::ledger::Ledger;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_runtime::Runtime;
@@ -205,6 +208,7 @@ pub(crate) fn assemble(
     let snmp_failure = Arc::new(SnmpFailure::default());
     let syslog = Arc::new(Syslog::new(runtime));
     let contacts = Arc::new(Contacts::new(runtime, sign_on.clone()));
+    let hub_ledger = Arc::new(Ledger::new(runtime));
 
     // Metrics, alarms and bundles read this list.
     let subsystems: [Arc<dyn Subsystem>; _] = [
@@ -238,6 +242,7 @@ pub(crate) fn assemble(
         syslog.clone(),
         trust.clone(),
         sign_on.clone(),
+        hub_ledger.clone(),
     ];
     let subsystems = Subsystems::from(subsystems);
 
@@ -277,6 +282,18 @@ pub(crate) fn assemble(
         alarms.clone(),
     ));
     let trends = Arc::new(Trends::new(runtime, subsystems.clone(), timeline.clone()));
+    let summaries = Arc::new(Summaries::new(
+        runtime,
+        membership.clone(),
+        ring.clone(),
+        updates.clone(),
+        backups.clone(),
+        s3_backups.clone(),
+        availability.clone(),
+        crash_reports.clone(),
+        alarms.clone(),
+        trends.clone(),
+    ));
     let bundles = Arc::new(Bundles::new(
         runtime,
         subsystems.clone(),
@@ -289,6 +306,26 @@ pub(crate) fn assemble(
         activities.clone(),
         status.clone(),
         trends.clone(),
+        summaries.clone(),
+    ));
+    let mailer = Arc::new(Mailer::new(
+        runtime,
+        outbox.clone(),
+        availability.clone(),
+        alarms.clone(),
+        bundles.clone(),
+        objects.clone(),
+    ));
+    let deployments = Arc::new(Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()));
+    let hub = Arc::new(Hub::new(
+        runtime,
+        hub_ledger,
+        alarms.clone(),
+        summaries,
+        bundles.clone(),
+        mailer.clone(),
+        updates.clone(),
+        deployments.clone(),
     ));
 
     Ok(Node(Arc::new(Parts {
@@ -332,14 +369,8 @@ pub(crate) fn assemble(
             timeline.clone(),
             alarms.clone(),
         )),
-        mailer: Arc::new(Mailer::new(
-            runtime,
-            outbox.clone(),
-            availability.clone(),
-            alarms.clone(),
-            bundles.clone(),
-            objects.clone(),
-        )),
+        mailer,
+        hub,
         doctor: Arc::new(Doctor::new(runtime, keys.clone(), alarms.clone())),
         skew: Arc::new(Skew::new(runtime)),
         trials: Arc::new(Trials::new(
@@ -352,7 +383,7 @@ pub(crate) fn assemble(
             objects.clone(),
         )),
         reloads: Arc::new(Reloads::new(runtime, timeline.clone())),
-        deployments: Deployments::new(runtime, app.clone(), sources.clone(), sinks.clone()),
+        deployments,
         devices: Devices::new(runtime, last_seen, presence.clone(), objects.clone()),
         file_changes: FileChanges::new(runtime, files.clone(), timeline.clone()),
         app,

@@ -34,6 +34,7 @@ use ringfort_features::queues::Queues;
 use ringfort_features::sinks::SinkService;
 use ringfort_features::site::SiteService;
 use ringfort_features::tasks::TaskService;
+use ringfort_hub::Hub;
 use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::worker;
@@ -85,6 +86,7 @@ pub fn keep_all(node: &Node) {
     kept("sinks", &node.sinks, SinkService::run);
     kept("site", &node.site, SiteService::run);
     kept("mail", &node.mailer, Mailer::run);
+    kept("check-ins", &node.hub, Hub::run);
     kept("snmp", &node.snmp, SnmpAgent::run);
     kept("syslog", &(node.syslog.clone(), node.alarms.clone()), |(syslog, alarms)| syslog.run(alarms));
 }

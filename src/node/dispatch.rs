@@ -241,6 +241,7 @@ impl Node {
             Question::Dependencies => answer(&self.trends.local_dependencies()),
             Question::Devices(request) => self.fleets.last_seen.handle_peer_request(request).await,
             Question::Load => answer(&self.trends.own_load()),
+            Question::CheckIn => answer(&self.hub.ledger.last_check_in()),
             Question::Contacts => answer(&self.contacts.here().await),
             Question::NewAuthority(sha256) => self.trust.give(from, sha256).await,
             Question::App(question) => self.app.handle_peer_request(question).await,

@@ -73,6 +73,7 @@ use ringfort_features::sources::Sources;
 use ringfort_features::tasks::TaskService;
 use ringfort_features::topics::Topics;
 use ringfort_features::watch::Watches;
+use ringfort_hub::Hub;
 use ringfort_kv::Keys;
 use ringfort_kv::replica::Replica;
 use ringfort_runtime::addresses::Addresses;
@@ -153,7 +154,8 @@ pub struct Parts {
     pub objects: Arc<Objects>,
     pub queues: Arc<Queues>,
     pub app_workers: Arc<Workers>,
-    pub deployments: Deployments,
+    pub deployments: Arc<Deployments>,
+    pub hub: Arc<Hub>,
 
     pub durability: Arc<Durability>,
     pub handoff: Arc<Handoff>,

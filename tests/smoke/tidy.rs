@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const CODE_LINES_MAX: usize = 560;
 
 /// The layers that each may use. Cargo forbids only circles.
-const LAYERS: [(&str, &str); 23] = [
+const LAYERS: [(&str, &str); 24] = [
     ("base", ""),
     ("proto", "base"),
     ("observe", "base proto"),
@@ -26,17 +26,21 @@ const LAYERS: [(&str, &str); 23] = [
     ("cluster", "base control kv net observe proto runtime store"),
     ("admin", "base cluster control features net observe proto runtime store"),
     ("diagnostics", "admin backup base cluster config control features kv net observe proto runtime store"),
-    ("node", "admin apps backup base cluster config control diagnostics features kv net proto runtime store transfer"),
+    ("hub", "admin apps base control diagnostics observe proto runtime"),
+    (
+        "node",
+        "admin apps backup base cluster config control diagnostics features hub kv net proto runtime store transfer",
+    ),
     ("http", "admin apps base diagnostics features node observe proto runtime transfer"),
-    ("api", "admin apps backup base cluster diagnostics features http kv node observe proto runtime transfer"),
+    ("api", "admin apps backup base cluster diagnostics features http hub kv node observe proto runtime transfer"),
     ("manual", ""),
     (
         "console",
-        "admin apps backup base cluster config diagnostics features http kv manual node observe proto runtime transfer",
+        "admin apps backup base cluster config diagnostics features http hub kv manual node observe proto runtime transfer",
     ),
     (
         "cli",
-        "admin api apps backup base cluster config diagnostics features http kv manual net observe proto runtime store transfer",
+        "admin api apps backup base cluster config diagnostics features http hub kv manual net observe proto runtime store transfer",
     ),
 ];
 

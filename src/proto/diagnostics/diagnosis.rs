@@ -108,6 +108,8 @@ pub enum Question {
     Dependencies,
     /// The node must understand format level 3.
     Devices(DevicesRequest),
+    /// Its last check-in with the vendor. The node must understand format level 3.
+    CheckIn,
 }
 
 /// A request for a node's table of device contacts. Variants are appended, never reordered.

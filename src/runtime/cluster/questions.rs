@@ -117,6 +117,7 @@ impl Cluster {
                 | Question::S3Upload
                 | Question::Dependencies
                 | Question::Devices(_)
+                | Question::CheckIn
         ) {
             Level::THREE
         } else if matches!(question, Question::Outcomes(_) | Question::Load) {

@@ -1,0 +1,291 @@
+//! Checks in with the vendor: posts or mails the summary, or reads the list of releases. One machine does that for the
+//! cluster.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use crate::{Hub, automatic, ledger};
+use ringfort_base::{release, tick, time};
+use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
+use ringfort_diagnostics::verdict;
+use ringfort_proto::control::difference::private;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::hub::schedule::{Pace, Schedule};
+use ringfort_proto::hub::{BundleRequest, Consent, HubCommand, HubResponse, News, Offer, OfferKind, VersionId};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::settings::Settings;
+use ringfort_runtime::worker;
+
+const TICK: Duration = Duration::from_secs(2);
+/// A starting machine waits this long for its peers, or it would report them as down.
+const MEET_TIMEOUT: Duration = Duration::from_secs(20);
+const SPACING_MS: u64 = 60_000;
+const MAIL_SPACING_MS: u64 = 3_600_000;
+/// The delay of the first mail, and of the first read of the list.
+const DAILY_FIRST_MS: u64 = 10 * 60_000;
+
+/// What the vendor should learn before the next regular check-in.
+#[derive(PartialEq, Eq)]
+struct Watched {
+    alarms: BTreeSet<Code>,
+    machines_up: usize,
+    app_revision: u64,
+    release: Option<String>,
+    rolled_back: Vec<VersionId>,
+    details: CheckInDetails,
+}
+
+/// The state of the loop, which begins anew with other settings.
+struct Timers {
+    /// Of the hub, or else of the list of releases.
+    server: Schedule,
+    reported: Option<Watched>,
+    mail: Schedule,
+    mailed_alarms: BTreeSet<Code>,
+}
+
+fn is_used(settings: &Settings) -> bool {
+    settings.hub.sends_summaries() || settings.vendor.is_some()
+}
+
+impl Hub {
+    pub async fn run(self: Arc<Self>) {
+        let mut watch = self.configuration.watch();
+        loop {
+            self.ledger.clear_alarm();
+            let Ok(settings) = watch.wait_for(|it| is_used(it)).await.map(|it| Arc::clone(&it)) else { return };
+
+            let begun = time::mono();
+            let mut timers =
+                Timers { server: Schedule::new(0), reported: None, mail: Schedule::new(0), mailed_alarms: [].into() };
+            while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
+                self.save().await;
+                Box::pin(self.step(&mut timers, begun)).await;
+                if !self.pause().await {
+                    return;
+                }
+            }
+
+            self.save().await;
+            if !self.pause().await {
+                return;
+            }
+        }
+    }
+
+    /// The summary as a check-in would send it now.
+    pub async fn summary(&self) -> Summary {
+        Summary { check_in: Some(self.details()), ..self.summaries.collect().await }
+    }
+
+    /// Checks in from this machine, whether or not it is the sender. [`Self::view`] has the result.
+    pub async fn check_in_now(&self) -> Result<(), NodeError> {
+        self.control.catch_up_if_possible().await;
+        self.configuration.change_machine(|_| {});
+        let settings = self.configuration.now();
+        if !is_used(&settings) {
+            return Err(Reason::Conflict.because("neither `hub_url` nor `update_url` is set").into());
+        }
+
+        let mailed = self.mail_summary(&settings).await;
+        let result = mailed.and(self.refresh(&settings).await);
+        self.ledger.record_check_in(result.clone().err());
+        result.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}")))
+    }
+
+    /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the hub must not take
+    /// it for the trial of an offer.
+    pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
+        self.contact_server(settings, CheckInDetails { installs_now: false, ..self.details() }).await.map(drop)
+    }
+
+    /// Stores what has happened while the cluster had no majority.
+    async fn save(&self) {
+        self.ledger.save().await;
+        self.bundles.audit_earlier_steps().await;
+    }
+
+    /// Returns false if the node stops.
+    async fn pause(&self) -> bool {
+        tokio::select! {
+            () = self.stopping.begun() => false,
+            () = tick::next(TICK) => true,
+        }
+    }
+
+    /// The first machine that is up checks in. While its check-ins keep failing, the next one tries too.
+    fn is_sender(&self) -> bool {
+        let reached = self.cluster.reached();
+        let state = self.control.state();
+        let has_met_all = state.members.keys().all(|node| state.member(*node).is_none() || reached.contains(node));
+
+        let mut earlier = reached.iter().take_while(|node| **node != self.cluster.who.node);
+        (has_met_all || self.cluster.started.elapsed() >= MEET_TIMEOUT)
+            && self.control.check_membership().is_ok()
+            && earlier.all(|node| self.cluster.has_alarm(*node, Code::CheckInFailing))
+    }
+
+    async fn step(self: &Arc<Self>, timers: &mut Timers, begun: Instant) {
+        let now_ms = || time::millis(begun.elapsed());
+        let settings = self.configuration.now();
+        let every_ms = time::millis(settings.hub.every);
+        let watched = self.watched();
+
+        let pace = Pace { every_ms, first_ms: DAILY_FIRST_MS, spacing_ms: MAIL_SPACING_MS };
+        let has_new_alarm = !watched.alarms.is_subset(&timers.mailed_alarms);
+        if settings.hub.mail_to.is_some() && timers.mail.is_due(pace, has_new_alarm, now_ms()) {
+            let result = self.mail_summary(&settings).await;
+            timers.mail.record(&result, now_ms());
+            timers.mailed_alarms.clone_from(&watched.alarms);
+            self.ledger.record_check_in(result.err());
+        }
+
+        // The list is read again only when the window opens.
+        let installs_now = watched.details.installs_now;
+        let (first_ms, has_changed) = match (&settings.hub.client, &settings.vendor) {
+            (Some(_), _) => {
+                (0, timers.reported.as_ref() != Some(&watched) || self.has_reported_failing.load(Ordering::Relaxed))
+            }
+            (None, Some(_)) => {
+                (DAILY_FIRST_MS, installs_now && timers.reported.as_ref().is_none_or(|it| !it.details.installs_now))
+            }
+            (None, None) => return,
+        };
+        if !timers.server.is_due(Pace { every_ms, first_ms, spacing_ms: SPACING_MS }, has_changed, now_ms()) {
+            if settings.hub.client.is_none() && !installs_now {
+                timers.reported = None;
+            }
+            return;
+        }
+
+        let result = self.contact_server(&settings, watched.details.clone()).await;
+        timers.server.record(&result, now_ms());
+        let skipped = watched.details.skipped.clone();
+        timers.reported = Some(watched);
+        self.ledger.record_check_in(result.clone().err());
+
+        if let Ok(mut offers) = result {
+            // The hub sends a skipped offer only for the banner, and has not chosen this site for its trial.
+            offers.retain(|offer| installs_now && !skipped.contains(&offer.id));
+            self.act_in_background(offers);
+        }
+    }
+
+    /// A transfer can take an hour, in which the check-ins must go on.
+    fn act_in_background(self: &Arc<Self>, offers: Vec<Offer>) {
+        let Ok(acting) = Arc::clone(&self.acting).try_lock_owned() else { return };
+
+        let this = Arc::clone(self);
+        worker::spawn("acting on a check-in", async move {
+            let _acting = acting;
+            // First the offer, because the vendor's response holds only for a moment.
+            Box::pin(this.install_automatically(&offers)).await;
+            Box::pin(this.decide_automatically()).await;
+        });
+    }
+
+    fn watched(&self) -> Watched {
+        let state = self.control.state();
+        Watched {
+            alarms: self.alarms.list().iter().map(|alarm| alarm.code).collect(),
+            machines_up: self.cluster.reached().len(),
+            app_revision: state.sections.app.revision,
+            release: state.running_version(OfferKind::Release).map(str::to_owned),
+            rolled_back: state.rolled_back_versions(),
+            details: self.details(),
+        }
+    }
+
+    fn details(&self) -> CheckInDetails {
+        let now_ms = self.cluster.time_ms();
+        let state = self.ledger.state();
+        let requests =
+            state.requests.iter().map(|it| RequestOutcome { id: it.request.id.clone(), status: it.status_at(now_ms) });
+
+        CheckInDetails {
+            consent: self.configuration.now().hub.consent,
+            requests: requests.collect(),
+            installs_now: self.window_obstacle().is_none() && self.may_try_install(),
+            skipped: state.offers.iter().filter(|offer| self.skips(offer)).map(|offer| offer.id.clone()).collect(),
+        }
+    }
+
+    async fn encode_summary(&self, details: CheckInDetails) -> Result<Vec<u8>, String> {
+        let summary = Summary { check_in: Some(details), ..self.summaries.collect().await };
+        self.has_reported_failing.store(summary.health == verdict::State::Failing, Ordering::Relaxed);
+        self.summaries.encode(&summary).await.map_err(|error| error.to_string())
+    }
+
+    async fn mail_summary(&self, settings: &Settings) -> Result<(), String> {
+        let Some(to) = &settings.hub.mail_to else { return Ok(()) };
+        let summary = self.encode_summary(self.details()).await?;
+        self.mailer.mail_summary(to, summary).await.map_err(|error| error.to_string())
+    }
+
+    /// Returns the offers in the response.
+    async fn contact_server(&self, settings: &Settings, details: CheckInDetails) -> Result<Vec<Offer>, String> {
+        let _alone = self.checking_in.lock().await;
+        let origin = ledger::origin(settings);
+
+        let request: Box<dyn FnOnce() -> Result<HubResponse, String> + Send> =
+            match (settings.hub.client.clone(), settings.vendor.clone()) {
+                (Some(client), _) => {
+                    let summary = self.encode_summary(details).await?;
+                    Box::new(move || client.check_in(summary))
+                }
+                (None, Some(list)) => Box::new(move || {
+                    let id = list
+                        .newest_version(release::own())?
+                        .map(|version| VersionId { kind: OfferKind::Release, version });
+                    let offers = Vec::from_iter(id.map(|id| Offer { id, notes: String::new(), file: None }));
+                    Ok(HubResponse { origin, request: None, offers })
+                }),
+                (None, None) => return Ok(Vec::new()),
+            };
+        let response =
+            worker::block("checking in", move || Ok(request())).await.map_err(|error| error.to_string())??;
+
+        let offers = response.offers.clone();
+        let news = self.ledger.apply(HubCommand::Receive { response, at_ms: self.cluster.time_ms() }).await;
+        self.announce(news, settings).await;
+        Ok(offers)
+    }
+
+    async fn announce(&self, News { request, offers }: News, settings: &Settings) {
+        let mut notices = Vec::new();
+        if let Some(BundleRequest { id, reason }) = request {
+            let what = format!("requests a diagnostics bundle (request {id}): {}", private(&reason));
+            self.bundles.note_bundle(&automatic("the vendor's hub"), what).await;
+
+            let next = match (settings.hub.consent, &settings.support.key) {
+                (Consent::Never, _) => "It is declined, because `hub_bundles` is `never`.",
+                (Consent::Always, Some(_)) => "`hub_bundles` is `always`, so up to four a day are sent without you.",
+                (Consent::Ask | Consent::Always, _) => "Send or decline it in the console, under Diagnostics, Support.",
+            };
+            let text = format!("Your vendor's support gives this reason:\n\n> {reason}\n\n{next}\n");
+            notices.push(("Ringfort: your vendor requests a bundle".to_owned(), text));
+        }
+
+        let state = self.control.state();
+        for Offer { id, notes, .. } in offers.into_iter().filter(|offer| state.is_upgrade(&offer.id)) {
+            let notes = if notes.is_empty() { notes } else { format!("> {notes}\n\n") };
+            let text =
+                format!("Your vendor offers {id}.\n\n{notes}The console's overview and `ringfort hub` show it.\n");
+            notices.push((format!("Ringfort: {id} is available"), text));
+        }
+
+        for (subject, text) in notices {
+            if let Err(error) = self.mailer.mail_notice(&subject, text).await {
+                tracing::warn!(%error, "a notice from the vendor could not be mailed");
+            }
+        }
+    }
+}
+
+/// Whether check-ins go the same way with both settings. After an admin's fix, the next one must not wait for a backoff.
+fn is_same_route(one: &Settings, other: &Settings) -> bool {
+    (&one.hub.client, &one.hub.mail_to, &one.vendor) == (&other.hub.client, &other.hub.mail_to, &other.vendor)
+}

@@ -1,0 +1,97 @@
+//! The site's side of its vendor's hub: it checks in with a summary, and gets requests for bundles and offers of new
+//! versions (ADR 52). `proto::hub` has the rules, and `runtime::hub` the HTTP client.
+//!
+//! Invariants:
+//! - No bundle leaves without an admin's decision, or `hub_bundles = always`.
+//! - Only a signed file of a higher version installs, and only right after the vendor has offered it again.
+
+mod check_in;
+pub mod ledger;
+pub mod offers;
+mod requests;
+pub mod view;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::ledger::Ledger;
+use ringfort_admin::update::Updates;
+use ringfort_apps::deploy::Deployments;
+use ringfort_diagnostics::alarms::Alarms;
+use ringfort_diagnostics::bundle::Bundles;
+use ringfort_diagnostics::mail::Mailer;
+use ringfort_diagnostics::summary::Summaries;
+use ringfort_runtime::Runtime;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::Cluster;
+use ringfort_runtime::control::Control;
+use ringfort_runtime::settings::Configuration;
+use ringfort_runtime::stopping::Stopping;
+
+pub struct Hub {
+    cluster: Arc<Cluster>,
+    configuration: Arc<Configuration>,
+    control: Arc<Control>,
+    stopping: Stopping,
+    pub ledger: Arc<Ledger>,
+    alarms: Arc<Alarms>,
+    summaries: Arc<Summaries>,
+    bundles: Arc<Bundles>,
+    mailer: Arc<Mailer>,
+    updates: Arc<Updates>,
+    deployments: Arc<Deployments>,
+    /// Held during a check-in, so that responses are stored in order.
+    checking_in: tokio::sync::Mutex<()>,
+    /// Held while a bundle is uploaded for a request, so that a second click sends no second one.
+    deciding: tokio::sync::Mutex<()>,
+    /// Held while this machine installs an offer or decides a request by itself.
+    acting: Arc<tokio::sync::Mutex<()>>,
+    /// When this machine has uploaded without a decision. A failed upload counts, because the hub may have read it.
+    automatic_uploads: Mutex<Vec<Instant>>,
+    /// Whether the last summary had the verdict `failing`, which can end without a change of any alarm.
+    has_reported_failing: AtomicBool,
+    /// When the update window last tried an offer.
+    last_install: Mutex<Option<Instant>>,
+}
+
+impl Hub {
+    #[expect(clippy::too_many_arguments, reason = "a subsystem names each of its dependencies")]
+    pub fn new(
+        runtime: &Runtime,
+        ledger: Arc<Ledger>,
+        alarms: Arc<Alarms>,
+        summaries: Arc<Summaries>,
+        bundles: Arc<Bundles>,
+        mailer: Arc<Mailer>,
+        updates: Arc<Updates>,
+        deployments: Arc<Deployments>,
+    ) -> Self {
+        Self {
+            cluster: runtime.cluster.clone(),
+            configuration: runtime.configuration.clone(),
+            control: runtime.control.clone(),
+            stopping: runtime.stopping.clone(),
+            ledger,
+            alarms,
+            summaries,
+            bundles,
+            mailer,
+            updates,
+            deployments,
+            checking_in: tokio::sync::Mutex::default(),
+            deciding: tokio::sync::Mutex::default(),
+            acting: Arc::default(),
+            automatic_uploads: Mutex::default(),
+            has_reported_failing: AtomicBool::new(false),
+            last_install: Mutex::default(),
+        }
+    }
+}
+
+/// The author that the audit names for a step that no person takes.
+fn automatic(name: &str) -> Caller {
+    Caller { name: name.into(), ..Caller::local() }
+}

@@ -1,0 +1,269 @@
+//! Downloads and installs offers, for an admin or in the update window. Updates and deployments verify the signatures,
+//! and roll back as they do for an uploaded file.
+
+use std::fs::File;
+use std::time::Duration;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::ledger::OfferRefusal;
+use crate::{Hub, automatic};
+use ringfort_admin::update::view::UpdateView;
+use ringfort_admin::update::{Download, Expected};
+use ringfort_apps::deploy::{ApplyOptions, Plan, Review};
+use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
+use ringfort_base::message::without_outcome;
+use ringfort_base::time::{self, WallTime};
+use ringfort_base::{checksum, codec, release};
+use ringfort_proto::app::PACKAGE_BYTES_MAX;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::control::update::preview::Preview;
+use ringfort_proto::diagnostics::alarm_code::Severity;
+use ringfort_proto::hub::{Offer, OfferKind};
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::status::is_synced;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::vendor::Channel;
+use ringfort_runtime::worker;
+
+/// The window retries a refused file after this many intervals, because a key or the line may have been fixed.
+const RETRY_INTERVALS: u32 = 4;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+
+/// How far an offer is taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// Downloads and verifies it. A release then waits for `update resume`, and a package has its plan.
+    Check,
+    Install,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct TakenOffer {
+    /// For a package: what it would change, or has changed.
+    pub plan: Option<Plan>,
+    /// For a release.
+    pub update: Option<UpdateView>,
+}
+
+impl Hub {
+    /// Takes the vendor's current offer. With `sha256` or `version`, it refuses any other than the admin has seen.
+    pub async fn take_offer(
+        &self,
+        caller: &Caller,
+        kind: OfferKind,
+        step: Step,
+        (version, sha256): (Option<&str>, Option<&str>),
+    ) -> Result<TakenOffer, NodeError> {
+        // Another site may have rolled it back since the last check-in.
+        let refreshed = self.refresh(&self.configuration.now()).await;
+        self.ledger.record_check_in(refreshed.clone().err());
+        refreshed.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}; nothing was changed")))?;
+
+        let offer = self.ledger.state().offer(kind).cloned();
+        let offer =
+            offer.ok_or_else(|| Reason::NotFound.because("the vendor offers no such update to this site now"))?;
+        let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
+        if version.is_some_and(|it| it != offer.id.version) || sha256.is_some_and(|it| Some(it) != digest.as_deref()) {
+            return Err(Reason::Conflict.because("the vendor has changed its offer; look at it again").into());
+        }
+
+        let taken = match kind {
+            OfferKind::Release => {
+                let update = self.take_release(caller, &offer, step).await;
+                update.map(|update| TakenOffer { plan: None, update: Some(update) })
+            }
+            OfferKind::App => {
+                let plan = self.take_package(caller, &offer, step).await;
+                plan.map(|plan| TakenOffer { plan: Some(plan), update: None })
+            }
+        };
+        self.record_result(&offer, taken.as_ref().err());
+        taken
+    }
+
+    /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it would.
+    pub(crate) fn window_obstacle(&self) -> Option<&'static str> {
+        let now_ms = self.cluster.time_ms();
+        if !self.configuration.now().hub.window.as_ref().is_some_and(|(window, _)| window.is_open_at(now_ms)) {
+            return Some("its hours");
+        }
+
+        let state = self.control.state();
+        let reached = self.cluster.reached();
+        if state.members.keys().any(|node| state.member(*node).is_some() && !reached.contains(node)) {
+            return Some("all machines to be up");
+        }
+        if !is_synced(&state) {
+            return Some("data that is being copied");
+        }
+        if self.alarms.list().iter().any(|alarm| alarm.severity == Severity::Critical) {
+            return Some("the end of a critical alarm");
+        }
+        state.install_obstacle(now_ms)
+    }
+
+    /// One attempt in an interval, so that a hub with ever new offers causes no stream of downloads.
+    pub(crate) fn may_try_install(&self) -> bool {
+        self.last_install.lock().is_none_or(|at| at.elapsed() >= self.configuration.now().hub.every)
+    }
+
+    /// Whether the update window leaves this offer alone.
+    pub(crate) fn skips(&self, offer: &Offer) -> bool {
+        let state = self.control.state();
+        let retry_ms = time::millis((self.configuration.now().hub.every * RETRY_INTERVALS).min(RETRY_DELAY_MAX));
+        let still_holds = |refusal: &OfferRefusal| match refusal.needs_admin_at {
+            Some(revision) => revision == state.sections.app.revision,
+            None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
+        };
+
+        !state.is_upgrade(&offer.id)
+            || state.sections.hub.rolled_back.contains(&offer.id)
+            || self.ledger.last_check_in().refusals.iter().any(|it| it.is_about(offer) && still_holds(it))
+    }
+
+    /// Installs one offer of the check-in that has just ended. A release comes first, because a package may need it.
+    pub(crate) async fn install_automatically(&self, offers: &[Offer]) {
+        let candidates = offers.iter().filter(|offer| !self.skips(offer));
+        let Some(offer) = candidates.min_by_key(|offer| offer.id.kind) else { return };
+        *self.last_install.lock() = Some(time::mono());
+
+        let caller = automatic("update window");
+        let result = match offer.id.kind {
+            OfferKind::Release => self.begin_update_in_window(&caller, offer).await,
+            OfferKind::App => self.deploy_in_window(&caller, offer).await,
+        };
+        if let Err(error) = &result {
+            tracing::warn!(%error, offer = %offer.id, "the update window has not installed an offer");
+            self.record_result(offer, Some(error));
+        }
+    }
+
+    async fn begin_update_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
+        let preview = self.download_release(offer).await?;
+        self.recheck(offer).await?;
+        self.updates.offer_verified(caller, preview, false).await?;
+        self.record_result(offer, None);
+        Ok(())
+    }
+
+    async fn deploy_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
+        let review = self.download_package(offer).await?;
+        if let Some(why) = review.why_admin_is_needed() {
+            self.record_refusal(offer, why.to_owned(), Some(review.plan.revision));
+            return Ok(());
+        }
+
+        self.recheck(offer).await?;
+        self.deploy(caller, review).await?;
+        self.record_result(offer, None);
+        Ok(())
+    }
+
+    /// A download can outlast the offer, the window, or the cluster's health.
+    async fn recheck(&self, offer: &Offer) -> Result<(), NodeError> {
+        self.refresh(&self.configuration.now()).await.map_err(NodeError::Unsuitable)?;
+        let is_offered = self.ledger.state().offers.iter().any(|it| it.id == offer.id && it.file == offer.file);
+        if !is_offered {
+            return Err(withdrawn());
+        }
+
+        let refuse =
+            |what| Err(NodeError::Unsuitable(format!("after the download, the update window waits for {what}")));
+        self.window_obstacle().map_or(Ok(()), refuse)
+    }
+
+    async fn take_release(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<UpdateView, NodeError> {
+        let preview = self.download_release(offer).await?;
+        self.updates.offer_verified(caller, preview, step == Step::Check).await
+    }
+
+    async fn take_package(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<Plan, NodeError> {
+        let review = self.download_package(offer).await?;
+        match step {
+            Step::Check => Ok(review.plan),
+            Step::Install => self.deploy(caller, review).await,
+        }
+    }
+
+    async fn deploy(&self, caller: &Caller, Review { plan, package, .. }: Review) -> Result<Plan, NodeError> {
+        let options = ApplyOptions { revision: Some(plan.revision), rolls_back: true };
+        Box::pin(self.deployments.apply(caller, package, options)).await
+    }
+
+    async fn download_release(&self, offer: &Offer) -> Result<Preview, NodeError> {
+        self.check_upgrade(offer)?;
+        let settings = self.configuration.now();
+        let download: Download = match (offer.file.clone(), settings.hub.client.clone(), settings.vendor.clone()) {
+            (Some(file), Some(client), _) => {
+                Box::new(move |to: &mut File| client.download(&file, RELEASE_FILE_BYTES_MAX, to).map(|()| true))
+            }
+            (None, None, Some(list)) => Box::new(move |to: &mut File| {
+                Ok(list.fetch_newest_release(release::own(), Channel::Stable, to)?.is_some())
+            }),
+            _ => return Err(withdrawn()),
+        };
+
+        let expected = Expected { release: offer.id.version.clone(), sha256: offer.file.as_ref().map(|it| it.sha256) };
+        self.updates.download(download, Some(expected)).await?.ok_or_else(withdrawn)
+    }
+
+    async fn download_package(&self, offer: &Offer) -> Result<Review, NodeError> {
+        self.check_upgrade(offer)?;
+        let (file, client) =
+            offer.file.clone().zip(self.configuration.now().hub.client.clone()).ok_or_else(withdrawn)?;
+        let download = move || {
+            let mut bytes = Vec::new();
+            client.download(&file, PACKAGE_BYTES_MAX as u64, &mut bytes).map_err(NodeError::Unsuitable)?;
+            if checksum::sha256(&[&bytes]) != file.sha256 {
+                return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
+            }
+            Ok(bytes)
+        };
+        let bytes = worker::block("downloading a package", download).await?;
+
+        // The review names the revision that a deployment replaces, so this order leaves no gap for another one.
+        let review = Box::pin(self.deployments.review_offer(bytes.into(), &offer.id.version)).await?;
+        self.check_upgrade(offer).map(|()| review)
+    }
+
+    fn check_upgrade(&self, offer: &Offer) -> Result<(), NodeError> {
+        let state = self.control.state();
+        if state.is_upgrade(&offer.id) {
+            return Ok(());
+        }
+
+        let running = state.running_version(offer.id.kind).unwrap_or_default();
+        Err(Reason::Conflict.because(format!("{} is not higher than {running}, which runs here", offer.id)).into())
+    }
+
+    /// An admin's successful check does not change whether the window may install the offer.
+    fn record_result(&self, offer: &Offer, error: Option<&NodeError>) {
+        match error {
+            Some(error) => self.record_refusal(offer, without_outcome(error), None),
+            None => {
+                self.ledger.update(|last| last.refusals.retain(|it| !it.is_about(offer) || it.needs_admin_at.is_some()))
+            }
+        }
+    }
+
+    fn record_refusal(&self, offer: &Offer, why: String, needs_admin_at: Option<u64>) {
+        let refusal = OfferRefusal { offer: offer.clone(), at_ms: WallTime::now().as_millis(), why, needs_admin_at };
+        self.ledger.update(|last| {
+            last.refusals.retain(|it| it.offer.id.kind != offer.id.kind);
+            last.refusals.push(refusal);
+        });
+    }
+}
+
+impl OfferRefusal {
+    /// New notes do not make it another offer, but a new file does.
+    pub(crate) fn is_about(&self, offer: &Offer) -> bool {
+        self.offer.id == offer.id && self.offer.file == offer.file
+    }
+}
+
+fn withdrawn() -> NodeError {
+    Reason::Conflict.because("the vendor no longer offers that version").into()
+}
