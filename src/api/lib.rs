@@ -25,6 +25,7 @@ pub mod fleets;
 #[doc(hidden)]
 pub mod fuzz;
 mod headers;
+pub mod hub;
 pub mod indexes;
 pub mod kv;
 pub mod lists;

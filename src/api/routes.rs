@@ -9,9 +9,9 @@ use crate::endpoint::{Describe, Routes};
 use crate::openapi::OpenApiDocument;
 use crate::{
     admin, app, audit, backup, batch, bucket, bundle, cache, changes, cluster, config, crashes, describe, devices,
-    documents, events, files, fleets, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi, presence,
-    queues, register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site, sources, status,
-    tasks, timeline, topics, transfer, update,
+    documents, events, files, fleets, hub, indexes, kv, lists, logs, machine, maps, monitoring, nodes, openapi,
+    presence, queues, register, rescue, ring, routing as route_table, s3_backups, settings, shared, sinks, site,
+    sources, status, tasks, timeline, topics, transfer, update,
 };
 use ringfort_http::route;
 use ringfort_http::route::{Route, RouteSet};
@@ -48,6 +48,7 @@ fn all_routes() -> Vec<Routes> {
         documents::routes(),
         events::routes(),
         fleets::routes(),
+        hub::routes(),
         devices::routes(),
         indexes::routes(),
         logs::routes(),

@@ -509,6 +509,9 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/sources/{name}", "PUT", "/v1/sources/{name}"),
     ("/sources/{name}/{action}", "POST", "/v1/sources/{name}/run"),
     ("/support", "POST", "/v1/debug/bundle"),
+    ("/support/check-ins", "POST", "/v1/hub/check-in"),
+    ("/support/check-ins/offer", "POST", "/v1/hub/offers/{kind}/check"),
+    ("/support/decide", "POST", "/v1/hub/requests/{request}/send"),
     ("/support/send", "POST", "/v1/debug/bundles/{id}/send"),
 ];
 

@@ -1,0 +1,158 @@
+//! `/v1/hub` shows the check-ins with the vendor, decides its requests for bundles, and installs its offers.
+
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, Uri};
+use axum::{Extension, Json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::describe::{self, Content, OperationSpec};
+use crate::endpoint::{Describe, Routes};
+use crate::parameter::{self, ParameterType};
+use ringfort_diagnostics::summary::Summary;
+use ringfort_http::body;
+use ringfort_http::path::Param;
+use ringfort_http::problem::Problem;
+use ringfort_http::route::Route;
+use ringfort_hub::offers::{Step, TakenOffer};
+use ringfort_hub::view::HubView;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::hub::OfferKind;
+use ringfort_runtime::caller::Caller;
+
+const SEND: &str = "/v1/hub/requests/{request}/send";
+const DECLINE: &str = "/v1/hub/requests/{request}/decline";
+const CHECK: &str = "/v1/hub/offers/{kind}/check";
+const INSTALL: &str = "/v1/hub/offers/{kind}/install";
+const REQUEST_PARAM: Param = Param::from_pattern("/v1/hub/requests/{request}");
+const KIND_PARAM: Param = Param::from_pattern("/v1/hub/offers/{kind}");
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendBundleRequest {
+    /// The id of a bundle that this machine has made.
+    pub bundle: String,
+}
+
+/// Refuses the offer if it is no longer the one that the caller has seen.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct OfferCondition {
+    pub version: Option<String>,
+    pub sha256: Option<String>,
+}
+
+pub(crate) fn routes() -> Routes {
+    Routes {
+        endpoints: vec![
+            Route::get("/v1/hub", Need::Observe, "Get the last check-in, and the vendor's requests and offers", show)
+                .described(|| describe::ok::<HubView>("The state of check-ins")),
+            Route::get("/v1/hub/summary", Need::Observe, "Get the summary that a check-in sends", summary)
+                .described(|| describe::ok::<Summary>("The summary as of now")),
+            Route::post("/v1/hub/check-in", Need::Operate, "Check in with the vendor now", check_in)
+                .described(|| {
+                    describe::from_responses(&[
+                        (200, "The state after the check-in", Content::json::<HubView>()),
+                        (409, "Neither `hub_url` nor `update_url` is set", Content::Problem),
+                        (422, "The check-in failed; see `detail`", Content::Problem),
+                    ])
+                })
+                .without_body(),
+            Route::post(SEND, Need::Operate, "Send a bundle for the hub's request", send).described(|| {
+                describe_decision().json_body::<SendBundleRequest>(json!({ "bundle": "n1-1780000000000" }))
+            }),
+            Route::post(DECLINE, Need::Operate, "Decline the hub's request for a bundle", decline)
+                .described(describe_decision)
+                .without_body(),
+            Route::post(CHECK, Need::Admin, "Download and verify an offer, without installing it", check)
+                .described(describe_offer),
+            Route::post(INSTALL, Need::Admin, "Download, verify and install an offer", install)
+                .described(describe_offer),
+        ],
+        in_path: vec![
+            parameter::path("request", "The `id` of the request", ParameterType::Text, "20270104-093000"),
+            parameter::path("kind", "What is offered", ParameterType::OneOf(&["release", "app"]), "app"),
+        ],
+    }
+}
+
+fn describe_decision() -> OperationSpec {
+    describe::from_responses(&[
+        (204, "The request is decided", Content::Nothing),
+        (404, "There is no such request or bundle", Content::Problem),
+        (409, "The request is no longer open", Content::Problem),
+        (422, "The upload failed, and the request stays open", Content::Problem),
+    ])
+}
+
+fn describe_offer() -> OperationSpec {
+    let responses = [
+        (200, "The package's plan, or the state of the update", Content::json::<TakenOffer>()),
+        (404, "The vendor has no such offer", Content::Problem),
+        (409, "The offer has changed or is no upgrade, or another update is running", Content::Problem),
+        (422, "The vendor is unreachable, or its file was refused", Content::Problem),
+    ];
+    describe::from_responses(&responses).json_body::<OfferCondition>(json!({ "version": "1.1.0" })).optional_body()
+}
+
+async fn show(State(node): State<Node>) -> Json<HubView> {
+    Json(node.hub.view().await)
+}
+
+async fn summary(State(node): State<Node>) -> Json<Summary> {
+    Json(node.hub.summary().await)
+}
+
+async fn check_in(State(node): State<Node>) -> Result<Json<HubView>, Problem> {
+    Box::pin(node.hub.check_in_now()).await?;
+    Ok(Json(node.hub.view().await))
+}
+
+async fn send(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<StatusCode, Problem> {
+    let (parts, body) = request.into_parts();
+    let SendBundleRequest { bundle } = body::document(&node, &parts.headers, body).await?;
+    node.hub.send(&caller, &REQUEST_PARAM.extract(&parts.uri)?, &bundle).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn decline(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    node.hub.decline(&caller, &REQUEST_PARAM.extract(&uri)?).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn check(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Json<TakenOffer>, Problem> {
+    take_offer(&node, &caller, request, Step::Check).await
+}
+
+async fn install(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Json<TakenOffer>, Problem> {
+    take_offer(&node, &caller, request, Step::Install).await
+}
+
+async fn take_offer(node: &Node, caller: &Caller, request: Request, step: Step) -> Result<Json<TakenOffer>, Problem> {
+    let (parts, body) = request.into_parts();
+    let kind = OfferKind::named(&KIND_PARAM.extract(&parts.uri)?);
+    let kind =
+        kind.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", "an offer is a `release` or an `app`"))?;
+
+    let OfferCondition { version, sha256 } = body::document(node, &parts.headers, body).await?;
+    let seen = (version.as_deref(), sha256.as_deref());
+    Ok(Json(Box::pin(node.hub.take_offer(caller, kind, step, seen)).await?))
+}
