@@ -143,11 +143,14 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     let mut form = Upload::begin(&headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
     form.fields().await?;
     match async { node.deployments.plan(receive_package(form).await?.into()).await }.await {
-        Ok(plan) => {
-            page::render(&PlanPage { page: Page::new(&node, &visit, Section::App, "Plan"), plan, is_applied: false })
-        }
+        Ok(plan) => show_plan(&node, &visit, plan),
         Err(error) => refuse(&node, &visit, error, None).await,
     }
+}
+
+/// The page on which an admin confirms a package that this machine has just planned.
+pub(crate) fn show_plan(node: &Node, visit: &Visit, plan: Plan) -> Answer {
+    page::render(&PlanPage { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false })
 }
 
 async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {

@@ -21,6 +21,7 @@ pub mod alarms;
 mod app;
 pub mod asset;
 pub mod chart;
+pub mod check_ins;
 pub mod crashes;
 mod curves;
 pub mod data;
@@ -170,6 +171,10 @@ fn routes() -> Vec<Route> {
         Route::get(support::PATH, Need::Observe, "Support bundles", support::show),
         Route::post(support::PATH, Need::Observe, "Create a support bundle", support::make),
         Route::post(support::SEND, Need::Operate, "Send a support bundle to the vendor", support::send),
+        Route::post(support::DECIDE, Need::Operate, "Send or decline a requested bundle", support::decide),
+        Route::get(check_ins::PATH, Need::Observe, "Check-ins with the vendor, and its offers", check_ins::show),
+        Route::post(check_ins::PATH, Need::Operate, "Check in with the vendor now", check_ins::check_in),
+        Route::post(check_ins::OFFER, Need::Admin, "Download and check an offer", check_ins::check_offer),
         Route::get("/settings", Need::Observe, "Settings overview", settings::summary::show),
         Route::get("/settings/users", Need::Admin, "All users", users::list),
         Route::post("/settings/users", Need::Admin, "Add a user", users::add),

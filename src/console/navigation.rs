@@ -81,12 +81,13 @@ const TABS: [Entry; 24] = [
 ];
 
 /// Pages that are needed less often, each with the tab that links to it. The other pages of the settings have cards.
-const BELOW: [(&str, Entry); 5] = [
+const BELOW: [(&str, Entry); 6] = [
     ("Machines", entry(Section::Machines, "Invites", "/settings/invites", Need::Admin)),
     ("Outcomes", entry(Section::Diagnostics, "Refused requests", "/refused", Need::Observe)),
     ("Outcomes", entry(Section::Diagnostics, "Slow and busy", "/requests", Need::Observe)),
     ("Outcomes", entry(Section::Diagnostics, "Availability", "/availability", Need::Observe)),
     ("Timeline", entry(Section::Diagnostics, "Activity", "/activity", Need::Observe)),
+    ("Support", entry(Section::Diagnostics, "Check-ins", "/support/check-ins", Need::Observe)),
 ];
 
 /// Each section leads to the first of its pages that the visitor may open.

@@ -26,6 +26,7 @@ use ringfort_diagnostics::verdict::{self, Verdict};
 use ringfort_features::fleets::last_seen::DeviceCounts;
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
+use ringfort_hub::view::Pending;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -59,6 +60,8 @@ pub struct Live {
 }
 
 struct View {
+    /// What the vendor has asked or offered.
+    pending: Pending,
     at: String,
     verdict: Verdict,
     alarms: Vec<AlarmView>,
@@ -201,6 +204,7 @@ async fn view(node: &Node, range: Range, reads_data: bool) -> View {
     sort::by_key(&mut tiles, |tile| !tile.needs_a_look);
     tiles.truncate(TILES_MAX);
     View {
+        pending: node.hub.pending(),
         at: WallTime::now().rfc3339(),
         verdict,
         workload: Workload::of(node, &curves),

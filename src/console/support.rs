@@ -11,6 +11,7 @@ use crate::{form, page, show};
 use ringfort_diagnostics::bundle::history::Step;
 use ringfort_diagnostics::bundle::{BundleOptions, BundleView};
 use ringfort_http::problem::Problem;
+use ringfort_hub::view::RequestView;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::error::NodeError;
@@ -21,12 +22,23 @@ pub const PATH: &str = "/support";
 /// Sends one of them.
 pub const SEND: &str = "/support/send";
 
+/// Answers the hub's request for a bundle.
+pub const DECIDE: &str = "/support/decide";
+
+const DONE: &[(&str, &str)] = &[
+    ("sent", "The file is on its way. The table at the end says to whom."),
+    ("declined", "The request is declined. No file was sent."),
+];
+
 #[derive(Template)]
 #[template(path = "bundle/support.html")]
 struct Support {
     page: Page,
     bundles: Vec<BundleView>,
     history: Vec<Step>,
+    /// The hub's open request.
+    request: Option<RequestView>,
+    hub: String,
     may_send: bool,
     /// None: no way out is set.
     destination: Option<Destination>,
@@ -37,7 +49,7 @@ struct Support {
 }
 
 async fn draw(node: &Node, visit: &Visit) -> Support {
-    let history = node.bundles.history().await;
+    let (history, hub) = tokio::join!(node.bundles.history(), node.hub.view());
     let page = Page::new(node, visit, Section::Diagnostics, "Support");
     let mail = node.outbox.trouble().unwrap_or_default();
     let may_send = visit.caller.may(Need::Operate);
@@ -46,6 +58,8 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
         page,
         bundles,
         history,
+        request: hub.open_request().cloned(),
+        hub: hub.address.unwrap_or_default(),
         may_send,
         destination: node.mailer.bundle_destination(),
         mail,
@@ -55,7 +69,7 @@ async fn draw(node: &Node, visit: &Visit) -> Support {
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
-    let done = page::done(&uri, &[("sent", "The file is on its way. The table at the end says to whom.")])?;
+    let done = page::done(&uri, DONE)?;
     page::render(&Support { done, ..draw(&node, &visit).await })
 }
 
@@ -73,6 +87,18 @@ pub async fn send(State(node): State<Node>, visit: Visit, request: Request) -> A
     let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
     let sent = node.mailer.send_bundle(&visit.caller, form.text("id"), None).await;
     answer(&node, &visit, sent.map(|()| "/support?done=sent")).await
+}
+
+/// `POST /support/decide`: sends the form's bundle for a request, or declines the request if it names none.
+pub async fn decide(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
+    let (parts, body) = request.into_parts();
+    let form = Form::read(&node, &parts.headers, body, form::SMALL_BYTES_MAX).await?;
+
+    let done = match (form.text("request"), form.text("id")) {
+        (request, "") => node.hub.decline(&visit.caller, request).await.map(|()| "/support?done=declined"),
+        (request, bundle) => node.hub.send(&visit.caller, request, bundle).await.map(|()| "/support?done=sent"),
+    };
+    answer(&node, &visit, done).await
 }
 
 async fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {

@@ -127,6 +127,7 @@ const PAGES: &[(&str, &str)] = &[
     ("import", "/data/new/import"),
     ("updates", "/settings/updates"),
     ("support", "/support"),
+    ("check-ins", "/support/check-ins"),
     ("audit", "/settings/audit"),
     ("audit-access", "/settings/audit?chain=access"),
     ("password", "/settings/password"),

@@ -1,0 +1,82 @@
+//! `/support/check-ins`: the last check-in with the vendor, its offers, and the summary that the site sends.
+
+use askama::Template;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+
+use crate::form::Form;
+use crate::page::{Answer, Page, Section, Visit};
+use crate::settings::updates;
+use crate::{app, form, page, show};
+use ringfort_http::problem::Problem;
+use ringfort_hub::offers::{Step, TakenOffer};
+use ringfort_hub::view::HubView;
+use ringfort_node::Node;
+use ringfort_proto::access::scope::Need;
+use ringfort_proto::hub::{Consent, OfferKind, RequestStatus};
+use ringfort_runtime::error::NodeError;
+
+pub const PATH: &str = "/support/check-ins";
+pub const OFFER: &str = "/support/check-ins/offer";
+
+#[derive(Template)]
+#[template(path = "bundle/check_ins.html")]
+struct CheckIns {
+    page: Page,
+    hub: HubView,
+    summary: String,
+    done: &'static str,
+    wrong: String,
+}
+
+impl CheckIns {
+    async fn new(node: &Node, visit: &Visit) -> Self {
+        let (hub, summary) = tokio::join!(node.hub.view(), node.hub.summary());
+        Self {
+            page: Page::new(node, visit, Section::Diagnostics, "Check-ins"),
+            hub,
+            summary: serde_json::to_string_pretty(&summary).unwrap_or_else(|error| error.to_string()),
+            done: "",
+            wrong: String::new(),
+        }
+    }
+
+    fn consent(&self) -> &'static str {
+        match self.hub.consent {
+            Consent::Ask => "An admin decides each one",
+            Consent::Always => "Sent without a decision, up to four a day",
+            Consent::Never => "Always declined",
+        }
+    }
+}
+
+pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
+    let done = page::done(&uri, &[("checked-in", "The site has checked in.")])?;
+    page::render(&CheckIns { done, ..CheckIns::new(&node, &visit).await })
+}
+
+pub async fn check_in(State(node): State<Node>, visit: Visit) -> Answer {
+    match Box::pin(node.hub.check_in_now()).await {
+        Ok(()) => Ok(page::see_other(&format!("{PATH}?done=checked-in"))),
+        Err(error) => refuse(&node, &visit, error).await,
+    }
+}
+
+/// Leads to the page on which an admin confirms an uploaded file too.
+pub async fn check_offer(State(node): State<Node>, visit: Visit, headers: HeaderMap, body: Body) -> Answer {
+    let form = Form::read(&node, &headers, body, form::SMALL_BYTES_MAX).await?;
+    let unknown = || Problem::bad_request("bad_parameter", "`kind` is `release` or `app`; nothing was changed");
+    let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
+
+    match Box::pin(node.hub.take_offer(&visit.caller, kind, Step::Check, (Some(form.text("version")), None))).await {
+        Ok(TakenOffer { plan: Some(plan), .. }) => app::show_plan(&node, &visit, plan),
+        Ok(TakenOffer { plan: None, .. }) => Ok(page::see_other(updates::PATH)),
+        Err(error) => refuse(&node, &visit, error).await,
+    }
+}
+
+async fn refuse(node: &Node, visit: &Visit, error: NodeError) -> Answer {
+    let wrong = show::sentence(&error.to_string());
+    page::render_refused(&Problem::from(error), &CheckIns { wrong, ..CheckIns::new(node, visit).await })
+}
