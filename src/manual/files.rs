@@ -41,7 +41,7 @@ static OTHER_PAGES: [(&str, &str); 7] = [
 
 /// The examples that pages link to, by address. They are listed one by one because people run them in their folder,
 /// and what a run leaves there must not get into the binary.
-static EXAMPLES: [(&str, &str); 15] = [
+static EXAMPLES: [(&str, &str); 17] = [
     ("examples/gateway.py", include_str!("../../docs/examples/gateway.py")),
     ("examples/sink_receiver.py", include_str!("../../docs/examples/sink_receiver.py")),
     ("examples/metering/app/app.js", include_str!("../../docs/examples/metering/app/app.js")),
@@ -57,6 +57,8 @@ static EXAMPLES: [(&str, &str); 15] = [
     ("examples/chat/app.js", include_str!("../../docs/examples/chat/app.js")),
     ("examples/chat/app.toml", include_str!("../../docs/examples/chat/app.toml")),
     ("examples/chat/pages/widget/connection.js", include_str!("../../docs/examples/chat/pages/widget/connection.js")),
+    ("examples/hub/app.js", include_str!("../../docs/examples/hub/app.js")),
+    ("examples/hub/app.toml", include_str!("../../docs/examples/hub/app.toml")),
 ];
 
 /// Where a link in a page leads.
