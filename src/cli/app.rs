@@ -37,6 +37,9 @@ pub enum AppCommand {
     New {
         /// The directory to create, whose name becomes the app's name
         dir: PathBuf,
+        /// What to begin with
+        #[arg(long, value_name = "TEMPLATE", default_value = "sensors")]
+        from: scaffold::Template,
     },
     /// Run the app's tests, each against a temporary node; needs no cluster
     Test {
@@ -124,7 +127,7 @@ pub enum AppCommand {
 
 pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
     match command {
-        AppCommand::New { dir } => scaffold::write(dir),
+        AppCommand::New { dir, from } => scaffold::write(dir, *from),
         AppCommand::Test { dir, filter } => testing::run(dir, filter.as_deref().unwrap_or_default(), as_json).await,
         AppCommand::Keygen { private, public } => pack::keygen(private, public),
         AppCommand::Pack { dir, key, output, .. } => pack::write(dir, key.as_deref(), output.as_deref(), as_json).await,
@@ -212,7 +215,7 @@ fn print_list(heading: &str, items: &[String]) {
     }
 }
 
-fn print_plan(Plan { name, version, changes, new_rights, notes, .. }: Plan) {
+pub(crate) fn print_plan(Plan { name, version, changes, new_rights, notes, .. }: Plan) {
     if changes.is_empty() {
         output::line(format_args!("Plan for {name} {version}: nothing to change"));
     }

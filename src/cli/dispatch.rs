@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::{
-    cache, devices, documents, files, fleets, indexes, machine, monitoring, presence, queues, register, settings,
+    cache, devices, documents, files, fleets, hub, indexes, machine, monitoring, presence, queues, register, settings,
     sinks, site, watch,
 };
 use ringfort_base::exit::Exit;
@@ -47,6 +47,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Timeline(options) => timeline::timeline(&client()?, options, as_json).await,
         Command::Crashes { command } => crashes::crashes(&client()?, command.as_ref(), as_json).await,
         Command::Bundle(command) => bundles(command, client, as_json).await,
+        Command::Hub { command } => hub::run(&client()?, command.as_ref(), as_json).await,
         Command::Mail(command) => bundle::mail(&client()?, command).await,
         Command::Logs(options) => logs::logs(&client()?, options, as_json).await,
         Command::LogLevel(options) => logs::log_level(&client()?, options, as_json).await,
@@ -103,10 +104,15 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
     }
 }
 
-/// Opening a bundle needs no running node.
+/// Reading a file needs no running node.
 async fn bundles(command: &BundleCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
     if let BundleCommand::Open { bundle, key, output } = command {
         return bundle::open(bundle, key.as_deref(), output.as_deref());
+    }
+    if let BundleCommand::Summary { files, key } = command
+        && !files.is_empty()
+    {
+        return bundle::summary::print(files, key.as_deref());
     }
     bundle::bundle(&client()?, command, as_json).await
 }

@@ -35,6 +35,7 @@ pub mod fields;
 mod files;
 mod fleets;
 mod help;
+mod hub;
 pub mod indexes;
 pub mod install;
 mod invite;
@@ -159,6 +160,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "shared",
             "log-level",
             "bundle",
+            "hub",
             "mail",
         ],
     ),
@@ -253,6 +255,11 @@ pub enum Command {
     /// All that is known of the cluster in one file, for your vendor's support
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
+    /// Check in with your vendor, answer its requests for bundles, and install its offers
+    Hub {
+        #[command(subcommand)]
+        command: Option<hub::HubCommand>,
+    },
     #[command(flatten)]
     Monitoring(monitoring::MonitoringCommand),
     /// Mail to the operator

@@ -20,6 +20,7 @@ const NOUNS: &[(&str, &str)] = &[
     ("file", "ls show get put rm"),
     ("device", "ls show"),
     ("fleet", "ls show create set rm"),
+    ("hub", "show"),
     ("index", "ls show create rm"),
     ("invite", "ls show create rm"),
     ("kv", "ls get put rm"),

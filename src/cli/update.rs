@@ -72,9 +72,14 @@ pub async fn update(client: &Client, command: Option<&UpdateCommand>, as_json: b
         Some(UpdateCommand::Raise) => (order(client, "raise").await?, false),
         Some(UpdateCommand::Finish) => (order(client, "finish").await?, false),
     };
-    let view = if follows { follow(client, view).await? } else { view };
+    if follows { follow_to_end(client, view, as_json).await } else { output::answer(&view, as_json, show) }
+}
+
+/// Prints each step of an update that has begun, and its result.
+pub(crate) async fn follow_to_end(client: &Client, view: Value, as_json: bool) -> Done {
+    let view = follow(client, view).await?;
     output::answer(&view, as_json, show)?;
-    if follows && read::<UpdateView>(&view)?.update.is_some_and(|it| it.state == "stopped") {
+    if read::<UpdateView>(&view)?.update.is_some_and(|it| it.state == "stopped") {
         return Err(Failure::new(Exit::CheckFailed, "the update has stopped; the table names the cause"));
     }
     Ok(())

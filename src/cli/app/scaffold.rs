@@ -2,35 +2,69 @@
 
 use std::path::Path;
 
+use clap::ValueEnum;
+
 use crate::output::{self, Done, Failure};
 use ringfort_base::exit::Exit;
 use ringfort_base::user_file;
 use ringfort_proto::kv::key::check_bucket_name;
 
-const FILES: [(&str, &str); 10] = [
+#[derive(ValueEnum, Debug, Clone, Copy)]
+pub enum Template {
+    /// Stores the readings of sensors, and shows them on a live page
+    Sensors,
+    /// A vendor's hub, at which its sites check in
+    Hub,
+}
+
+/// A path, and the file's text.
+type Files = &'static [(&'static str, &'static str)];
+
+const SENSORS: Files = &[
     ("app.toml", include_str!("new/app.toml")),
     ("app.js", include_str!("new/app.js")),
     ("app.test.js", include_str!("new/app.test.js")),
     ("pages/index.html", include_str!("new/pages/index.html")),
     ("pages/page.js", include_str!("new/pages/page.js")),
+];
+
+const HUB: Files = &[
+    ("app.toml", include_str!("../../../docs/examples/hub/app.toml")),
+    ("app.js", include_str!("../../../docs/examples/hub/app.js")),
+    ("app.test.js", include_str!("../../../docs/examples/hub/app.test.js")),
+    ("types.d.ts", include_str!("../../../docs/examples/hub/types.d.ts")),
+    ("demo.py", include_str!("../../../docs/examples/hub/demo.py")),
+    ("pages/index.html", include_str!("../../../docs/examples/hub/pages/index.html")),
+    ("pages/page.css", include_str!("../../../docs/examples/hub/pages/page.css")),
+    ("pages/page.js", include_str!("../../../docs/examples/hub/pages/page.js")),
+    ("pages/views.js", include_str!("../../../docs/examples/hub/pages/views.js")),
+];
+
+const COMMON: Files = &[
     ("web.d.ts", include_str!("new/web.d.ts")),
     ("ringfort.d.ts", include_str!("new/ringfort.d.ts")),
     ("tsconfig.json", include_str!("new/tsconfig.json")),
     ("package.json", "{\n  \"private\": true,\n  \"type\": \"module\"\n}\n"),
-    (".gitignore", "node_modules/\nringfort-dev/\n*.tar.gz\n*.key\n"),
+    (".gitignore", "node_modules/\nringfort-dev/\nhub-demo/\n*.tar.gz\n*.key\n"),
 ];
 
-pub(super) fn write(dir: &Path) -> Done {
+pub(super) fn write(dir: &Path, template: Template) -> Done {
+    let (own_files, default_name) = match template {
+        Template::Sensors => (SENSORS, "example"),
+        Template::Hub => (HUB, "hub"),
+    };
+    let files = || own_files.iter().chain(COMMON);
+
     let failed = |error| Failure::io(dir.display(), &error);
-    if let Some(taken) = FILES.iter().map(|(file, _)| dir.join(file)).find(|path| path.exists()) {
+    if let Some(taken) = files().map(|(file, _)| dir.join(file)).find(|path| path.exists()) {
         return Err(Failure::new(Exit::Usage, format!("{} exists; nothing was written", taken.display())));
     }
 
     let absolute_dir = std::path::absolute(dir).map_err(failed)?;
     let name = absolute_dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase().replace(' ', "-");
-    let name = if check_bucket_name(&name).is_ok() { &name } else { "example" };
-    for (file, text) in FILES {
-        let text = text.replace("name = \"example\"", &format!("name = \"{name}\""));
+    let name = if check_bucket_name(&name).is_ok() { &name } else { default_name };
+    for (file, text) in files() {
+        let text = text.replace(&format!("name = \"{default_name}\""), &format!("name = \"{name}\""));
         user_file::write_with_directories(&dir.join(file), text.as_bytes()).map_err(failed)?;
     }
     output::note(format_args!("wrote the app `{name}`; run it with `ringfort dev --app {}`", dir.display()));
