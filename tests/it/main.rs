@@ -72,6 +72,7 @@ mod browser {
     mod fields;
     mod files;
     mod first;
+    mod hub;
     mod pages;
     mod people;
     mod queues;
@@ -200,6 +201,15 @@ mod http {
     mod fast_path;
     mod openapi;
     mod proxy;
+}
+
+/// Check-ins with a vendor's hub, its requests for bundles, and its offers.
+mod hub {
+    mod check_ins;
+    mod guide;
+    mod long;
+    mod offers;
+    mod requests;
 }
 
 /// Key ranges and secondary indexes.

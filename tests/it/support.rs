@@ -25,6 +25,7 @@ pub mod fixtures;
 pub mod fleets;
 pub mod html_forms;
 pub mod http;
+pub mod hub;
 pub mod indexes;
 pub mod line;
 pub mod machines;

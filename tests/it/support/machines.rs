@@ -87,6 +87,30 @@ impl Machines {
         self.filter(number, &["-A", "INPUT", "-s", &format!("{}.0/24", self.subnet), "-j", "DROP"]);
     }
 
+    /// Only the other machines can open a connection to it.
+    pub fn close_inbound(&self, number: usize) {
+        let machines = format!("{}-{}", self.address(1), self.address(self.count));
+        self.filter(
+            number,
+            &[
+                "-A",
+                "INPUT",
+                "-i",
+                "eth0",
+                "-p",
+                "tcp",
+                "--syn",
+                "-m",
+                "iprange",
+                "!",
+                "--src-range",
+                &machines,
+                "-j",
+                "DROP",
+            ],
+        );
+    }
+
     /// This share of the packets that come to it is lost.
     pub fn lose(&self, number: usize, share: f64) {
         let some = ["-m", "statistic", "--mode", "random", "--probability", &share.to_string()];
