@@ -102,6 +102,11 @@ impl Hub {
         self.contact_server(settings, CheckInDetails { installs_now: false, ..self.details() }).await.map(drop)
     }
 
+    /// Asks again what the update window may install. Otherwise the hub could respond with a version that is on trial.
+    pub(crate) async fn refresh_for_window(&self) -> Result<Vec<Offer>, String> {
+        self.contact_server(&self.configuration.now(), CheckInDetails { installs_now: true, ..self.details() }).await
+    }
+
     /// Stores what has happened while the cluster had no majority.
     async fn save(&self) {
         self.ledger.save().await;

@@ -163,9 +163,8 @@ impl Hub {
 
     /// A download can outlast the offer, the window, or the cluster's health.
     async fn recheck(&self, offer: &Offer) -> Result<(), NodeError> {
-        self.refresh(&self.configuration.now()).await.map_err(NodeError::Unsuitable)?;
-        let is_offered = self.ledger.state().offers.iter().any(|it| it.id == offer.id && it.file == offer.file);
-        if !is_offered {
+        let offers = self.refresh_for_window().await.map_err(NodeError::Unsuitable)?;
+        if !offers.iter().any(|it| it.id == offer.id && it.file == offer.file) {
             return Err(withdrawn());
         }
 
