@@ -118,7 +118,11 @@ impl Hub {
             None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
         };
 
+        // A rollback below format level 3 has left no other record.
+        let undone = state.update.rollout.as_ref().filter(|it| it.is_back).map(|it| &it.before);
+
         !state.is_upgrade(&offer.id)
+            || (offer.id.kind == OfferKind::Release && undone == Some(&offer.id.version))
             || state.sections.hub.rolled_back.contains(&offer.id)
             || self.ledger.last_check_in().refusals.iter().any(|it| it.is_about(offer) && still_holds(it))
     }
