@@ -45,6 +45,8 @@ struct Timers {
     reported: Option<Watched>,
     mail: Schedule,
     mailed_alarms: BTreeSet<Code>,
+    /// Why the last mail failed. A successful read of the list must not hide it.
+    mail_failure: Option<String>,
 }
 
 fn is_used(settings: &Settings) -> bool {
@@ -59,8 +61,13 @@ impl Hub {
             let Ok(settings) = watch.wait_for(|it| is_used(it)).await.map(|it| Arc::clone(&it)) else { return };
 
             let begun = time::mono();
-            let mut timers =
-                Timers { server: Schedule::new(0), reported: None, mail: Schedule::new(0), mailed_alarms: [].into() };
+            let mut timers = Timers {
+                server: Schedule::new(0),
+                reported: None,
+                mail: Schedule::new(0),
+                mailed_alarms: [].into(),
+                mail_failure: None,
+            };
             while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
                 self.save().await;
                 Box::pin(self.step(&mut timers, begun)).await;
@@ -145,7 +152,8 @@ impl Hub {
             let result = self.mail_summary(&settings).await;
             timers.mail.record(&result, now_ms());
             timers.mailed_alarms.clone_from(&watched.alarms);
-            self.ledger.record_check_in(result.err());
+            timers.mail_failure = result.err();
+            self.ledger.record_check_in(timers.mail_failure.clone());
         }
 
         // The list is read again only when the window opens.
@@ -170,7 +178,7 @@ impl Hub {
         timers.server.record(&result, now_ms());
         let skipped = watched.details.skipped.clone();
         timers.reported = Some(watched);
-        self.ledger.record_check_in(result.clone().err());
+        self.ledger.record_check_in(result.clone().err().or_else(|| timers.mail_failure.clone()));
 
         if let Ok(mut offers) = result {
             // The hub sends a skipped offer only for the banner, and has not chosen this site for its trial.
