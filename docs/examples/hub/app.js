@@ -268,7 +268,7 @@ export const Offer = {
    * Takes what a check-in says about this version, and returns whether the site may get it now.
    * @type {(me: Ringfort.Me<Hub.Rollout>, standing: Hub.Standing) => boolean}
    */
-  consider(me, { site, hasRolledBack, runs, isSettled, skips, installsNow }) {
+  consider(me, { site, hasRolledBack, hasPassed, runs, isInstalled, isSettled, skips, installsNow }) {
     const { state } = me;
     // Staff may have released it in spite of the known rollbacks, so only a new one holds it.
     if (hasRolledBack && !state.rollbacks.includes(site)) {
@@ -286,6 +286,11 @@ export const Offer = {
     else if (skips && !state.skippedBy.includes(site))
       state.skippedBy = [...state.skippedBy, site].slice(-SKIPS_LISTED_MAX);
 
+    // A site that has gone on to a higher version can no longer finish the trial.
+    if (hasPassed) {
+      if (state.trial?.site === site) state.trial = null;
+      return false;
+    }
     if (state.status !== "trial") return state.status === "released";
 
     if (runs || (installsNow && !skips)) state.trial ??= { site, since: me.now, runsSince: null };
@@ -293,6 +298,7 @@ export const Offer = {
 
     // A site that falls silent keeps the trial, because this version may be the cause.
     if (runs) {
+      if (!isInstalled) return true;
       state.trial.runsSince ??= me.now;
       if (isSettled && me.now - state.trial.runsSince >= TRIAL_MS) state.status = "released";
     } else if (skips || (!installsNow && me.now - state.trial.since >= TRIAL_MS)) {
@@ -346,7 +352,7 @@ async function chooseOffers(ctx, site, channel, report) {
     // The hub learns from a site that runs or has rolled back a version of any channel.
     const standing = standingOf(site, entry, report);
     const file = isCandidate ? await findFile(ctx, entry, summary.target) : null;
-    if (!file && !standing.runs && !standing.hasRolledBack) continue;
+    if (!file && !standing.runs && !standing.hasRolledBack && !standing.hasPassed) continue;
 
     const isAllowed = await ctx.call("Offer", entry.id, "consider", standing);
     if (file && isAllowed) offers[entry.kind] = { version: entry.version, notes: entry.notes, ...file };
@@ -367,7 +373,9 @@ function standingOf(site, { kind, version }, { summary, checkIn }) {
   return {
     site,
     hasRolledBack,
+    hasPassed: compare((kind === "app" ? app?.version : releases[0]) ?? "", version) > 0,
     runs: runs && !hasRolledBack,
+    isInstalled: kind === "app" || !isOnTrial,
     isSettled: !isOnTrial && health !== "failing",
     skips: hasRolledBack || (checkIn?.skipped.some(isMeant) ?? false),
     installsNow: checkIn?.installsNow ?? false,

@@ -214,6 +214,19 @@ export default {
     t.equal(await offered(t, "south", "1.0.0", READY), "1.1.0");
   },
 
+  async "a trial counts from the end of the update, and passes on if its site goes further"(t) {
+    await publish(t, { stable: [{ release: "0.5.1" }] }, ["ringfort-0.5.1-x86.tar.gz"]);
+    const southGets = async () => (await checkIn(t, "south", "1.0.0", READY)).release?.version;
+
+    await checkIn(t, "north", "1.0.0", { details: { update: { release: "0.5.1", state: "paused" } } });
+    await t.advance("2h");
+    await checkIn(t, "north", "1.0.0", { releases: ["0.5.1"] });
+    t.equal(await southGets(), undefined);
+
+    await checkIn(t, "north", "1.0.0", { releases: ["0.6.0"] });
+    t.equal(await southGets(), "0.5.1");
+  },
+
   async "a rollback holds an offer until staff release it"(t) {
     await offerApp(t);
     const version = { kind: "app", version: "1.1.0" };

@@ -122,7 +122,12 @@ declare namespace Hub {
   interface Standing {
     site: string;
     hasRolledBack: boolean;
+    /** It runs a higher version. */
+    hasPassed: boolean;
+    /** True from the beginning of an update. */
     runs: boolean;
+    /** All its machines run it. */
+    isInstalled: boolean;
     isSettled: boolean;
     skips: boolean;
     installsNow: boolean;
