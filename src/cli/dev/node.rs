@@ -71,7 +71,12 @@ impl DevNode {
         let Self { url, peers, .. } = self;
         let text =
             format!("# As `ringfort dev` started it last.\nlisten = \"{url}\"\npeer_listen = \"127.0.0.1:{peers}\"\n");
-        data_dir::write_whole(&self.data.join(config::FILE), text.as_bytes())
+
+        // The node has already opened this port, and `WebPort` must not take it for another program's.
+        let file = self.data.join(config::FILE);
+        let before = std::fs::read_to_string(&file).unwrap_or_default();
+        let web_port = before.lines().find(|line| line.starts_with("web_port")).map(|line| format!("{line}\n"));
+        data_dir::write_whole(&file, (text + &web_port.unwrap_or_default()).as_bytes())
     }
 
     /// As [`Self::remember`] has written it.
