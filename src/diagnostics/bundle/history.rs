@@ -107,7 +107,8 @@ impl Bundles {
 
             // A file that cannot be rewritten must not put the same step into the audit again and again.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
-            if let Some(audited) = audited {
+            // A failed read gives no steps, and must not overwrite the file.
+            if let Some(audited) = audited.filter(|it| steps.contains(it)) {
                 steps.retain(|step| *step != audited);
                 write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
             }
