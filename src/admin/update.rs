@@ -171,16 +171,31 @@ impl Updates {
         preview: Preview,
         waits: bool,
     ) -> Result<UpdateView, NodeError> {
-        let control = &self.control;
-        if !waits {
-            begin(control, caller, preview).await?;
-        } else if control
-            .state()
-            .check_offer(&preview.release, preview.file, Level::NEWEST)
-            .map_err(NodeError::Control)?
-            .is_some()
-        {
-            control.record_audit(caller, preview.audit_record(AuditAction::CheckRelease), preview.in_words()).await?;
+        if waits {
+            return self.await_confirmation(caller, preview, None).await;
+        }
+
+        begin(&self.control, caller, preview).await?;
+        Ok(self.view())
+    }
+
+    /// Lets a verified release wait for `update resume`. `offered` is its SHA-256 at the hub, if it came from there.
+    pub async fn await_confirmation(
+        &self,
+        caller: &Caller,
+        preview: Preview,
+        offered: Option<[u8; 32]>,
+    ) -> Result<UpdateView, NodeError> {
+        let state = self.control.state();
+        let replaced = state.check_offer(&preview.release, preview.file, Level::NEWEST).map_err(NodeError::Control)?;
+        let record = match offered.filter(|_| state.level() >= Level::THREE) {
+            Some(sha256) => preview.audit_record_of_offer(sha256),
+            None => preview.audit_record(AuditAction::CheckRelease),
+        };
+        drop(state);
+
+        if replaced.is_some() {
+            self.control.record_audit(caller, record, preview.in_words()).await?;
         }
         Ok(self.view())
     }

@@ -92,7 +92,7 @@ pub async fn apply_action(
     let detail =
         "an update takes the orders fetch, pause, resume, cancel, rollback, finish and raise; nothing was changed";
     let order = Order::named(&name).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "not_found", detail))?;
-    Ok(Json(node.updates.order(&caller, order).await?))
+    Ok(Json(node.hub.order_update(&caller, order).await?))
 }
 
 /// Parses a query flag leniently, for compatibility with earlier releases. Any value, even an empty one, means true,

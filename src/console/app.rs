@@ -29,6 +29,7 @@ use ringfort_observe::outcomes::{APP_CALLS, EXPORT, HANDLER, SERVER as SERVER_KI
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::control::secret::Secret;
+use ringfort_proto::hub::OfferKind;
 use ringfort_proto::resource::Resource;
 use ringfort_runtime::error::NodeError;
 
@@ -76,6 +77,14 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
+    /// Whether the package came from the hub, which must confirm its offer before the deployment.
+    is_offer: bool,
+}
+
+impl PlanPage {
+    fn new(node: &Node, visit: &Visit, plan: Plan) -> Self {
+        Self { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false, is_offer: false }
+    }
 }
 
 fn prose(text: &str) -> Prose {
@@ -143,14 +152,14 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
     let mut form = Upload::begin(&headers, body::stream(body, UPLOAD_STALL_TIMEOUT))?;
     form.fields().await?;
     match async { node.deployments.plan(receive_package(form).await?.into()).await }.await {
-        Ok(plan) => show_plan(&node, &visit, plan),
+        Ok(plan) => page::render(&PlanPage::new(&node, &visit, plan)),
         Err(error) => refuse(&node, &visit, error, None).await,
     }
 }
 
-/// The page on which an admin confirms a package that this machine has just planned.
-pub(crate) fn show_plan(node: &Node, visit: &Visit, plan: Plan) -> Answer {
-    page::render(&PlanPage { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false })
+/// The page on which an admin confirms an offer that this machine has just planned.
+pub(crate) fn show_offered_plan(node: &Node, visit: &Visit, plan: Plan) -> Answer {
+    page::render(&PlanPage { is_offer: true, ..PlanPage::new(node, visit, plan) })
 }
 
 async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {
@@ -173,6 +182,7 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, headers: Head
             page: Page::new(&node, &visit, Section::App, "Deployment"),
             plan,
             is_applied: true,
+            is_offer: false,
         }),
         Ok(None) => Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do")))),
         Err(error) => refuse(&node, &visit, error, None).await,
@@ -187,6 +197,10 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
 
     match form.text("do") {
         "apply" => {
+            if !form.text("offer").is_empty() {
+                Box::pin(node.hub.confirm_offer(OfferKind::App, form.text("offer"), form.text("sha256"))).await?;
+            }
+
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
             deployments.apply(&visit.caller, deployments.planned_package(form.text("sha256"))?, options).await.map(Some)
         }

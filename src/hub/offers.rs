@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::ledger::OfferRefusal;
 use crate::{Hub, automatic};
 use ringfort_admin::update::view::UpdateView;
-use ringfort_admin::update::{Download, Expected};
+use ringfort_admin::update::{Download, Expected, Order};
 use ringfort_apps::deploy::{ApplyOptions, Plan, Review};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::message::without_outcome;
@@ -20,7 +20,7 @@ use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::update::preview::Preview;
 use ringfort_proto::diagnostics::alarm_code::Severity;
-use ringfort_proto::hub::{Offer, OfferKind};
+use ringfort_proto::hub::{Offer, OfferKind, VersionId};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::status::is_synced;
 use ringfort_runtime::error::NodeError;
@@ -56,12 +56,7 @@ impl Hub {
         step: Step,
         (version, sha256): (Option<&str>, Option<&str>),
     ) -> Result<TakenOffer, NodeError> {
-        // Another site may have rolled it back since the last check-in.
-        let refreshed = self.refresh(&self.configuration.now()).await;
-        self.ledger.record_check_in(refreshed.clone().err());
-        refreshed.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}; nothing was changed")))?;
-
-        let offer = self.ledger.state().offer(kind).cloned();
+        let offer = self.current_offer(kind).await?;
         let offer =
             offer.ok_or_else(|| Reason::NotFound.because("the vendor offers no such update to this site now"))?;
         let digest = offer.file.as_ref().map(|file| codec::hex(&file.sha256));
@@ -81,6 +76,40 @@ impl Hub {
         };
         self.record_result(&offer, taken.as_ref().err());
         taken
+    }
+
+    /// Fails unless the vendor still offers the file that an admin has checked, which may have been days ago.
+    pub async fn confirm_offer(&self, kind: OfferKind, version: &str, sha256: &str) -> Result<(), NodeError> {
+        let is_checked = |offer: Offer| {
+            offer.id.version == version && offer.file.is_some_and(|file| codec::hex(&file.sha256) == sha256)
+        };
+        if self.current_offer(kind).await?.is_some_and(is_checked) {
+            return Ok(());
+        }
+
+        let id = VersionId { kind, version: version.to_owned() };
+        let why = format!("the vendor has withdrawn or replaced its offer of {id}; nothing was changed");
+        Err(Reason::Conflict.because(why).into())
+    }
+
+    /// Like `Updates::order`, but a waiting release from the hub begins only if it is still offered.
+    pub async fn order_update(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
+        if order == Order::Resume {
+            self.control.group.catch_up().await?;
+            let waiting = self.control.state().waiting_offer();
+            if let Some((version, sha256)) = waiting {
+                Box::pin(self.confirm_offer(OfferKind::Release, &version, &codec::hex(&sha256))).await?;
+            }
+        }
+        self.updates.order(caller, order).await
+    }
+
+    /// Asks the vendor again, because another site may have rolled an offer back since the last check-in.
+    async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
+        let refreshed = self.refresh(&self.configuration.now()).await;
+        self.ledger.record_check_in(refreshed.clone().err());
+        refreshed.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}; nothing was changed")))?;
+        Ok(self.ledger.state().offer(kind).cloned())
     }
 
     /// Why the update window would install nothing now, as a phrase after "waits for". `None` if it would.
@@ -179,7 +208,12 @@ impl Hub {
 
     async fn take_release(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<UpdateView, NodeError> {
         let preview = self.download_release(offer).await?;
-        self.updates.offer_verified(caller, preview, step == Step::Check).await
+        match step {
+            Step::Check => {
+                self.updates.await_confirmation(caller, preview, offer.file.as_ref().map(|it| it.sha256)).await
+            }
+            Step::Install => self.updates.offer_verified(caller, preview, false).await,
+        }
     }
 
     async fn take_package(&self, caller: &Caller, offer: &Offer, step: Step) -> Result<Plan, NodeError> {

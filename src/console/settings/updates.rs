@@ -80,7 +80,7 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
         return answer(&node, &visit, found.map(|found| found.map_or("/settings/updates?done=newest", |_view| PATH)));
     }
     let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
-    let ordered = node.updates.order(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
+    let ordered = node.hub.order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
     answer(&node, &visit, ordered.map(|_view| if name == "raise" { "/settings/updates?done=raised" } else { PATH }))
 }
 

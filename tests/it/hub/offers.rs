@@ -4,6 +4,7 @@ use std::io::Read;
 
 use futures_util::future::join_all;
 use ringfort::runtime::program::TARGET;
+use ringfort_base::{checksum, codec};
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
@@ -181,6 +182,44 @@ async fn a_release_installs_in_the_window_and_a_failing_one_is_held() {
 }
 
 #[tokio::test]
+async fn a_checked_offer_does_not_install_once_the_hub_holds_it() {
+    let hub = Hub::start().await;
+    let site = hub.vendor.site("north").await;
+    hub.enrol(&site.owner(), "north").await;
+    let console = Browser::signed_in(&site, "admin", &["admin"]).await;
+    let set_status = async |offer: &str, status: &str| {
+        let body = json!({ "status": status }).to_string();
+        assert_eq!(call(&hub.staff, "PUT", &format!("/app/offers/{offer}/status"), &[], body).await.status, 204);
+    };
+
+    let package = hub.package("1.1.0", "", WORKING);
+    let sha256 = codec::hex(&checksum::sha256(&[&package]));
+    hub.offer_app("1.1.0", package).await;
+    let plan = console.post("/support/check-ins/offer", &[("kind", "app"), ("version", "1.1.0")]).await;
+    assert!(plan.text().contains(r#"name="offer" value="1.1.0""#), "{plan:?}");
+
+    let apply = [("do", "apply"), ("sha256", &sha256), ("revision", "0"), ("offer", "1.1.0")];
+    for (status, response, version) in [("held", 409, Value::Null), ("released", 200, json!("1.1.0"))] {
+        set_status("app%20metering%201.1.0", status).await;
+        assert_eq!(console.post("/application", &apply).await.status, response);
+        assert_eq!(app_version(&site).await, version);
+    }
+
+    let site = updatable_site(&hub, "south").await;
+    hub.enrol(&site.owner(), "south").await;
+    let console = Browser::signed_in(&site, "admin", &["admin"]).await;
+    offer_release(&hub, "9.0.0", release(hub.vendor.dir.path(), "9.0.0", "")).await;
+    assert_eq!(ask(&site.owner(), "POST", "hub/offers/release/check", json!({})).await.status, 200);
+    set_status("release%209.0.0", "held").await;
+    assert_eq!(ask(&site.owner(), "POST", "update/resume", json!({})).await.status, 409);
+    assert_eq!(console.post("/settings/updates/order", &[("order", "resume")]).await.status, 409);
+
+    set_status("release%209.0.0", "released").await;
+    assert_eq!(ask(&site.owner(), "POST", "update/resume", json!({})).await.status, 200);
+    assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
+}
+
+#[tokio::test]
 async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     let hub = Hub::start().await;
     let site = updatable_site(&hub, "north").await;
@@ -197,6 +236,13 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     set(&site.owner(), "update_url", &format!("{}/v1/files/offers/list.json", hub.url_for("north"))).await;
 
     until_view(&site, "the offer", |view| view["offers"][0]["version"] == "9.0.0").await;
+
+    // The site has no relay. The list's success must not hide that, nor the mail's failure the offer.
+    set(&site.owner(), "hub_url", "mailto:sites@vendor.example").await;
+    assert_eq!(ask(&site.owner(), "POST", "hub/check-in", json!({})).await.status, 422);
+    let view = until_view(&site, "both results", |view| view["offers"][0]["version"] == "9.0.0").await;
+    assert!(view["last_check_in"]["failure"].to_string().contains("`mail_server` is not set"), "{view}");
+
     let console = Browser::signed_in(&site, "admin", &["admin"]).await;
     assert!(console.page("/").await.contains("offers release 9.0.0"));
     let checked = console.post("/support/check-ins/offer", &[("kind", "release"), ("version", "9.0.0")]).await;

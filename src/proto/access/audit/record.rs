@@ -87,6 +87,11 @@ pub enum Detail {
     },
     /// The hash of an edited key.
     Key(u64),
+    /// A release that came as the hub's offer of the file with this SHA-256. Needs format level 3.
+    OfferedRelease {
+        preview: Box<Preview>,
+        sha256: [u8; 32],
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

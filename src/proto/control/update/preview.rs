@@ -34,20 +34,39 @@ impl Preview {
     pub fn audit_record(&self, action: AuditAction) -> AuditRecord {
         AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
+
+    /// The record of a check whose file the hub has offered with this SHA-256.
+    #[must_use]
+    pub fn audit_record_of_offer(&self, sha256: [u8; 32]) -> AuditRecord {
+        let detail = Detail::OfferedRelease { preview: Box::new(self.clone()), sha256 };
+        AuditRecord::from(AuditAction::CheckRelease).with_detail(detail)
+    }
 }
 
 impl State {
     /// The verified release that awaits its rollout, the release that it would replace, and when it was verified.
     #[must_use]
     pub fn waiting_release(&self) -> Option<(Preview, String, u64)> {
-        let actions = [AuditAction::CheckRelease, AuditAction::CancelRelease, AuditAction::BeginUpdate];
-        let entry = self.audit.entries().rfind(|entry| actions.contains(&entry.record.action))?;
-        let (AuditAction::CheckRelease, Some(Detail::Release(preview))) = (entry.record.action, &entry.record.detail)
-        else {
+        let (Detail::Release(preview) | Detail::OfferedRelease { preview, .. }, at_ms) = self.open_check()? else {
             return None;
         };
 
         let replaced = self.check_offer(&preview.release, preview.file, Level::NEWEST).ok()??;
-        Some((Preview::clone(preview), replaced, entry.by.at_ms))
+        Some((Preview::clone(preview), replaced, at_ms))
+    }
+
+    /// The version and the offered SHA-256 of the waiting release, if it came from the hub.
+    #[must_use]
+    pub fn waiting_offer(&self) -> Option<(String, [u8; 32])> {
+        let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else { return None };
+        self.waiting_release().map(|(preview, ..)| (preview.release, *sha256))
+    }
+
+    /// The last check of a release and its time, unless an admin has since cancelled it or begun an update.
+    fn open_check(&self) -> Option<(&Detail, u64)> {
+        let actions = [AuditAction::CheckRelease, AuditAction::CancelRelease, AuditAction::BeginUpdate];
+        let entry = self.audit.entries().rfind(|entry| actions.contains(&entry.record.action))?;
+        let detail = entry.record.detail.as_ref().filter(|_| entry.record.action == AuditAction::CheckRelease)?;
+        Some((detail, entry.by.at_ms))
     }
 }
