@@ -84,9 +84,13 @@ async fn send(client: &Client, choice: &bundle::Choice) -> Done {
 
 /// Prints the current offer, and returns the condition that pins it.
 async fn current_offer(client: &Client, kind: OfferKind) -> Result<OfferCondition, Failure> {
-    let view: HubView = read(&check_in(client).await?)?;
-    let missing = || Failure::new(Exit::NoInput, format!("the vendor offers no new {} to this site", kind.name()));
-    let offer = view.offer(kind).ok_or_else(missing)?;
+    // A check-in also fails if only its mail does. The node asks the vendor again before it installs.
+    let checked_in = check_in(client).await;
+    let view: HubView = client.get("/v1/hub").await?;
+    let Some(offer) = view.offer(kind) else {
+        checked_in?;
+        return Err(Failure::new(Exit::NoInput, format!("the vendor offers no new {} to this site", kind.name())));
+    };
 
     describe_offer(offer).into_iter().for_each(output::note);
     Ok(OfferCondition { version: Some(offer.id.version.clone()), sha256: offer.sha256.clone() })

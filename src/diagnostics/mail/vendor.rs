@@ -8,15 +8,12 @@ use ringfort_base::time::WallTime;
 use ringfort_runtime::error::NodeError;
 
 impl Mailer {
-    /// Queues a summary as an attachment, which is encrypted if `support_key` is set.
+    /// Sends a summary as an attachment, which is encrypted if `support_key` is set. It bypasses the queue, because the
+    /// next summary outdates it, and because it must leave a machine whose disk is full.
     pub async fn mail_summary(&self, to: &str, summary: Vec<u8>) -> Result<(), NodeError> {
         let settings = self.configuration.now();
         let no_relay = || NodeError::Unsuitable("`hub_url` is a mail address, but `mail_server` is not set".to_owned());
         let options = settings.mail.as_ref().ok_or_else(no_relay)?.addressed_to(vec![to.to_owned()]);
-        // Summaries would pile up, and each is outdated by the next.
-        if let Some(why) = self.outbox.paused_because() {
-            return Err(NodeError::Unsuitable(format!("mail is paused: {why}")));
-        }
 
         let (ending, bytes) = match &settings.support.key {
             Some(key) => ("json.age", sealed::encrypt(key, &summary).map_err(NodeError::Unsuitable)?),
@@ -30,9 +27,7 @@ impl Mailer {
             .singlepart(attachment(&name, bytes).map_err(NodeError::Unsuitable)?);
 
         let mail = options.message(&format!("Ringfort: summary of cluster {cluster}"), parts);
-        self.outbox.queue(&options, mail.map_err(NodeError::Unsuitable)?).await?;
-        self.outbox.wake.notify_one();
-        Ok(())
+        self.outbox.send_once(&options, to, mail.map_err(NodeError::Unsuitable)?).await.map_err(NodeError::Unsuitable)
     }
 
     /// Queues a mail to `mail_to`, if that is set.
