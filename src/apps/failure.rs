@@ -7,6 +7,7 @@ use crate::log::Entry;
 use crate::package::Package;
 use crate::source::Frame;
 use ringfort_engine::wire::{CALL_CPU_MAX, CALL_TIMEOUT, Cause, HEAP_BYTES_MAX, JOB_CPU_MAX, Snapshot, ThrownError};
+use ringfort_observe::crash::repeats::RepeatCounter;
 
 /// Two failures count as the same if this many of their innermost stack frames match.
 const FRAMES_COMPARED: usize = 3;
@@ -36,6 +37,21 @@ pub struct RedactedFailure {
     pub reason: String,
     pub backtrace: Vec<String>,
     pub log: Vec<String>,
+    pub repeats: RepeatCounter,
+}
+
+/// A failure that has a crash report, or is about to get one.
+#[derive(Debug, Default)]
+pub(crate) struct ReportedFailure {
+    /// Redacted. It is empty until the report is made.
+    pub(crate) reason: String,
+    pub(crate) repeats: RepeatCounter,
+}
+
+impl ReportedFailure {
+    pub(crate) fn count_and_reason(&self) -> (u64, String) {
+        (self.repeats.count() + 1, self.reason.clone())
+    }
 }
 
 impl Failure {
@@ -123,7 +139,8 @@ impl Failure {
         let what = self.describe(|thrown| source.map(|source| source.redacted_error(thrown)).unwrap_or_default());
         let reason = format!("app {} {}: {what}{location}", package.manifest.name, package.manifest.version);
         let log = log.iter().map(|entry| entry.redacted(source)).collect();
-        RedactedFailure { version: package.manifest.version.clone(), reason, backtrace, log }
+        let version = package.manifest.version.clone();
+        RedactedFailure { version, reason, backtrace, log, repeats: RepeatCounter::default() }
     }
 }
 

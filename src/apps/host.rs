@@ -13,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::call::{Call, CallError, Outcome, QUEUE_TIMEOUT, Role, WebCaller, Work};
-use crate::failure::{Failure, NativeStack, RedactedFailure};
+use crate::failure::{Failure, NativeStack, RedactedFailure, ReportedFailure};
 use crate::manifest::web::opened_path;
 use crate::messages;
 use crate::object_stats::ObjectStats;
@@ -250,8 +250,11 @@ impl Host {
 
         let describe = move || {
             let public = failure.redacted(&version.package, &log);
-            version.record.lock().failures.entry(failure.grouping_key()).or_default().1.clone_from(&public.reason);
-            Ok((public, failure.into_native_stack()))
+
+            let mut record = version.record.lock();
+            let reported = record.failures.entry(failure.grouping_key()).or_default();
+            reported.reason.clone_from(&public.reason);
+            Ok((RedactedFailure { repeats: reported.repeats.clone(), ..public }, failure.into_native_stack()))
         };
         worker::block("describing a failure of the app", describe).await.ok()
     }
@@ -421,8 +424,8 @@ impl Host {
             return Ok(());
         }
 
-        let commonest =
-            version.record.lock().failures.values().max().map(|(_, reason)| reason.clone()).unwrap_or_default();
+        let commonest = version.record.lock().failures.values().map(ReportedFailure::count_and_reason).max();
+        let (_, commonest) = commonest.unwrap_or_default();
         let main_cause = commonest
             .split_once(": ")
             .map(|(_, what)| format!("; most often {}", ringfort_engine::wire::truncate(what, 300)));

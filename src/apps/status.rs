@@ -201,7 +201,7 @@ impl Host {
         let record = version.record.lock();
         let mut total = HandlerStats::default();
         record.exports.values().for_each(|export| total.add(export));
-        let described = record.failures.values().filter(|(_, reason)| !reason.is_empty()).cloned();
+        let described = record.failures.values().filter(|it| !it.reason.is_empty()).map(|it| it.count_and_reason());
         let unreported = record.unreported.iter().map(|(reason, count)| (*count, reason.clone()));
         AppMachineStatus {
             machine,

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::call::{Call, CallError, DEVICE_BAN_DURATION, Outcome, QUEUE_TIMEOUT, Role, Work};
 use crate::dependencies::{RecentErrors, Uses};
-use crate::failure::Failure;
+use crate::failure::{Failure, ReportedFailure};
 use crate::messages;
 use crate::package::Package;
 use crate::version::process::Process;
@@ -99,8 +99,8 @@ pub(crate) struct VersionStats {
     /// The roles whose last process did not start.
     pub(crate) failing_starts: BTreeSet<Role>,
     pub(crate) pids: BTreeSet<u32>,
-    /// The count and the redacted reason of each distinct failure.
-    pub(crate) failures: BTreeMap<String, (u64, String)>,
+    /// By [`Failure::grouping_key`].
+    pub(crate) failures: BTreeMap<String, ReportedFailure>,
     /// Counts of job failures that get no crash report, because the app may not be at fault. The key is the reason.
     pub(crate) unreported: BTreeMap<String, u64>,
     pub(crate) uses: Uses,
@@ -487,12 +487,12 @@ impl Version {
         record.errors.record(component, identity.clone());
 
         let failures = &mut record.failures;
-        if let Some((count, _)) = failures.get_mut(&identity) {
-            *count += 1;
+        if let Some(reported) = failures.get(&identity) {
+            reported.repeats.add((self.shared.time_ms)());
         } else if failures.len() < CRASH_REPORTS_MAX
             && self.shared.failures.try_send((Arc::clone(self), failure, self.shared.log.recent_entries())).is_ok()
         {
-            failures.insert(identity, (1, String::new()));
+            failures.insert(identity, ReportedFailure::default());
         }
         self.shared.log.add(&self.package.manifest.version, "error", [text].into_iter());
     }
@@ -500,7 +500,9 @@ impl Version {
     pub(crate) fn dependencies(&self) -> Dependencies {
         let record = self.record.lock();
         let redact = |error: RecentError| match record.failures.get(&error.reason) {
-            Some((_, reason)) => (!reason.is_empty()).then(|| RecentError { reason: reason.clone(), ..error }),
+            Some(ReportedFailure { reason, .. }) => {
+                (!reason.is_empty()).then(|| RecentError { reason: reason.clone(), ..error })
+            }
             None => record.unreported.contains_key(&error.reason).then_some(error),
         };
 

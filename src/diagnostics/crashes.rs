@@ -13,6 +13,7 @@ use ringfort_base::{cgroup, flight};
 use tokio::sync::mpsc;
 
 use crate::crashes::crash_sender::PeerList;
+use crate::crashes::repeated::Followed;
 use crate::crashes::stacks::{Backtrace, StackCopy};
 use crate::timeline::Timeline;
 use ringfort_base::codec::Blob;
@@ -41,6 +42,7 @@ pub mod classify;
 pub mod crash_sender;
 pub mod panic_hook;
 pub mod refused_start;
+mod repeated;
 pub mod stacks;
 pub mod view;
 pub mod whole_program;
@@ -99,6 +101,8 @@ pub struct CrashReports {
     stopping: Stopping,
     ends: Arc<Ends>,
     timeline: Arc<Timeline>,
+    /// The reports of the app whose failures can still repeat.
+    followed: Mutex<BTreeMap<CrashId, Followed>>,
 }
 
 impl CrashReports {
@@ -111,6 +115,7 @@ impl CrashReports {
             stopping: runtime.stopping.clone(),
             ends,
             timeline,
+            followed: Mutex::default(),
         }
     }
 
@@ -137,7 +142,10 @@ impl CrashReports {
                 }
                 Ok(()) = moved.changed() => self.note_peers(&mut written).await,
                 _at = lists.tick() => self.note_peers(&mut written).await,
-                _at = delivery.tick() => self.deliver_all().await,
+                _at = delivery.tick() => {
+                    self.save_repeats().await;
+                    self.deliver_all().await;
+                }
             }
         }
     }
@@ -179,10 +187,9 @@ impl CrashReports {
         backtrace: Vec<String>,
         log: Vec<String>,
         stack: Option<StackCopy>,
-    ) {
-        let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
-            return;
-        };
+    ) -> Option<CrashId> {
+        let report = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default())?;
+        let id = report.id.clone();
 
         let native = match stack {
             Some(stack) => {
@@ -192,6 +199,7 @@ impl CrashReports {
             None => None,
         };
         self.keep_own(Report { backtrace, log, app_version: Some(version), ..report }, native).await;
+        Some(id)
     }
 
     /// Completes, stores and delivers the report of a failure that this process has survived.

@@ -120,7 +120,7 @@ pub struct CrashGroup {
     pub kind: Kind,
     /// The app's version for the kind `app`, and otherwise the release. Null if an older release made the report.
     pub version: Option<String>,
-    /// Within the reports that the site still has.
+    /// The failures in the reports that the site still has, with their repeats.
     pub count: u64,
     /// The id of the latest report.
     pub id: CrashId,
@@ -318,14 +318,17 @@ fn summarize_alarms(alarms: &[Alarm]) -> Vec<AlarmSummary> {
 /// Groups reports, which come newest first and each once. The groups have no frames yet.
 fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
     let mut groups: Vec<CrashGroup> = Vec::new();
-    for Short { id, at, kind, fingerprint, release, app_version, repeats, .. } in reports {
+    for Short { id, at, kind, fingerprint, release, app_version, repeats, repeated_at, .. } in reports {
         let version = if kind == Kind::App { app_version } else { Some(release) };
         let count = repeats.saturating_add(1);
+        let last = repeated_at.unwrap_or(at);
 
         if let Some(group) = groups.iter_mut().find(|it| it.fingerprint == fingerprint && it.version == version) {
             group.count = group.count.saturating_add(count);
+            // Times in RFC 3339 and UTC sort as text.
+            group.last = last.max(std::mem::take(&mut group.last));
         } else if groups.len() < CRASHES_MAX {
-            groups.push(CrashGroup { fingerprint, kind, version, count, id, last: at, frames: Vec::new() });
+            groups.push(CrashGroup { fingerprint, kind, version, count, id, last, frames: Vec::new() });
         }
     }
     groups

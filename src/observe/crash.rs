@@ -15,6 +15,7 @@ use ringfort_proto::diagnostics::facts::CrashCause;
 use ringfort_proto::legacy;
 
 pub mod filter;
+pub mod repeats;
 #[cfg(test)]
 mod tests;
 
@@ -197,6 +198,10 @@ pub struct Report {
     /// Further failures with this cause that got no report of their own.
     #[serde(default)]
     pub repeats: u64,
+    /// When the last of the repeats happened, if that was after this report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
+    pub repeated_at: Option<String>,
     #[serde(default)]
     pub thread: Option<String>,
     #[serde(default)]
@@ -273,6 +278,10 @@ pub struct Short {
     pub task: Option<String>,
     #[serde(default)]
     pub repeats: u64,
+    /// When the last of the repeats happened, if that was after this report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(transform = schema::time)]
+    pub repeated_at: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -319,6 +328,7 @@ impl Report {
             fingerprint: String::new(),
             rescue: false,
             repeats: 0,
+            repeated_at: None,
             thread: None,
             task: None,
             backtrace: Vec::new(),
@@ -386,6 +396,7 @@ impl Report {
             rescue: self.rescue,
             task: self.task.clone(),
             repeats: self.repeats,
+            repeated_at: self.repeated_at.clone(),
         }
     }
 
@@ -434,6 +445,7 @@ impl Report {
         self.thread = self.thread.map(|text| line(text, 256));
         self.task = self.task.map(|text| line(text, 256));
         self.app_version = self.app_version.map(|text| line(text, 256));
+        self.repeated_at = self.repeated_at.map(|text| line(text, 256));
         self.cut = said.into_iter().map(|text| line(text, 256)).collect();
         self.cut.dedup();
         self
@@ -455,6 +467,7 @@ impl Short {
             release: line(short.release, 256),
             app_version: short.app_version.map(|version| line(version, 256)),
             task: short.task.map(|task| line(task, 256)),
+            repeated_at: short.repeated_at.map(|at| line(at, 256)),
             ..short
         })
     }

@@ -48,13 +48,15 @@ impl Crashes {
         self.dir.join(format!("{}.{extension}", id.as_str()))
     }
 
-    /// Stores a report unless it exists, removing the node's oldest ones to make room. Fails with `QuotaExceeded` if
-    /// there are reports of too many nodes.
+    /// Stores a report, removing the node's oldest ones to make room. A stored report is replaced only by one with more
+    /// repeats. Fails with `QuotaExceeded` if there are reports of too many nodes.
     pub fn keep(&self, report: &Report) -> io::Result<()> {
         let path = self.path(&report.id, REPORT);
         if path.exists() {
-            return Ok(());
+            let is_newer = report.repeats > 0 && self.read(&report.id)?.is_none_or(|it| it.repeats < report.repeats);
+            return if is_newer { data_dir::write_whole(&path, &report.encode()) } else { Ok(()) };
         }
+
         data_dir::make(&self.dir)?;
         let bytes = report.encode();
         if report.kind == Kind::App {

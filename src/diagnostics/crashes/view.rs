@@ -110,8 +110,13 @@ impl CrashReports {
             };
             let meant = reports.iter().take(SHOWN_MAX).filter_map(|short| Short::parse(&short.0));
             for crash in meant.filter(|crash| query.takes(crash)) {
-                let view = CrashView { crash, kept_on: Vec::new() };
-                found.entry(view.crash.id.clone()).or_insert(view).kept_on.push(said.node);
+                let first = || CrashView { crash: crash.clone(), kept_on: Vec::new() };
+                let view = found.entry(crash.id.clone()).or_insert_with(first);
+                view.kept_on.push(said.node);
+                // A replica may have missed the last count.
+                if crash.repeats > view.crash.repeats {
+                    view.crash = crash;
+                }
             }
         }
         let damaged = crashes::list(self.disk.dir()).await.map(|listing| listing.damaged).unwrap_or_default();

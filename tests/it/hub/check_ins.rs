@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringfort_base::{checksum, codec};
@@ -15,6 +16,7 @@ use crate::support::bundle::unpacked;
 use crate::support::console::Browser;
 use crate::support::hub::{Hub, WORKING, until_view};
 use crate::support::queues::until_alarm;
+use crate::support::timing::eventually_within;
 use crate::support::{Node, call, cli, eventually, mail};
 
 const TOKEN: &str = "header.claims.signature-of-the-site";
@@ -199,6 +201,38 @@ async fn a_hub_that_fails_is_named_raises_an_alarm_and_fails_no_request() {
         (get(&owner, "app").await["name"].take(), get(&owner, "update").await["update"].take()),
         (Value::Null, Value::Null)
     );
+}
+
+#[tokio::test]
+async fn a_summary_that_the_relay_has_not_taken_is_a_failure_and_is_not_queued() {
+    let vendor = Vendor::new();
+    let site = vendor.site("data").await;
+    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    set(&site.owner(), "mail_from", "ringfort@site.example").await;
+    set(&site.owner(), "mail_server", &format!("smtp://{closed}")).await;
+    set(&site.owner(), "hub_url", "mailto:sites@vendor.example").await;
+
+    let refused = cli::run(&site, &["hub", "check-in"]);
+    assert!(refused.code != 0 && refused.err.contains("the relay is not reached"), "{refused:?}");
+    assert!(!vendor.path("data/bundles/mail").exists());
+    assert!(cli::run(&site, &["config", "ls"]).out.contains("mailto:sites@vendor.example"));
+}
+
+#[tokio::test]
+async fn the_summary_counts_the_repeats_of_a_crash() {
+    let vendor = Vendor::new();
+    let site = vendor.site("data").await;
+    fail_once(&vendor, &site, "1.0.0", FAULTY, "a").await;
+    let crash = async || get(&site.owner(), "hub/summary").await["crashes"][0].take();
+    let first = crash().await;
+
+    let caller = site.client("repeating", &["data"]).await;
+    for _ in 0..5 {
+        assert_eq!(call(&caller, "POST", "/app/", &[], "b").await.status, 500);
+    }
+    let counting = async || Some(crash().await).filter(|it| it["count"] == 6);
+    let counted = eventually_within(Duration::from_secs(150), "the repeats", counting).await;
+    assert!(counted["last"].as_str() > first["last"].as_str() && counted["id"] == first["id"], "{counted}");
 }
 
 #[tokio::test]

@@ -1,0 +1,38 @@
+//! Counts the failures that repeat a reported one. The app's host counts them, and the report follows at intervals.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Clones share one count.
+#[derive(Debug, Clone, Default)]
+pub struct RepeatCounter(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    count: AtomicU64,
+    last_ms: AtomicU64,
+}
+
+impl RepeatCounter {
+    pub fn add(&self, now_ms: u64) {
+        self.0.last_ms.store(now_ms, Ordering::Relaxed);
+        self.0.count.fetch_add(1, Ordering::Release);
+    }
+
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.0.count.load(Ordering::Acquire)
+    }
+
+    /// The wall time of the last repeat.
+    #[must_use]
+    pub fn last_ms(&self) -> u64 {
+        self.0.last_ms.load(Ordering::Relaxed)
+    }
+
+    /// Whether no other clone is left, so that the count cannot grow.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+}
