@@ -2,6 +2,7 @@
 //! majority and cannot write that log. The machine then uses a local file.
 
 use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl Bundles {
     /// Who made, downloaded or sent bundles, newest first.
     pub async fn history(&self) -> Vec<Step> {
         let path = self.disk.dir().join(UNAUDITED_FILE);
-        let reading = worker::block("reading who got bundles", move || Ok(read(&path)));
+        let doing = "reading who got bundles";
+        let reading = worker::block(doing, move || read(&path).map_err(|source| NodeError::Io { doing, source }));
         let mut steps = tokio::time::timeout(TIMEOUT, reading).await.ok().and_then(Result::ok).unwrap_or_default();
 
         let state = self.control.state();
@@ -103,11 +105,10 @@ impl Bundles {
         let reading = worker::block(doing, move || {
             let _guard = this.noting.lock();
             let path = this.disk.dir().join(UNAUDITED_FILE);
-            let mut steps = read(&path);
 
             // A file that cannot be rewritten must not put the same step into the audit again and again.
             this.may_have_unaudited.store(false, Ordering::Relaxed);
-            // A failed read gives no steps, and must not overwrite the file.
+            let mut steps = read(&path).map_err(|source| NodeError::Io { doing, source })?;
             if let Some(audited) = audited.filter(|it| steps.contains(it)) {
                 steps.retain(|step| *step != audited);
                 write(&path, &steps).map_err(|source| NodeError::Io { doing, source })?;
@@ -152,17 +153,48 @@ fn newest(steps: Vec<Step>) -> Vec<Step> {
     steps.into_iter().rev().filter(is_within_quota).take(STEPS_MAX).collect()
 }
 
-fn read(path: &Path) -> Vec<Step> {
-    fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+fn read(path: &Path) -> io::Result<Vec<Step>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        bytes => serde_json::from_slice(&bytes?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
+    }
 }
 
-fn append(path: &Path, step: Step) -> std::io::Result<()> {
-    let mut steps = read(path);
+fn append(path: &Path, step: Step) -> io::Result<()> {
+    let mut steps = match read(path) {
+        // A damaged file must not block new steps, and a person may still be able to read it.
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!(%error, "the list of unaudited steps is damaged, and is renamed to unaudited.damaged");
+            fs::rename(path, path.with_extension("damaged")).map(|()| Vec::new())?
+        }
+        steps => steps?,
+    };
+
     steps.push(step);
     let steps: Vec<Step> = newest(steps).into_iter().rev().collect();
     write(path, &steps)
 }
 
-fn write(path: &Path, steps: &[Step]) -> std::io::Result<()> {
+fn write(path: &Path, steps: &[Step]) -> io::Result<()> {
     data_dir::write_whole(path, &serde_json::to_vec(steps)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::{Step, append, read};
+
+    #[test]
+    fn a_new_step_does_not_overwrite_a_damaged_list() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("unaudited.json");
+        fs::write(&path, "[{\"at\":").unwrap();
+        assert!(read(&path).is_err());
+
+        let step = Step { at: String::new(), by: "admin".into(), from: None, what: "sends".into(), action: None };
+        append(&path, step.clone()).unwrap();
+        assert_eq!(read(&path).unwrap(), [step]);
+        assert_eq!(fs::read_to_string(dir.path().join("unaudited.damaged")).unwrap(), "[{\"at\":");
+    }
 }
