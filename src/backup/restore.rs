@@ -104,7 +104,9 @@ struct SavedApp {
 /// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
 /// from related settings.
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
+    let of_hub = ["hub_bundles", "check_in_every"].into_iter().find(|key| settings.contains_key(*key));
     let secret_by_setting = [
+        (of_hub.unwrap_or("support_key"), "`hub_url`"),
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
         ("backup_s3_access_key", "`backup_s3_secret`"),

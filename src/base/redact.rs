@@ -46,7 +46,8 @@ pub fn addresses(text: &str) -> String {
             .map_or(0, |at| at + part.get(at..).and_then(|c| c.chars().next()).map_or(1, char::len_utf8));
         let (before, who) = part.split_at(begin);
         shown.push_str(before);
-        shown.push_str(if who.contains(':') { "…" } else { who });
+        let is_login = who.strip_prefix("mailto:").unwrap_or(who).contains(':');
+        shown.push_str(if is_login { "…" } else { who });
         shown.push('@');
     }
     shown

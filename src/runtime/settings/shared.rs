@@ -68,11 +68,14 @@ fn unknown(key: &str) -> NodeError {
     Reason::NotFound.because(shared::why_not_shared(key)).into()
 }
 
-/// The settings that a backup may hold: no password, and no address with a secret in it. Nor the update window, because
-/// a restored site does not know which versions it has rolled back.
+/// The settings that a backup may hold: no password, and no address with a secret in it. Nor the hub, because a copy
+/// must not pass for the site, nor the update window, because it does not know which versions were rolled back.
 pub fn for_backup(state: &State) -> BTreeMap<String, String> {
     let all = state.sections.settings.iter().map(|(key, value)| (key.clone(), value.reveal().to_owned()));
-    all.filter(|(key, value)| key != "update_window" && shared::public(key, value).as_ref() == Some(value)).collect()
+    all.filter(|(key, value)| {
+        !["hub_url", "update_window"].contains(&key.as_str()) && shared::public(key, value).as_ref() == Some(value)
+    })
+    .collect()
 }
 
 impl Configuration {
