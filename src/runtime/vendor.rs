@@ -28,6 +28,7 @@ const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
 const REDIRECTS_MAX: usize = 10;
 /// The size limit of the release list, enough for thousands of releases.
 const LIST_BYTES_MAX: usize = 4 << 20;
+const LIST_FORM: &str = r#"{"schema": 1, "releases": [{"version": "…", "assets": [{"name": "…", "url": "…"}]}]}"#;
 
 /// Which releases in the vendor's list are candidates for an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,11 +103,12 @@ impl Vendor {
     /// Tests the connection by reading the list. Blocks.
     pub fn probe_release_list(&self) -> Result<String, String> {
         let releases = self.releases().map_err(|why| self.explain_failure(&why))?;
-        let newest = releases.iter().map(Release::version).max_by(|one, other| release::compare(one, other));
-        Ok(newest.map_or_else(
-            || "the vendor's list has no release".to_owned(),
-            |it| format!("the vendor's newest release is {it}"),
-        ))
+        let Some(newest) = releases.iter().max_by(|one, other| release::compare(one.version(), other.version())) else {
+            return Ok("the vendor's list has no release".to_owned());
+        };
+
+        file_url(newest)?;
+        Ok(format!("the vendor's newest release is {}", newest.version()))
     }
 
     /// Tests the connection without an upload, because a presigned URL may accept only one file. Any response counts as
@@ -133,7 +135,9 @@ impl Vendor {
         let releases = parse_manifest(&list, final_url.split('?').next().unwrap_or_default());
         // Drop the parser's error. It quotes the response, which would let an admin read from any server on the site's
         // network.
-        releases.map_err(|_parse_error| format!("its answer of {} bytes is no list of releases", list.len()))
+        releases.map_err(|_parse_error| {
+            format!("its answer of {} bytes is no list of releases, such as {LIST_FORM}", list.len())
+        })
     }
 
     fn download(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
@@ -153,9 +157,7 @@ impl Vendor {
             return Ok(None);
         };
 
-        let asset = newest.assets().iter().find(|asset| asset.name().contains(TARGET));
-        let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", newest.version()))?;
-        Ok(Some((newest.version().to_owned(), asset.download_url().to_owned())))
+        Ok(Some((newest.version().to_owned(), file_url(newest)?)))
     }
 
     /// Uploads a file. A presigned URL for one file is used unchanged; any other URL gets `name` appended. Blocks.
@@ -239,6 +241,13 @@ impl Vendor {
             .map_err(|error| format!("the proxy {error}"))?;
         block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect_via_proxy(stream, &proxy, authorities))
     }
+}
+
+/// The URL of a release's file for this kind of processor.
+fn file_url(release: &Release) -> Result<String, String> {
+    let asset = release.assets().iter().find(|asset| asset.name().contains(TARGET));
+    let asset = asset.ok_or_else(|| format!("release {} has no file for {TARGET}", release.version()))?;
+    Ok(asset.download_url().to_owned())
 }
 
 /// Splits a URL into its endpoint and the Basic credentials of its `USER:PASSWORD`.
