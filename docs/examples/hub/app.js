@@ -310,6 +310,11 @@ export const Offer = {
   /** @type {(me: Ringfort.Me<Hub.Rollout>) => Hub.Rollout} */
   read: (me) => me.state,
 
+  /** @type {(me: Ringfort.Me<Hub.Rollout>, site: string) => void} */
+  endTrial(me, site) {
+    if (me.state.status === "trial" && me.state.trial?.site === site) me.state.trial = null;
+  },
+
   /** @type {(me: Ringfort.Me<Hub.Rollout>, status: Hub.Rollout["status"]) => void} */
   setStatus(me, status) {
     Object.assign(me.state, { status, trial: null, needsReview: false });
@@ -627,6 +632,16 @@ async function siteOfCluster(ctx, cluster, hint) {
 }
 
 /**
+ * Lets other sites try the offers that this one no longer gets.
+ * @type {(ctx: Ringfort.Context, site: string) => Promise<void>}
+ */
+async function endTrialsOf(ctx, site) {
+  for (const [id, rollout] of await allObjects(ctx, "rollouts")) {
+    if (rollout.trial?.site === site) await ctx.call("Offer", id, "endTrial", site);
+  }
+}
+
+/**
  * What keeps sites from getting their offers.
  * @type {(sites: [string, Hub.Site][], channels: string[], offers: Hub.OffersPage["offers"]) => string[]}
  */
@@ -652,6 +667,8 @@ function rolloutProblems(sites, channels, offers) {
  * @type {Record<string, (ctx: Ringfort.Context, call: Call) => Response | Promise<Response>>}
  */
 const STAFF_ROUTES = {
+  "GET me": ({ user }) => Response.json({ mayAct: !user || user.scopes.some((it) => ["app", "admin"].includes(it)) }),
+
   "GET sites": async (ctx, { query }) => Response.json(await listObjects(ctx, "sites", query.get("after"))),
 
   async "GET sites/*"(ctx, { name }) {
@@ -695,6 +712,7 @@ const STAFF_ROUTES = {
     const { names } = await readChannels(ctx);
     if (channel !== "stable" && !names.includes(channel))
       return refuse(422, "The document channels has no such channel.");
+    if (channel !== (await readSite(ctx, name))?.channel) await endTrialsOf(ctx, name);
     return ctx.call("Site", name, "setChannel", { channel, by }).then(done);
   },
 
@@ -703,6 +721,7 @@ const STAFF_ROUTES = {
     for (const { key } of (await listFiles(ctx, "inbox", `${name}/`)).files) {
       if (key) await deleteBundle(ctx, encodeURIComponent(key));
     }
+    await endTrialsOf(ctx, name);
     return ctx.call("Site", name, "remove").then(done);
   },
 

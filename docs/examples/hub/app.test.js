@@ -214,6 +214,19 @@ export default {
     t.equal(await offered(t, "south", "1.0.0", READY), "1.1.0");
   },
 
+  async "a trial passes on when its site is forgotten or leaves the channel"(t) {
+    await publish(t, { stable: [{ app: "shop", version: "1.1.0" }], frozen: [] }, ["app-shop-1.1.0.tar.gz"]);
+    t.equal(await offered(t, "north", "1.0.0", READY), "1.1.0");
+    t.equal(await offered(t, "south", "1.0.0", READY), undefined);
+
+    t.equal(await call(t, "DELETE", "/app/sites/north"), 204);
+    t.equal(await offered(t, "south", "1.0.0", READY), "1.1.0");
+    t.equal(await offered(t, "west", "1.0.0", READY), undefined);
+
+    t.equal(await call(t, "PUT", "/app/sites/south/channel", { channel: "frozen" }), 204);
+    t.equal(await offered(t, "west", "1.0.0", READY), "1.1.0");
+  },
+
   async "a trial counts from the end of the update, and passes on if its site goes further"(t) {
     await publish(t, { stable: [{ release: "0.5.1" }] }, ["ringfort-0.5.1-x86.tar.gz"]);
     const southGets = async () => (await checkIn(t, "south", "1.0.0", READY)).release?.version;

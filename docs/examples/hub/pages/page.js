@@ -21,6 +21,8 @@ const REQUEST_STATUSES = {
 const main = /** @type {HTMLElement} */ (document.querySelector("main"));
 const problem = /** @type {HTMLElement} */ (document.getElementById("problem"));
 let search = "";
+/** @type {boolean | undefined} False for staff with the scope `app:read`. */
+let mayAct;
 
 /** @type {(method: string, path: string, body?: string) => Promise<any>} */
 async function call(method, path, body) {
@@ -58,6 +60,11 @@ async function showingErrors(work) {
 /** @type {(button: string, submit: (values: Record<string, any>) => Promise<unknown>, ...fields: Child[]) => HTMLElement} */
 function form(button, submit, ...fields) {
   const made = /** @type {HTMLFormElement} */ (element("form", {}, ...fields, element("button", {}, button)));
+  if (!mayAct) {
+    made.title = "You may look, but not act.";
+    for (const control of made.elements) control.setAttribute("disabled", "");
+  }
+
   made.addEventListener("input", () => made.setAttribute("data-edited", ""));
   made.addEventListener("submit", (event) => {
     event.preventDefault();
@@ -173,7 +180,7 @@ async function sitePage(name) {
     element("h2", {}, "Bundles"),
     ...bundlesOf(path, site, bundles),
     element("h2", {}, "Crashes"),
-    table("crashes", ["Where", "Version", "Reports", "Last"], crashRows, "None."),
+    table("crashes", ["Where", "Version", "Count", "Last"], crashRows, "None."),
     element("h2", {}, "History"),
     table(
       "history",
@@ -255,7 +262,7 @@ async function crashesPage() {
     ];
   });
 
-  const heads = ["Stack", "Kind", "Sites", "Versions", "Reports", "First", "Last", "State", "Fixed in"];
+  const heads = ["Stack", "Kind", "Sites", "Versions", "Count", "First", "Last", "State", "Fixed in"];
   return [element("h1", {}, "Crashes"), table("crashes", heads, rows, "No site has reported a crash.")];
 }
 
@@ -302,6 +309,8 @@ async function offersPage() {
 }
 
 async function draw() {
+  mayAct ??= (await call("GET", "me")).mayAct;
+
   const [, noun, name] = location.pathname.split("/");
   const page =
     noun === "crashes" ? crashesPage : noun === "offers" ? offersPage : name ? () => sitePage(name) : sitesPage;
