@@ -60,6 +60,7 @@ pub fn main() -> u8 {
         return ringfort_engine::run().map_or(Exit::Io, |()| Exit::Ok).code();
     }
 
+    ringfort_runtime::drill::age::begin();
     memory::outlive_file_limit();
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringfort_base::tick;
-use ringfort_base::time::{self, BootTime, WallTime};
+use ringfort_base::time;
 
 use crate::cluster::Cluster;
 use crate::cluster::questions::ASK_WITHIN;
 use crate::error::NodeError;
 use crate::stopping::Stopping;
-use crate::{procfs, worker};
+use crate::{drill, procfs, worker};
 use ringfort_base::checksum;
 use ringfort_proto::cluster::clock::{Clock, Reading, Time};
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -123,5 +123,6 @@ impl WallClock {
 }
 
 fn read(boot: u64) -> Reading {
-    Reading { boot, steady_ms: BootTime::now().as_millis(), wall_ms: WallTime::now().as_millis() }
+    let (steady_ms, wall) = drill::age::read_clocks();
+    Reading { boot, steady_ms, wall_ms: wall.as_millis() }
 }

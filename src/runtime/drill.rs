@@ -14,6 +14,7 @@ use ringfort_base::time;
 use ringfort_net::peer::Peers;
 use ringfort_net::wire::Lane;
 
+pub mod age;
 mod fail;
 pub mod kept;
 pub mod spare;
@@ -35,6 +36,7 @@ const STORM_AT_ONCE: u32 = 1000;
 /// - `loss=50` drops half of the incoming messages.
 /// - `storm=1000` logs that many lines a second.
 /// - `clock=32400` moves the wall clock ahead by that many seconds.
+/// - `age=86400` does so as if that time had passed, so that the node sees no jump (see `age`).
 /// - `no-box` and `no-seats` turn parts off (see `spare`).
 /// - `abort` and similar words make the node fail (see `fail`).
 ///
@@ -59,7 +61,7 @@ async fn follow(peers: Peers, node: NodeId, path: PathBuf) {
         failures.look(&text);
         let text = said_to(node, &text);
         spare::look(&text);
-        time::move_wall(clock_of(&text).saturating_mul(1000));
+        age::set(number_of(&text, "age="), clock_of(&text));
         let lines = number_of(&text, "storm=");
         let storm = tokio::task::spawn_blocking(move || storm(lines));
         let wanted = listed(&text);
