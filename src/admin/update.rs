@@ -38,6 +38,7 @@ use ringfort_store::{data_dir, slots};
 
 mod archive;
 pub mod machine;
+mod slot_digest;
 pub mod view;
 
 const RECEIVING: &str = "receiving a release";
@@ -96,6 +97,7 @@ pub struct Updates {
     telemetry: Arc<Telemetry>,
     /// Ensures that one release is received at a time.
     receiving: Mutex<()>,
+    slot_digest: Arc<slot_digest::SlotDigest>,
     /// Becomes true when this worker should give way to the next one.
     pub switches: watch::Sender<bool>,
 }
@@ -111,6 +113,7 @@ impl Updates {
             stopping: runtime.stopping.clone(),
             telemetry: runtime.telemetry.clone(),
             receiving: Mutex::default(),
+            slot_digest: Arc::default(),
             switches: watch::Sender::default(),
         }
     }

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::process;
 
-use crate::update::{Updates, about, io_error};
+use crate::update::{Updates, about, io_error, slot_digest};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
@@ -65,6 +65,14 @@ fn age(begun_ms: u64, trusted: Time, now_ms: u64, uptime: Duration) -> Duration 
         return uptime;
     }
     Duration::from_millis(trusted.now_ms(begun_ms).saturating_sub(begun_ms))
+}
+
+/// The result of copying a release from one machine.
+enum Copied {
+    Whole,
+    /// The machine has no such file, or another build of the release.
+    Missing,
+    NoResponse,
 }
 
 /// Since when each peer has been missing.
@@ -124,9 +132,9 @@ impl Updates {
         let me = self.cluster.who.node;
         let Some(rollout) = &state.update.rollout else { return Ok(REST) };
         let data = self.disk.dir().to_owned();
-        let wanted = rollout.clone();
+        let (wanted, digests) = (rollout.clone(), self.slot_digest.clone());
         let look = move || {
-            let is_there = slots::program(&data, &wanted.release).exists();
+            let is_there = digests.has_release(&data, &wanted).map_err(io_error)?;
             Ok::<_, NodeError>((Slots::read(&data), is_there, previous_here(&wanted, &data)))
         };
         let (slots, is_there, previous) = worker::block("reading which release runs", look).await?;
@@ -270,7 +278,7 @@ impl Updates {
     }
 
     /// Copies the release from another machine, and reports a failure if it is unusable here. Returns false if no
-    /// machine could supply it.
+    /// machine has supplied it, but one that has not responded may.
     async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
@@ -280,31 +288,46 @@ impl Updates {
             return self.report(rollout, Progress::Failed { reason }).await.map(|()| true);
         };
         let _alone = self.receiving.lock().await;
-        let others: Vec<_> = self.cluster.reached().into_iter().filter(|node| *node != self.cluster.who.node).collect();
-        for node in others {
-            if self.copy_release(node, &rollout.release, file).await? {
-                return match self.unpack(None).await? {
-                    Ok(_release) => Ok(true),
-                    Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
-                };
+        let (state, reached) = (self.control.state(), self.cluster.reached());
+        let is_other = |node: &NodeId| *node != self.cluster.who.node && state.member(*node).is_some();
+
+        let mut may_come_later = false;
+        for node in state.members.keys().copied().filter(is_other) {
+            let copied = if reached.contains(&node) {
+                self.copy_release(node, &rollout.release, file).await?
+            } else {
+                Copied::NoResponse
+            };
+            match copied {
+                Copied::Whole => {
+                    return match self.unpack(None).await? {
+                        Ok(_release) => Ok(true),
+                        Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
+                    };
+                }
+                Copied::NoResponse => may_come_later = true,
+                Copied::Missing => {}
             }
         }
-        Ok(false)
+        if may_come_later {
+            return Ok(false);
+        }
+
+        let reason = "no machine has its file any more; upload or install it again, and resume the update".to_owned();
+        self.report(rollout, Progress::Failed { reason }).await.map(|()| true)
     }
 
-    /// Returns whether `from` supplied the whole file.
-    async fn copy_release(&self, from: NodeId, release: &str, wanted: ReleaseFile) -> Result<bool, NodeError> {
+    async fn copy_release(&self, from: NodeId, release: &str, wanted: ReleaseFile) -> Result<Copied, NodeError> {
         let path = self.incoming().await?.join("upload");
         let mut offset = 0;
         while offset < wanted.bytes {
             let request = DiagnosisRequest::ReleasePiece { release: release.to_owned(), offset };
-            let Ok(DiagnosisResponse::ReleasePiece(piece)) = self.cluster.diagnose(from, &request, ASK_WITHIN).await
-            else {
-                return Ok(false);
+            let piece = match self.cluster.diagnose(from, &request, ASK_WITHIN).await {
+                Ok(DiagnosisResponse::ReleasePiece(piece)) if !piece.0.is_empty() => piece,
+                Ok(DiagnosisResponse::ReleasePiece(_) | DiagnosisResponse::Nothing) => return Ok(Copied::Missing),
+                Ok(_) | Err(_) => return Ok(Copied::NoResponse),
             };
-            if piece.0.is_empty() {
-                return Ok(false);
-            }
+
             offset += piece.0.len() as u64;
             let path = path.clone();
             worker::block("copying a release", move || {
@@ -313,7 +336,9 @@ impl Updates {
             })
             .await?;
         }
-        worker::block("copying a release", move || Ok(about(&path).map_err(io_error)? == wanted)).await
+
+        let copied = worker::block("copying a release", move || about(&path).map_err(io_error)).await?;
+        Ok(if copied == wanted { Copied::Whole } else { Copied::Missing })
     }
 
     /// A piece of the signed file for another machine, or `Nothing` if this machine lacks it.
@@ -324,10 +349,8 @@ impl Updates {
             return DiagnosisResponse::Nothing;
         }
         let read = move || {
-            let directory = slots::directory(&data, &release);
-            let mut files = fs::read_dir(directory).map_err(io_error)?.filter_map(Result::ok).map(|entry| entry.path());
-            let signed = files.find(|path| path.extension().is_some_and(|ending| ending == "gz"));
-            let mut file = File::open(signed.unwrap_or_else(PathBuf::new)).map_err(io_error)?;
+            let signed = slot_digest::signed_file(&data, &release).map_err(io_error)?;
+            let mut file = File::open(signed.unwrap_or_default()).map_err(io_error)?;
             file.seek(SeekFrom::Start(offset)).map_err(io_error)?;
             let mut piece = Vec::new();
             file.take(RELEASE_PIECE_BYTES).read_to_end(&mut piece).map_err(io_error)?;

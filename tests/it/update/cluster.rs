@@ -1,10 +1,12 @@
 //! Updates of three machines, and their ways back.
 
+use std::fs;
+
 use crate::support::cli::run;
-use crate::support::eventually;
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
-use crate::support::update::{ends, required_release};
+use crate::support::update::{ends, release, required_release};
+use crate::support::{call, eventually};
 
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// This program as a release below the format level.
@@ -53,4 +55,42 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
     site.until_they_run(&[0, 2], OWN).await;
     site.nodes[1] = site.spawn(1, &[]);
     assert_eq!(ends(&site.nodes[1], &["finished"]).await["release"], OWN);
+}
+
+/// Has a machine check a build of release 9.0.0 whose program has this comment.
+async fn check_build(site: &Site, at: usize, comment: &str) -> Vec<u8> {
+    let file = release(site.dir.path(), "9.0.0", &format!("# {comment}"));
+    assert!(call(&site.nodes[at].owner(), "POST", "/v1/update?wait=true", &[], file.clone()).await.status < 300);
+    file
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_does_not_run_another_build_of_the_release_that_it_has_checked() {
+    let site = Site::start(&[]).await;
+    check_build(&site, 0, "withdrawn").await;
+    check_build(&site, 1, "fixed").await;
+
+    assert_eq!(site.order("resume").await.status, 200);
+    site.until_they_run(&[0], "9.0.0").await;
+    let program = fs::read_to_string(site.nodes[0].data.join("slots/9.0.0/ringfort")).unwrap();
+    assert!(program.contains("# fixed"), "{program}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_update_stops_if_no_machine_has_its_file_and_goes_on_after_an_upload() {
+    let site = Site::start(&[]).await;
+    let file = check_build(&site, 2, "lost").await;
+    fs::remove_dir_all(site.nodes[2].data.join("slots/9.0.0")).unwrap();
+
+    assert_eq!(site.order("resume").await.status, 200);
+    let view = ends(&site.nodes[0], &["stopped"]).await;
+    assert!(view.to_string().contains("no machine has its file"), "{view}");
+
+    assert_eq!(call(&site.nodes[0].owner(), "POST", "/v1/update", &[], file).await.status, 202);
+    // Another machine may have failed before the upload, and report that after the first order.
+    eventually("the update goes on", async || {
+        site.order("resume").await;
+        (site.ask(0, "/v1/update").await?["release"] == "9.0.0").then_some(())
+    })
+    .await;
 }

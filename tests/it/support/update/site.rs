@@ -20,7 +20,7 @@ const BUCKET: &str = "orders";
 
 pub struct Site {
     pub nodes: Vec<Node>,
-    dir: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
     /// What stands in front of `ringfort run`.
     pub in_front: Vec<String>,
     ports: u16,

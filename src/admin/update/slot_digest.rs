@@ -1,0 +1,55 @@
+//! Checks that a slot holds the very file of a rollout. A slot is named only by its version, and may hold a build that
+//! was checked and withdrawn, or rolled back.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use parking_lot::Mutex;
+
+use crate::update::about;
+use ringfort_base::release;
+use ringfort_proto::control::update::{ReleaseFile, Rollout};
+use ringfort_store::slots;
+
+/// The inode and the time of its last change, in seconds and nanoseconds.
+type FileIdentity = (u64, i64, i64);
+
+/// Caches the digest of the last file, because a rollout asks every second.
+#[derive(Default)]
+pub(super) struct SlotDigest(Mutex<Option<(FileIdentity, ReleaseFile)>>);
+
+impl SlotDigest {
+    /// Blocks.
+    pub(super) fn has_release(&self, data: &Path, rollout: &Rollout) -> io::Result<bool> {
+        if !slots::program(data, &rollout.release).exists() {
+            return Ok(false);
+        }
+        // The running program cannot be replaced, and a rollback names no file.
+        let Some(wanted) = rollout.file.filter(|_| rollout.release != release::own()) else { return Ok(true) };
+        let Some(path) = signed_file(data, &rollout.release)? else { return Ok(false) };
+
+        let metadata = fs::metadata(&path)?;
+        let identity = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+        let mut cached = self.0.lock();
+        let found = match *cached {
+            Some((known, found)) if known == identity => found,
+            Some(_) | None => about(&path)?,
+        };
+
+        *cached = Some((identity, found));
+        Ok(found == wanted)
+    }
+}
+
+/// The signed archive in a release's slot.
+pub(super) fn signed_file(data: &Path, release: &str) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(slots::directory(data, release))? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|ending| ending == "gz") {
+            return Ok(Some(path));
+        }
+    }
+    Ok(None)
+}
