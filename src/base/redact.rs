@@ -33,7 +33,7 @@ impl<T> fmt::Display for Redacted<T> {
 #[must_use]
 pub fn addresses(text: &str) -> String {
     let text = &bare(text);
-    let ends = |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=');
+    let ends = |c: char| c.is_whitespace() || matches!(c, '`' | '"' | '\'' | '/' | ',' | '(' | '=' | '“');
     let mut parts = text.split('@').peekable();
     let mut shown = String::with_capacity(text.len());
     while let Some(part) = parts.next() {
@@ -150,6 +150,7 @@ mod tests {
             ("https://token@host/x", "https://…@host/x"),
             ("`https://host/x?sig=a://b@c` or http://d?e f", "`https://host/x?…` or http://d?… f"),
             ("ann@host and 12:30 @ noon", "ann@host and 12:30 @ noon"),
+            ("to “ask:ann@host”, “mailto:ann@host”", "to “…@host”, “mailto:ann@host”"),
             ("no address, 10:20", "no address, 10:20"),
             ("", ""),
         ] {

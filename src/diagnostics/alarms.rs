@@ -31,6 +31,7 @@ use ringfort_observe::alarm::{
 };
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::control::State;
+use ringfort_proto::control::difference::private;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
@@ -498,7 +499,7 @@ impl Alarms {
         if let Some(pause) = self.handoff.pause()
             && !is_synced(&state)
         {
-            let reason = pause.reason;
+            let reason = private(&pause.reason);
             let until = time::rfc3339(pause.until_ms);
             let cause =
                 format!("Copying is paused until {until} ({reason}), and some machines do not have all of their data.");

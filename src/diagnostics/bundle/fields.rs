@@ -91,6 +91,12 @@ impl Fields {
                 if let Some(value) = members.get_mut("value").filter(|_| is_of_customer) {
                     hide(value, names);
                 }
+                // An admin's own words may name anybody.
+                for order in ["drain", "pause"] {
+                    if let Some(reason) = members.get_mut(order).and_then(|order| order.get_mut("reason")) {
+                        hide(reason, names);
+                    }
+                }
                 for (name, member) in members.iter_mut() {
                     match self.0.get(name.as_str()) {
                         Some(Class::Public) => self.clean(member, names),

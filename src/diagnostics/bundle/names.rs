@@ -284,6 +284,11 @@ mod tests {
             "gone before the bundle was made"
         );
         assert!(names.table().values().any(|name| name == "10.1.2.3"), "{:?}", names.table());
+
+        let mut member =
+            serde_json::json!({ "drain": { "reason": "Roe swaps a disk" }, "text": "“to:roe@host in Kiel”" });
+        crate::bundle::fields::Fields::declared().clean(&mut member, &mut names);
+        assert!(["Roe", "Kiel"].iter().all(|word| !member.to_string().contains(word)), "{member}");
         assert_eq!(Names::Shown.show("anna at 10.1.2.3"), "anna at 10.1.2.3");
     }
 }

@@ -24,6 +24,7 @@ use ringfort_observe::timeline::changes::{Effects, Impact};
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::cluster::member::view::{Reason, Status};
 use ringfort_proto::control::State;
+use ringfort_proto::control::difference::private;
 use ringfort_proto::control::members::Member;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -163,7 +164,7 @@ impl EventWatcher {
                 Some(peer) => (peer.status, peer.reason),
                 None => (Status::Down, Reason::NeverHeard),
             };
-            let drained = drain_of(member).map(|drain| drain.reason);
+            let drained = drain_of(member).map(|drain| private(&drain.reason));
             let name = member.name.clone();
             let reason = reason.in_words();
             let addresses = member.addresses.clone();
@@ -176,7 +177,7 @@ impl EventWatcher {
             layout: layout_snapshot(&state),
             staged: state.staged.as_ref().map(|staged| staged.version),
             leader: leader.map(|leader| (NodeId(leader), term)),
-            paused: self.handoff.pause().map(|pause| pause.reason),
+            paused: self.handoff.pause().map(|pause| private(&pause.reason)),
             recovering: self.durability.loss().and_then(|loss| loss.why).map(|why| (me, why)),
             alarms,
             at_ms: WallTime::now().as_millis(),

@@ -175,11 +175,11 @@ impl Change {
             Self::Drain { node, drain: None } => format!("sends devices to node {node} again"),
             Self::Drain { node, drain: Some(Drain { reason, until_ms }) } => {
                 let until = until_ms.map(|until| format!(" until {}", time::rfc3339(until))).unwrap_or_default();
-                format!("sends devices away from node {node}{until}: {reason}")
+                format!("sends devices away from node {node}{until}: {}", private(reason))
             }
             Self::PauseHandoff { pause: None } => "lets handoff go on".to_owned(),
             Self::PauseHandoff { pause: Some(Pause { reason, until_ms, .. }) } => {
-                format!("pauses handoff on all nodes until {}: {reason}", time::rfc3339(*until_ms))
+                format!("pauses handoff on all nodes until {}: {}", time::rfc3339(*until_ms), private(reason))
             }
             Self::StagePlan => "stages a plan for all nodes".to_owned(),
             Self::ClearPlan => "drops the staged plan".to_owned(),

@@ -132,7 +132,7 @@ async fn machines_that_come_in_raise_nothing_and_an_order_is_the_cause_of_what_i
     assert_eq!(some[0]["cause_text"], order["text"], "a cause that does not fit the filter is told all the same");
     let ann = Browser::signed_in(&nodes[2], "ann", &["support"]).await;
     let page = ann.page("/timeline?since=1h&node=3&kind=member_drained").await;
-    assert!(page.contains("sends devices away: a new fan") && page.contains("Because: <a href=\"#e"), "{page}");
+    assert!(page.contains("sends devices away: “a new fan") && page.contains("Because: <a href=\"#e"), "{page}");
     assert!(page.contains("sse-connect=\"/live?view=timeline&") && !page.contains("member joined"), "{page}");
     assert!(page.contains("<option value=\"member_drained\" selected>"), "{page}");
     assert_eq!(ann.get("/timeline?kind=x").await.status, 400);
