@@ -46,8 +46,8 @@ mod rescue;
 
 use reload::{Reloader, SetLogFilter};
 
-/// How long shutdown waits for the stop event to be written to the timeline, so that a hung disk cannot block it.
-const TIMELINE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long shutdown waits for the stop event and for the counts of crashes, so that a hung disk cannot block it.
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a stopping worker process waits for its blocking threads. The store is closed by then. A remaining thread
 /// is waiting for a mail relay or a vendor's server, which may take an hour.
@@ -382,11 +382,12 @@ async fn serve(
     let _ended = serving.await;
     node.app_workers.finish_jobs().await;
     node.objects.finish_calls().await;
+    let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
     node.restarts.wait_for_peers_to_catch_up().await;
 
     node.closing.begin();
     let _ended = membership_task.await;
-    let _timed_out = tokio::time::timeout(TIMELINE_STOP_TIMEOUT, timeline_task).await;
+    let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, timeline_task).await;
     if let Some(peers) = peers {
         peers.close().await;
     }

@@ -22,6 +22,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_BYTES_MAX, CRASH_COPIES, CRASH_SEARCH_BUDGET};
 use ringfort_cluster::last_words::Ends;
 use ringfort_observe::crash::filter::Filter;
+use ringfort_observe::crash::repeats::RepeatCounter;
 use ringfort_observe::crash::{CrashId, Disk, Kind, Report};
 use ringfort_observe::event::Event;
 use ringfort_observe::{crash, event};
@@ -143,7 +144,7 @@ impl CrashReports {
                 Ok(()) = moved.changed() => self.note_peers(&mut written).await,
                 _at = lists.tick() => self.note_peers(&mut written).await,
                 _at = delivery.tick() => {
-                    self.save_repeats().await;
+                    self.save_repeats(repeated::SAVE_INTERVAL).await;
                     self.deliver_all().await;
                 }
             }
@@ -176,7 +177,7 @@ impl CrashReports {
         };
         classify::add_panic(&mut report, said);
         report.repeats = before;
-        self.keep_own(report, None).await;
+        self.keep_own(&self.complete(report, None)).await;
     }
 
     /// Reports a failure of the app. `log` is the app's own, without any text of devices.
@@ -187,9 +188,11 @@ impl CrashReports {
         backtrace: Vec<String>,
         log: Vec<String>,
         stack: Option<StackCopy>,
-    ) -> Option<CrashId> {
-        let report = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default())?;
-        let id = report.id.clone();
+        repeats: RepeatCounter,
+    ) {
+        let Some(report) = classify::report(self.cluster.who.node, Kind::App, reason, &Default::default()) else {
+            return;
+        };
 
         let native = match stack {
             Some(stack) => {
@@ -198,12 +201,13 @@ impl CrashReports {
             }
             None => None,
         };
-        self.keep_own(Report { backtrace, log, app_version: Some(version), ..report }, native).await;
-        Some(id)
+        let report = self.complete(Report { backtrace, log, app_version: Some(version), ..report }, native);
+        let is_kept = self.keep_own(&report).await;
+        self.followed.lock().insert(report.id.clone(), Followed::new(repeats, (!is_kept).then_some(report)));
     }
 
-    /// Completes, stores and delivers the report of a failure that this process has survived.
-    async fn keep_own(&self, mut report: Report, native: Option<Backtrace>) {
+    /// Completes the report of a failure that this process has survived.
+    fn complete(&self, mut report: Report, native: Option<Backtrace>) -> Report {
         let me = std::process::id();
         report.name.clone_from(&self.cluster.who.name);
         report.fatal = false;
@@ -211,18 +215,25 @@ impl CrashReports {
         report.memory = procfs::memory(me, cgroup::Group::own().as_ref());
         report.open_files = procfs::open_file_count(me);
         report.disk = self.disk.space().map(|space| Disk { free: space.free, total: space.total });
-        let report = stacks::finish_report(report, native);
-        let id = report.id.clone();
-        let crashes = self.crash_files();
-        self.tell_crash(&report);
+        stacks::finish_report(report, native)
+    }
+
+    /// Stores and delivers a report of this node. Returns false if the disk has refused it.
+    async fn keep_own(&self, report: &Report) -> bool {
+        self.tell_crash(report);
+
+        let (crashes, id, report) = (self.crash_files(), report.id.clone(), report.clone());
         let kept = worker::block("keeping a crash report", move || {
             let kept = crashes.keep(&report).and_then(|()| crashes.to_deliver(&report.id));
             kept.map_err(|source| NodeError::Io { doing: "keeping a crash report", source })
         });
-        match kept.await {
-            Ok(()) => self.deliver(&id).await,
-            Err(error) => tracing::error!(%error, "a crash report could not be kept"),
+        if let Err(error) = kept.await {
+            tracing::error!(%error, "a crash report could not be kept");
+            return false;
         }
+
+        self.deliver(&id).await;
+        true
     }
 
     async fn deliver_all(&self) {

@@ -124,6 +124,10 @@ pub struct CrashGroup {
     pub count: u64,
     /// The id of the latest report.
     pub id: CrashId,
+    /// The first and the last of the counted failures.
+    #[serde(default)]
+    #[schemars(transform = schema::time)]
+    pub first: String,
     #[schemars(transform = schema::time)]
     pub last: String,
     /// The innermost functions.
@@ -321,14 +325,15 @@ fn group_crashes(reports: impl Iterator<Item = Short>) -> Vec<CrashGroup> {
     for Short { id, at, kind, fingerprint, release, app_version, repeats, repeated_at, .. } in reports {
         let version = if kind == Kind::App { app_version } else { Some(release) };
         let count = repeats.saturating_add(1);
-        let last = repeated_at.unwrap_or(at);
+        let last = repeated_at.unwrap_or_else(|| at.clone());
 
         if let Some(group) = groups.iter_mut().find(|it| it.fingerprint == fingerprint && it.version == version) {
             group.count = group.count.saturating_add(count);
             // Times in RFC 3339 and UTC sort as text.
+            group.first = at.min(std::mem::take(&mut group.first));
             group.last = last.max(std::mem::take(&mut group.last));
         } else if groups.len() < CRASHES_MAX {
-            groups.push(CrashGroup { fingerprint, kind, version, count, id, last, frames: Vec::new() });
+            groups.push(CrashGroup { fingerprint, kind, version, count, id, first: at, last, frames: Vec::new() });
         }
     }
     groups

@@ -79,8 +79,9 @@ pub fn keep_all(node: &Node) {
     kept("app failures", &(node.app.clone(), node.crash_reports.clone()), |(app, reports)| async move {
         while let Some((failure, stack)) = app.next_failure().await {
             let stack = stack.map(|it| StackCopy::new(it.snapshot.registers, it.snapshot.start, it.memory.into()));
-            let id = reports.report_app(failure.version, failure.reason, failure.backtrace, failure.log, stack).await;
-            id.into_iter().for_each(|id| reports.follow_repeats(id, failure.repeats.clone()));
+            reports
+                .report_app(failure.version, failure.reason, failure.backtrace, failure.log, stack, failure.repeats)
+                .await;
         }
     });
     kept("presence", &node.presence, Presence::run);
