@@ -155,7 +155,10 @@ impl Deployments {
     pub fn planned_package(&self, sha256: &str) -> Result<Bytes, NodeError> {
         let planned = self.planned.lock().clone().filter(|(planned, _)| planned == sha256);
         Ok(planned
-            .ok_or_else(|| Reason::Conflict.because("this machine no longer has that package; upload it again"))?
+            .ok_or_else(|| {
+                Reason::Conflict
+                    .because("this machine no longer has that package; upload it, or check its offer, again")
+            })?
             .1)
     }
 

@@ -8,6 +8,8 @@ use sourcemap::DecodedMap;
 use ringfort_engine::PRELUDE;
 use ringfort_engine::wire::{TOO_LARGE_MESSAGE, ThrownError};
 
+mod template;
+
 pub const CODE_FILE: &str = ringfort_engine::wire::APP_MODULE_NAME;
 pub const SOURCE_MAP_FILE: &str = "app.js.map";
 
@@ -143,7 +145,7 @@ impl Source {
     }
 
     /// Formats an exception as `Class: message`, redacted for a crash report.
-    pub(crate) fn redacted_error(&self, ThrownError { class, message, .. }: &ThrownError) -> String {
+    pub(crate) fn redacted_error(&self, ThrownError { class, message, stack, .. }: &ThrownError) -> String {
         let class = BUILT_IN_ERRORS
             .into_iter()
             .find(|known| known == class)
@@ -166,7 +168,7 @@ impl Source {
         let is_status = |text: &str| text.parse::<http::StatusCode>().is_ok();
         let known = known
             .or_else(|| message.strip_prefix(RETURNED_STATUS_PREFIX).is_some_and(is_status).then(|| message.clone()));
-        let known = known.or_else(|| Some(format!("{}{WITHHELD}", self.find_error_prefix(message)?)));
+        let known = known.or_else(|| self.find_message_template(stack, message));
         format!(
             "{}: {}",
             class.unwrap_or("a value"),
@@ -174,15 +176,14 @@ impl Source {
         )
     }
 
-    /// The longest constant start of `message` in an `Error(…)` of the code. It tells apart the errors of one function,
-    /// whose line numbers a fingerprint ignores.
-    fn find_error_prefix(&self, message: &str) -> Option<&str> {
-        let prefixes = self.code.split("Error(").skip(1).filter_map(|argument| {
-            let (quote, text) = argument.trim_start().split_at_checked(1)?;
-            let (literal, _) = text.split_once(quote).filter(|_| ["\"", "'", "`"].contains(&quote))?;
-            literal.split("${").next()
-        });
-        prefixes.filter(|prefix| !prefix.is_empty() && message.starts_with(prefix)).max_by_key(|prefix| prefix.len())
+    /// The constant parts of the literal that built `message`, at one of the innermost frames. They tell apart the errors
+    /// of one function, whose line numbers a fingerprint ignores.
+    fn find_message_template(&self, stack: &str, message: &str) -> Option<String> {
+        // The first frame of a class of errors is its constructor.
+        stack.lines().filter_map(Frame::parse).take(2).find_map(|frame| {
+            let line_start = self.line_starts.get(frame.line.checked_sub(1)? as usize)?;
+            template::near(&self.code, line_start + frame.column as usize, message)
+        })
     }
 
     /// Returns `text` if it is a complete string literal in the app's code or the prelude. A mere substring could be a
@@ -214,21 +215,6 @@ mod tests {
         let map = br#"{"version":3,"sources":["a.ts"],"names":[],"mappings":"AAAA,KACA,EACA"}"#;
         let source = Source::new("app.js", "'ää';a;b;".into(), Some(map.to_vec())).unwrap();
         assert_eq!(source.redacted_frames("    at app.js:1:8"), ["a.ts:2:1"]);
-    }
-
-    #[test]
-    fn the_constant_start_of_an_error_becomes_public() {
-        let code = "throw new Error(`no tariff for ${id}!`); throw new RangeError('no meter ' + id); throw Error(id)";
-        let source = Source::new("app.js", code.into(), None).unwrap();
-
-        for (message, public) in [
-            ("no tariff for 4711!", "Error: no tariff for [withheld]"),
-            ("no meter 4711", "Error: no meter [withheld]"),
-            ("no 4711", "Error: [withheld]"),
-        ] {
-            let thrown = ThrownError { class: "Error".into(), message: message.into(), ..ThrownError::default() };
-            assert_eq!(source.redacted_error(&thrown), public);
-        }
     }
 
     #[test]

@@ -1,0 +1,82 @@
+//! Finds the literal from which the app's code built an error's message. The result has only text of the code.
+
+use super::WITHHELD;
+
+/// How far the start of a `throw` may lie before its frame, which points at the last argument.
+const STATEMENT_BYTES_MAX: usize = 400;
+
+/// The message of the error that is created just before `offset`, with its variable parts withheld. `None` if the code
+/// there has no literal that fits `message`.
+pub(super) fn near(code: &str, offset: usize, message: &str) -> Option<String> {
+    let start = code.ceil_char_boundary(offset.saturating_sub(STATEMENT_BYTES_MAX));
+    let before = code.get(start..code.floor_char_boundary(offset))?;
+    let statement = code.get(start + before.rfind("throw ").max(before.rfind("Error("))?..)?;
+
+    let (_callee, arguments) = statement.split_once('(')?;
+    let parts = constant_parts(arguments.trim_start())?;
+    (parts.iter().any(|part| !part.is_empty()) && fits(message, &parts)).then(|| parts.join(WITHHELD))
+}
+
+/// Splits the literal at the start of `code` wherever its text is not constant.
+fn constant_parts(code: &str) -> Option<Vec<String>> {
+    let mut chars = code.chars();
+    let quote = chars.next().filter(|quote| "\"'`".contains(*quote))?;
+
+    let mut parts = vec![String::new()];
+    loop {
+        match chars.next()? {
+            end if end == quote => break,
+            '\\' => match chars.next()? {
+                plain if plain.is_ascii_punctuation() => parts.last_mut()?.push(plain),
+                // Escapes such as `\u00e4` are not decoded, so the rest counts as variable.
+                _ => return Some([parts, vec![String::new()]].concat()),
+            },
+            '$' if quote == '`' && chars.as_str().starts_with('{') => {
+                let mut depth = 0;
+                chars.find(|char| {
+                    depth += i32::from(*char == '{') - i32::from(*char == '}');
+                    depth == 0
+                })?;
+                parts.push(String::new());
+            }
+            plain => parts.last_mut()?.push(plain),
+        }
+    }
+
+    if chars.as_str().trim_start().starts_with('+') {
+        parts.push(String::new());
+    }
+    Some(parts)
+}
+
+/// Whether the message begins with the first part, and has the others in order.
+fn fits(message: &str, parts: &[String]) -> bool {
+    let Some((first, others)) = parts.split_first() else { return false };
+    let after_first = message.strip_prefix(first.as_str());
+    after_first
+        .and_then(|rest| others.iter().try_fold(rest, |rest, part| Some(rest.split_once(part.as_str())?.1)))
+        .is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_the_constant_parts_at_the_frame_become_public() {
+        for (statement, message, public) in [
+            (
+                "throw new Error(`meter ${id} has no tariff`)",
+                "meter 4711 has no tariff",
+                Some("meter [withheld] has no tariff"),
+            ),
+            ("throw new Refusal(\n `${f({ id })} is too old`)", "4711 is too old", Some("[withheld] is too old")),
+            ("reject(RangeError('can\\'t read ' + id))", "can't read 4711", Some("can't read [withheld]")),
+            ("throw Error('zä\\u00e4' + id)", "zää4711", Some("zä[withheld]")),
+            ("throw new Error(`${id}`)", "4711", None),
+            ("throw new Error(id)", "other 4711", None),
+            ("throw new Error(`meter ${id}`)", "4711", None),
+        ] {
+            let code = format!("if (a) throw new Error('other ' + id); {statement}");
+            assert_eq!(super::near(&code, code.rfind("id").unwrap(), message).as_deref(), public, "{statement}");
+        }
+    }
+}
