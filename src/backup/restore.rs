@@ -106,7 +106,7 @@ struct SavedApp {
 fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
     let of_hub = ["hub_bundles", "check_in_every"].into_iter().find(|key| settings.contains_key(*key));
     let secret_by_setting = [
-        (of_hub.unwrap_or("support_key"), "`hub_url`"),
+        (of_hub.unwrap_or("support_key"), "`hub_url` (and `update_window`)"),
         ("mail_user", "`mail_password`"),
         ("oidc_client", "`oidc_secret`"),
         ("backup_s3_access_key", "`backup_s3_secret`"),

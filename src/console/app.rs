@@ -77,13 +77,13 @@ struct PlanPage {
     page: Page,
     plan: Plan,
     is_applied: bool,
-    /// Whether the package came from the hub, which must confirm its offer before the deployment.
-    is_offer: bool,
+    /// Set if the package came from the hub, which must confirm its offer before the deployment.
+    offered_sha256: Option<String>,
 }
 
 impl PlanPage {
     fn new(node: &Node, visit: &Visit, plan: Plan) -> Self {
-        Self { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false, is_offer: false }
+        Self { page: Page::new(node, visit, Section::App, "Plan"), plan, is_applied: false, offered_sha256: None }
     }
 }
 
@@ -158,8 +158,8 @@ pub async fn plan(State(node): State<Node>, visit: Visit, headers: HeaderMap, bo
 }
 
 /// The page on which an admin confirms an offer that this machine has just planned.
-pub(crate) fn show_offered_plan(node: &Node, visit: &Visit, plan: Plan) -> Answer {
-    page::render(&PlanPage { is_offer: true, ..PlanPage::new(node, visit, plan) })
+pub(crate) fn show_offered_plan(node: &Node, visit: &Visit, plan: Plan, offered_sha256: Option<String>) -> Answer {
+    page::render(&PlanPage { offered_sha256, ..PlanPage::new(node, visit, plan) })
 }
 
 async fn receive_package(form: Upload) -> Result<Vec<u8>, NodeError> {
@@ -182,7 +182,7 @@ pub async fn submit_action(State(node): State<Node>, visit: Visit, headers: Head
             page: Page::new(&node, &visit, Section::App, "Deployment"),
             plan,
             is_applied: true,
-            is_offer: false,
+            offered_sha256: None,
         }),
         Ok(None) => Ok(page::see_other(&format!("{PAGE}?done={}", form.text("do")))),
         Err(error) => refuse(&node, &visit, error, None).await,
@@ -197,8 +197,8 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
 
     match form.text("do") {
         "apply" => {
-            if !form.text("offer").is_empty() {
-                Box::pin(node.hub.confirm_offer(OfferKind::App, form.text("offer"), form.text("sha256"))).await?;
+            if let Some((version, sha256)) = form.text("offer").split_once(' ') {
+                Box::pin(node.hub.confirm_offer(OfferKind::App, version, sha256)).await?;
             }
 
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };

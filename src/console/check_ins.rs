@@ -70,7 +70,7 @@ pub async fn check_offer(State(node): State<Node>, visit: Visit, headers: Header
     let kind = OfferKind::named(form.text("kind")).ok_or_else(unknown)?;
 
     match Box::pin(node.hub.take_offer(&visit.caller, kind, Step::Check, (Some(form.text("version")), None))).await {
-        Ok(TakenOffer { plan: Some(plan), .. }) => app::show_offered_plan(&node, &visit, plan),
+        Ok(TakenOffer { plan: Some(plan), sha256, .. }) => app::show_offered_plan(&node, &visit, plan, sha256),
         Ok(TakenOffer { plan: None, .. }) => Ok(page::see_other(updates::PATH)),
         Err(error) => refuse(&node, &visit, error).await,
     }

@@ -158,6 +158,8 @@ impl Trials {
                 self.outbox.test(mail, &self.cluster.who.name).await
             }
             "support" => support(settings).await,
+            // The relay has accepted the login, which ends a pause of mail.
+            "hub" if settings.hub.mail_to.is_some() => hub(settings).await.inspect(|_| self.outbox.forget_troubles()),
             "hub" => hub(settings).await,
             "updates" => {
                 ask_vendor(settings.vendor.clone().ok_or_else(|| missing("update_url"))?, Vendor::probe_release_list)

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::ledger::Route;
 use crate::{Hub, automatic, ledger};
 use ringfort_base::{release, tick, time};
 use ringfort_diagnostics::summary::{CheckInDetails, RequestOutcome, Summary};
@@ -24,7 +25,7 @@ const TICK: Duration = Duration::from_secs(2);
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
 const SPACING_MS: u64 = 60_000;
 const MAIL_SPACING_MS: u64 = 3_600_000;
-/// The delay of the first mail, and of the first read of the list.
+/// No mail leaves and the list is not read this soon after a start, so that restarts do not multiply them.
 const DAILY_FIRST_MS: u64 = 10 * 60_000;
 
 /// What the vendor should learn before the next regular check-in.
@@ -45,8 +46,8 @@ struct Timers {
     reported: Option<Watched>,
     mail: Schedule,
     mailed_alarms: BTreeSet<Code>,
-    /// Why the last mail failed. A successful read of the list must not hide it.
-    mail_failure: Option<String>,
+    /// The delay of the first mail, and of the first read of the list.
+    daily_first_ms: u64,
 }
 
 fn is_used(settings: &Settings) -> bool {
@@ -66,7 +67,7 @@ impl Hub {
                 reported: None,
                 mail: Schedule::new(0),
                 mailed_alarms: [].into(),
-                mail_failure: None,
+                daily_first_ms: DAILY_FIRST_MS.saturating_sub(time::millis(self.cluster.started.elapsed())),
             };
             while self.is_sender() && is_same_route(&settings, &self.configuration.now()) {
                 self.save().await;
@@ -99,14 +100,17 @@ impl Hub {
 
         let mailed = self.mail_summary(&settings).await;
         let result = mailed.and(self.refresh(&settings).await);
-        self.ledger.record_check_in(result.clone().err());
         result.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}")))
     }
 
     /// Asks the hub, or else the list, what it has for this site now. This installs nothing, so the hub must not take
     /// it for the trial of an offer.
     pub(crate) async fn refresh(&self, settings: &Settings) -> Result<(), String> {
-        self.contact_server(settings, CheckInDetails { installs_now: false, ..self.details() }).await.map(drop)
+        let result = self.contact_server(settings, CheckInDetails { installs_now: false, ..self.details() }).await;
+        if settings.hub.client.is_some() || settings.vendor.is_some() {
+            self.ledger.record_check_in(Route::Server, result.clone().err());
+        }
+        result.map(drop)
     }
 
     /// Asks again what the update window may install. Otherwise the hub could respond with a version that is on trial.
@@ -146,14 +150,18 @@ impl Hub {
         let every_ms = time::millis(settings.hub.every);
         let watched = self.watched();
 
-        let pace = Pace { every_ms, first_ms: DAILY_FIRST_MS, spacing_ms: MAIL_SPACING_MS };
+        // An admin's own check-in starts or ends the retries too.
+        let mail_failure = self.ledger.last_check_in().mail_failure;
+        if mail_failure.is_some() != timers.mail.is_failing() {
+            timers.mail.record(&mail_failure.map_or(Ok(()), Err), now_ms());
+        }
+
+        let pace = Pace { every_ms, first_ms: timers.daily_first_ms, spacing_ms: MAIL_SPACING_MS };
         let has_new_alarm = !watched.alarms.is_subset(&timers.mailed_alarms);
         if settings.hub.mail_to.is_some() && timers.mail.is_due(pace, has_new_alarm, now_ms()) {
             let result = self.mail_summary(&settings).await;
             timers.mail.record(&result, now_ms());
             timers.mailed_alarms.clone_from(&watched.alarms);
-            timers.mail_failure = result.err();
-            self.ledger.record_check_in(timers.mail_failure.clone());
         }
 
         // The list is read again only when the window opens.
@@ -162,9 +170,10 @@ impl Hub {
             (Some(_), _) => {
                 (0, timers.reported.as_ref() != Some(&watched) || self.has_reported_failing.load(Ordering::Relaxed))
             }
-            (None, Some(_)) => {
-                (DAILY_FIRST_MS, installs_now && timers.reported.as_ref().is_none_or(|it| !it.details.installs_now))
-            }
+            (None, Some(_)) => (
+                timers.daily_first_ms,
+                installs_now && timers.reported.as_ref().is_none_or(|it| !it.details.installs_now),
+            ),
             (None, None) => return,
         };
         if !timers.server.is_due(Pace { every_ms, first_ms, spacing_ms: SPACING_MS }, has_changed, now_ms()) {
@@ -178,7 +187,7 @@ impl Hub {
         timers.server.record(&result, now_ms());
         let skipped = watched.details.skipped.clone();
         timers.reported = Some(watched);
-        self.ledger.record_check_in(result.clone().err().or_else(|| timers.mail_failure.clone()));
+        self.ledger.record_check_in(Route::Server, result.clone().err());
 
         if let Ok(mut offers) = result {
             // The hub sends a skipped offer only for the banner, and has not chosen this site for its trial.
@@ -234,8 +243,14 @@ impl Hub {
 
     async fn mail_summary(&self, settings: &Settings) -> Result<(), String> {
         let Some(to) = &settings.hub.mail_to else { return Ok(()) };
-        let summary = self.encode_summary(self.details()).await?;
-        self.mailer.mail_summary(to, summary).await.map_err(|error| error.to_string())
+        let sending = async {
+            let summary = self.encode_summary(self.details()).await?;
+            self.mailer.mail_summary(to, summary).await.map_err(|error| error.to_string())
+        };
+
+        let result = sending.await;
+        self.ledger.record_check_in(Route::Mail, result.clone().err());
+        result
     }
 
     /// Returns the offers in the response.
@@ -301,4 +316,5 @@ impl Hub {
 /// Whether check-ins go the same way with both settings. After an admin's fix, the next one must not wait for a backoff.
 fn is_same_route(one: &Settings, other: &Settings) -> bool {
     (&one.hub.client, &one.hub.mail_to, &one.vendor) == (&other.hub.client, &other.hub.mail_to, &other.vendor)
+        && (one.hub.mail_to.is_none() || one.mail == other.mail)
 }

@@ -40,11 +40,26 @@ pub struct LastCheckIn {
     origin: String,
     pub(crate) at_ms: Option<u64>,
     pub(crate) succeeded_ms: Option<u64>,
+    /// That of the server, or else that of the mail.
     pub(crate) failure: Option<String>,
+    /// A site may mail its summary and read the list, and the success of one must not hide the
+    /// failure of the other.
+    #[serde(skip)]
+    pub(crate) mail_failure: Option<String>,
+    #[serde(skip)]
+    server_failure: Option<String>,
     /// Why the open request's bundle has not left by itself.
     pub(crate) upload_failure: Option<String>,
     /// At most one of each kind.
     pub(crate) refusals: Vec<OfferRefusal>,
+}
+
+/// How a site contacts its vendor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// The hub, or the list of releases.
+    Server,
+    Mail,
 }
 
 /// Why an offer was not installed.
@@ -144,21 +159,25 @@ impl Ledger {
         self.cluster.ask_all(Question::CheckIn, ASK_WITHIN, async { self.last_check_in() }).await
     }
 
-    pub(crate) fn record_check_in(&self, failure: Option<String>) {
+    pub(crate) fn record_check_in(&self, route: Route, failure: Option<String>) {
         let now_ms = WallTime::now().as_millis();
         self.check_ins.fetch_add(1, Ordering::Relaxed);
         self.failures.fetch_add(failure.is_some().into(), Ordering::Relaxed);
 
-        let has_failed = failure.is_some();
-        self.update(|last| {
-            if failure != last.failure
-                && let Some(why) = &failure
-            {
+        let has_failed = self.update(|last| {
+            let recorded = match route {
+                Route::Server => &mut last.server_failure,
+                Route::Mail => &mut last.mail_failure,
+            };
+            if let Some(why) = failure.as_ref().filter(|_| failure != *recorded) {
                 tracing::warn!(why, "a check-in with the vendor failed");
             }
+            *recorded = failure;
+
+            last.failure = last.server_failure.clone().or_else(|| last.mail_failure.clone());
             last.at_ms = Some(now_ms);
-            last.succeeded_ms = if has_failed { last.succeeded_ms } else { Some(now_ms) };
-            last.failure = failure;
+            last.succeeded_ms = if last.failure.is_some() { last.succeeded_ms } else { Some(now_ms) };
+            last.failure.is_some()
         });
 
         let mut since = self.failing_since.lock();

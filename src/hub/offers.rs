@@ -45,6 +45,8 @@ pub struct TakenOffer {
     pub plan: Option<Plan>,
     /// For a release.
     pub update: Option<UpdateView>,
+    /// Of the offered file; null for a release in the list of `update_url`.
+    pub sha256: Option<String>,
 }
 
 impl Hub {
@@ -67,11 +69,11 @@ impl Hub {
         let taken = match kind {
             OfferKind::Release => {
                 let update = self.take_release(caller, &offer, step).await;
-                update.map(|update| TakenOffer { plan: None, update: Some(update) })
+                update.map(|update| TakenOffer { plan: None, update: Some(update), sha256: digest })
             }
             OfferKind::App => {
                 let plan = self.take_package(caller, &offer, step).await;
-                plan.map(|plan| TakenOffer { plan: Some(plan), update: None })
+                plan.map(|plan| TakenOffer { plan: Some(plan), update: None, sha256: digest })
             }
         };
         self.record_result(&offer, taken.as_ref().err());
@@ -80,15 +82,18 @@ impl Hub {
 
     /// Fails unless the vendor still offers the file that an admin has checked, which may have been days ago.
     pub async fn confirm_offer(&self, kind: OfferKind, version: &str, sha256: &str) -> Result<(), NodeError> {
-        let is_checked = |offer: Offer| {
-            offer.id.version == version && offer.file.is_some_and(|file| codec::hex(&file.sha256) == sha256)
-        };
+        let id = VersionId { kind, version: version.to_owned() };
+        let is_checked =
+            |offer: Offer| offer.id == id && offer.file.is_some_and(|file| codec::hex(&file.sha256) == sha256);
         if self.current_offer(kind).await?.is_some_and(is_checked) {
             return Ok(());
         }
 
-        let id = VersionId { kind, version: version.to_owned() };
-        let why = format!("the vendor has withdrawn or replaced its offer of {id}; nothing was changed");
+        let why = match kind {
+            _ if self.control.state().running_version(kind) == Some(version) => format!("{id} already runs here"),
+            OfferKind::App => format!("the hub no longer offers this file of {id}"),
+            OfferKind::Release => format!("the hub no longer offers this file of {id}, so cancel the update"),
+        };
         Err(Reason::Conflict.because(why).into())
     }
 
@@ -106,9 +111,11 @@ impl Hub {
 
     /// Asks the vendor again, because another site may have rolled an offer back since the last check-in.
     async fn current_offer(&self, kind: OfferKind) -> Result<Option<Offer>, NodeError> {
-        let refreshed = self.refresh(&self.configuration.now()).await;
-        self.ledger.record_check_in(refreshed.clone().err());
-        refreshed.map_err(|why| NodeError::Unsuitable(format!("the check-in failed: {why}; nothing was changed")))?;
+        self.refresh(&self.configuration.now()).await.map_err(|why| {
+            NodeError::Unsuitable(format!(
+                "the check-in failed: {why}; nothing was changed; an uploaded file needs no check-in"
+            ))
+        })?;
         Ok(self.ledger.state().offer(kind).cloned())
     }
 

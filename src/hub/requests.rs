@@ -94,7 +94,8 @@ impl Hub {
         let name = format!("{request}.{}", if bundle.view.encrypted { "zip.age" } else { "zip" });
         let what =
             format!("diagnostics bundle {} to {} (request {request})", bundle.view.id, private(&client.address()));
-        let upload = move || client.inbox().upload(&name, &bundle.bytes).map_err(NodeError::Unsuitable);
+        let explain = |why| NodeError::Unsuitable(format!("{why}; `ringfort config test hub` may name the cause"));
+        let upload = move || client.inbox().upload(&name, &bundle.bytes).map_err(explain);
         if let Err(error) = worker::block("sending a bundle", upload).await {
             self.bundles.note_bundle(caller, format!("tries to send {what}; the hub has not confirmed it")).await;
             return Err(error);
@@ -135,8 +136,7 @@ impl Hub {
     fn report_decision(self: &Arc<Self>) {
         let this = Arc::clone(self);
         worker::spawn("checking in", async move {
-            let result = this.refresh(&this.configuration.now()).await;
-            this.ledger.record_check_in(result.err());
+            let _already_recorded = this.refresh(&this.configuration.now()).await;
         });
     }
 }

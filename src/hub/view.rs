@@ -167,7 +167,7 @@ fn describe_offer(offer: &Offer, state: &State, refusals: &[&OfferRefusal]) -> O
     } else {
         refusal.map(|refusal| match refusal.needs_admin_at {
             Some(_) => format!("only an admin installs it, because {}", refusal.why),
-            None => format!("it was not installed: {}", refusal.why),
+            None => format!("the last attempt to install it failed: {}", refusal.why),
         })
     };
 

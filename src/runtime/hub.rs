@@ -23,6 +23,7 @@ const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 200;
+const WRONG_PORT: &str = "check that `hub_url` has the port of the hub's API, not that of its pages";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubClient {
@@ -80,6 +81,14 @@ impl HubClient {
     /// Tests the connection and the token, without a summary.
     pub fn probe(&self) -> Result<String, String> {
         self.call(Method::GET, Bytes::new())?;
+
+        // The port of the hub's pages takes check-ins too, but serves no files.
+        let files = self.at("v1/files/offers?limit=1");
+        let status = files.exchange(Method::GET, Bytes::new(), CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut io::sink());
+        let status = status.map_err(|why| self.failure(&why))?;
+        if status != StatusCode::OK {
+            return Err(format!("{} takes check-ins, but answers {status} for files; {WRONG_PORT}", self.address()));
+        }
         Ok(format!("{} knows this site as {}; no summary was sent", self.address(), self.site))
     }
 
@@ -87,6 +96,9 @@ impl HubClient {
         let server = self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
         match server.exchange(Method::GET, Bytes::new(), TRANSFER_TIMEOUT, bytes_max, writer) {
             Ok(StatusCode::OK) => Ok(()),
+            Ok(status @ StatusCode::UNAUTHORIZED) => {
+                Err(format!("{} answers {status} for the offered file; {WRONG_PORT}", self.address()))
+            }
             Ok(status) => Err(format!("{} answers {status} for the offered file", self.address())),
             Err(why) => Err(self.failure(&format!("the download failed: {why}"))),
         }

@@ -178,20 +178,21 @@ impl Outbox {
         }
     }
 
-    /// Makes one attempt to send a mail, without the disk. A refused login pauses this too.
+    /// Makes one attempt to send a mail that may arrive twice, without the disk. A refused login pauses this too.
     pub(super) async fn send_once(&self, options: &MailOptions, to: &str, mail: Vec<u8>) -> Result<(), String> {
         if let Some(why) = self.paused_because() {
             return Err(format!("mail is paused: {why}"));
         }
 
         let to = to.to_owned();
-        let result = Relay::with(options, COMMAND_TIMEOUT, move |relay| relay.send(&to, &mail)).await;
+        let result =
+            Relay::with(options, COMMAND_TIMEOUT, move |relay| relay.send_within(COMMAND_TIMEOUT, &to, &mail)).await;
         let why = result.as_ref().err().map(|failure| failure.why.clone());
         self.troubles.lock().note(result);
         why.map_or(Ok(()), Err)
     }
 
-    pub(super) fn forget_troubles(&self) {
+    pub(crate) fn forget_troubles(&self) {
         *self.troubles.lock() = Troubles::default();
     }
 

@@ -115,9 +115,14 @@ impl Relay {
 
     /// Logs in and sends a mail to one recipient.
     pub(super) fn send(&mut self, to: &str, mail: &[u8]) -> Result<(), Failure> {
+        self.send_within(MAIL_TIMEOUT, to, mail)
+    }
+
+    /// `timeout` is for the reply to the whole mail.
+    pub(super) fn send_within(&mut self, timeout: Duration, to: &str, mail: &[u8]) -> Result<(), Failure> {
         self.begin(&[to.to_owned()], !mail.is_ascii())?;
         self.connection.command(Data).map_err(|error| refused(&error))?;
-        self.connection.set_timeout(Some(MAIL_TIMEOUT)).map_err(|error| Kind::Later.because(error))?;
+        self.connection.set_timeout(Some(timeout)).map_err(|error| Kind::Later.because(error))?;
         self.connection.message(mail).map(drop).map_err(|error| refused(&error))
     }
 

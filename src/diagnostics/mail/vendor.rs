@@ -4,7 +4,6 @@ use lettre::message::{MultiPart, SinglePart};
 
 use super::{Mailer, attachment};
 use crate::bundle::sealed;
-use ringfort_base::time::WallTime;
 use ringfort_runtime::error::NodeError;
 
 impl Mailer {
@@ -20,8 +19,8 @@ impl Mailer {
             None => ("json", summary),
         };
         let cluster = self.cluster.who.cluster;
-        let name =
-            format!("summary-{cluster:.8}-{}.{ending}", WallTime::now().as_millis(), cluster = cluster.to_string());
+        // A longer name would be folded as RFC 2231 says, which `munpack` cannot read.
+        let name = format!("summary-{:.8}.{ending}", cluster.to_string());
         let parts = MultiPart::mixed()
             .singlepart(SinglePart::plain("`ringfort bundle summary` reads the attachment.\n".to_owned()))
             .singlepart(attachment(&name, bytes).map_err(NodeError::Unsuitable)?);

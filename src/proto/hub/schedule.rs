@@ -36,6 +36,11 @@ impl Schedule {
         now_ms >= since_ms + delay_ms.min(pace.every_ms)
     }
 
+    #[must_use]
+    pub fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     pub fn record<T, E>(&mut self, result: &Result<T, E>, now_ms: u64) {
         self.last_ms = Some(now_ms);
         self.failures = if result.is_ok() { 0 } else { self.failures.saturating_add(1) };

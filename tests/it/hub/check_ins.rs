@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::support::api::{ask, get};
 use crate::support::apps::{Vendor, apply, reports, set};
 use crate::support::bundle::unpacked;
+use crate::support::cluster::free_ports;
 use crate::support::console::Browser;
 use crate::support::hub::{Hub, WORKING, until_view};
 use crate::support::queues::until_alarm;
@@ -219,9 +220,23 @@ async fn a_summary_that_the_relay_has_not_taken_is_a_failure_and_is_not_queued()
 }
 
 #[tokio::test]
+async fn the_test_of_the_settings_refuses_the_port_of_the_hubs_pages() {
+    let hub = Hub::start().await;
+    let site = hub.site("north").await;
+    assert_eq!(cli::run(&site, &["config", "test", "hub"]).code, 0);
+
+    let port = free_ports(1);
+    set(&hub.node.owner(), "web_port", &port.to_string()).await;
+    eventually("the pages' port", async || TcpStream::connect(("127.0.0.1", port)).await.ok()).await;
+    set(&site.owner(), "hub_url", &format!("http://north:{}@127.0.0.1:{port}", hub.token("north"))).await;
+    let tested = cli::run(&site, &["config", "test", "hub"]);
+    assert!(tested.code != 0 && tested.out.contains("not that of its pages"), "{tested:?}");
+}
+
+#[tokio::test]
 async fn the_summary_counts_the_repeats_of_a_crash() {
     let vendor = Vendor::new();
-    let site = vendor.site("data").await;
+    let mut site = vendor.site("data").await;
     fail_once(&vendor, &site, "1.0.0", FAULTY, "a").await;
     let crash = async || get(&site.owner(), "hub/summary").await["crashes"][0].take();
     let first = crash().await;
@@ -232,7 +247,14 @@ async fn the_summary_counts_the_repeats_of_a_crash() {
     }
     let counting = async || Some(crash().await).filter(|it| it["count"] == 6);
     let counted = eventually_within(Duration::from_secs(150), "the repeats", counting).await;
-    assert!(counted["last"].as_str() > first["last"].as_str() && counted["id"] == first["id"], "{counted}");
+    assert!(counted["last"].as_str() > first["last"].as_str() && counted["first"] == first["first"], "{counted}");
+
+    // The next regular save is a minute away.
+    assert_eq!(call(&caller, "POST", "/app/", &[], "c").await.status, 500);
+    let data = site.data.clone();
+    site.stop();
+    let site = Node::start(&data).await;
+    assert_eq!(get(&site.owner(), "hub/summary").await["crashes"][0]["count"], 7);
 }
 
 #[tokio::test]

@@ -196,9 +196,10 @@ async fn a_checked_offer_does_not_install_once_the_hub_holds_it() {
     let sha256 = codec::hex(&checksum::sha256(&[&package]));
     hub.offer_app("1.1.0", package).await;
     let plan = console.post("/support/check-ins/offer", &[("kind", "app"), ("version", "1.1.0")]).await;
-    assert!(plan.text().contains(r#"name="offer" value="1.1.0""#), "{plan:?}");
+    let offer = format!("1.1.0 {sha256}");
+    assert!(plan.text().contains(&format!(r#"name="offer" value="{offer}""#)), "{plan:?}");
 
-    let apply = [("do", "apply"), ("sha256", &sha256), ("revision", "0"), ("offer", "1.1.0")];
+    let apply = [("do", "apply"), ("sha256", &sha256), ("revision", "0"), ("offer", &offer)];
     for (status, response, version) in [("held", 409, Value::Null), ("released", 200, json!("1.1.0"))] {
         set_status("app%20metering%201.1.0", status).await;
         assert_eq!(console.post("/application", &apply).await.status, response);
@@ -247,6 +248,7 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     assert!(console.page("/").await.contains("offers release 9.0.0"));
     let checked = console.post("/support/check-ins/offer", &[("kind", "release"), ("version", "9.0.0")]).await;
     assert_eq!(checked.header("location"), Some("/settings/updates"), "{checked:?}");
+    assert!(get(&site.owner(), "hub").await["last_check_in"]["failure"].is_string());
 
     console.post("/settings/updates/order", &[("order", "resume")]).await;
     assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
