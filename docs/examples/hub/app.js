@@ -40,6 +40,7 @@ export const Site = {
     dueAt: 0,
     isSilent: false,
     clusters: [],
+    clusterChangedAt: 0,
     consent: "",
     request: null,
     crashDigest: "",
@@ -130,6 +131,9 @@ function takeSummary(me, summary) {
     if (state.clusters.length > 0) log(me, `Another cluster reports under this name: ${summary.cluster}.`);
     state.clusters = [...state.clusters, summary.cluster].slice(-4);
   }
+
+  const clusters = [summary.cluster, state.summary?.cluster ?? ""];
+  if (clusters.every((id) => CLUSTER_ID.test(id)) && clusters[0] !== clusters[1]) state.clusterChangedAt = me.now;
 
   state.since ||= me.now;
   Object.assign(state, { summary, contact: me.now, isSilent: false });
@@ -238,10 +242,8 @@ export async function recordCrashes({ value: { site, crashes } }, ctx) {
   const known = await crashesOf(ctx, site);
   const merged = new Map(known.map((crash) => [`${crash.fingerprint} ${crash.version}`, crash]));
   for (const crash of crashes ?? []) {
-    // A site drops its oldest reports, and an old summary may arrive late, so a count never falls.
     const key = `${crash.fingerprint} ${crash.version}`;
-    const { count, last } = merged.get(key) ?? crash;
-    merged.set(key, { ...crash, count: Math.max(count, crash.count), last: Math.max(last, crash.last) });
+    merged.set(key, mergeCrash(merged.get(key), crash));
   }
   const kept = crashes ? [...merged.values()].sort((one, other) => other.last - one.last).slice(0, CRASHES_MAX) : [];
 
@@ -253,6 +255,21 @@ export async function recordCrashes({ value: { site, crashes } }, ctx) {
   }
   // Last, so that a job that runs again repeats the calls.
   await (crashes ? ctx.put("site-crashes", site, kept) : ctx.delete("site-crashes", site));
+}
+
+/**
+ * A site counts only the reports that it still has, and an old summary may arrive late. So a count never falls, and a
+ * series that began after all known failures is added to them.
+ * @type {(known: Hub.SiteCrash | undefined, crash: Hub.SiteCrash) => Hub.SiteCrash}
+ */
+function mergeCrash(known, crash) {
+  if (!known) return crash;
+
+  const isNewSeries = crash.first > known.last;
+  const earlier = isNewSeries ? known.count : (known.earlier ?? 0);
+  const isCurrent = crash.last >= known.first && earlier + crash.count > known.count;
+  if (isCurrent) return { ...crash, earlier, count: earlier + crash.count };
+  return crash.last > known.last ? { ...known, last: crash.last } : known;
 }
 
 /** @type {(ctx: Ringfort.Context, site: string) => Promise<Hub.SiteCrash[]>} */
@@ -282,7 +299,7 @@ export const Offer = {
     }
 
     // A site retries a refused file now and then, so it stays listed until it runs the version.
-    if (runs || hasRolledBack) state.skippedBy = state.skippedBy.filter((name) => name !== site);
+    if (runs || hasRolledBack || hasPassed) state.skippedBy = state.skippedBy.filter((name) => name !== site);
     else if (skips && !state.skippedBy.includes(site))
       state.skippedBy = [...state.skippedBy, site].slice(-SKIPS_LISTED_MAX);
 
@@ -510,6 +527,7 @@ function readReport(json) {
       kind: text(crash.kind, 16),
       version: text(crash.version) || "unknown",
       count: number(crash.count) ?? 1,
+      first: time(crash.first) ?? 0,
       last: time(crash.last) ?? summary.at,
       frames: list(crash.frames, 5).map((frame) => text(frame, 200)),
     }))
@@ -633,11 +651,11 @@ async function siteOfCluster(ctx, cluster, hint) {
 
 /**
  * Lets other sites try the offers that this one no longer gets.
- * @type {(ctx: Ringfort.Context, site: string) => Promise<void>}
+ * @type {(ctx: Ringfort.Context, site: string, kept: string[]) => Promise<void>}
  */
-async function endTrialsOf(ctx, site) {
+async function endTrialsOf(ctx, site, kept) {
   for (const [id, rollout] of await allObjects(ctx, "rollouts")) {
-    if (rollout.trial?.site === site) await ctx.call("Offer", id, "endTrial", site);
+    if (rollout.trial?.site === site && !kept.includes(id)) await ctx.call("Offer", id, "endTrial", site);
   }
 }
 
@@ -702,6 +720,7 @@ const STAFF_ROUTES = {
     const reason = (await readJson(request))?.reason;
     const fits = typeof reason === "string" && reason.trim() && new TextEncoder().encode(reason).length <= 1000;
     if (!fits) return refuse(422, "Give the customer a reason of at most 1,000 bytes.");
+    if (!(await readSite(ctx, name))?.isVerified) return refuse(409, "This site does not check in, so ask its admin.");
     return ctx.call("Site", name, "requestBundle", { reason, by }).then(done);
   },
 
@@ -709,10 +728,12 @@ const STAFF_ROUTES = {
 
   async "PUT sites/*/channel"(ctx, { name, request, by }) {
     const channel = (await readJson(request))?.channel;
-    const { names } = await readChannels(ctx);
+    const { names, entries } = await readChannels(ctx);
     if (channel !== "stable" && !names.includes(channel))
       return refuse(422, "The document channels has no such channel.");
-    if (channel !== (await readSite(ctx, name))?.channel) await endTrialsOf(ctx, name);
+
+    const kept = entries.filter((entry) => entry.channel === channel).map(({ id }) => id);
+    await endTrialsOf(ctx, name, kept);
     return ctx.call("Site", name, "setChannel", { channel, by }).then(done);
   },
 
@@ -721,7 +742,7 @@ const STAFF_ROUTES = {
     for (const { key } of (await listFiles(ctx, "inbox", `${name}/`)).files) {
       if (key) await deleteBundle(ctx, encodeURIComponent(key));
     }
-    await endTrialsOf(ctx, name);
+    await endTrialsOf(ctx, name, []);
     return ctx.call("Site", name, "remove").then(done);
   },
 

@@ -164,6 +164,21 @@ export default {
     await untilSites(2);
   },
 
+  async "a site that has lost its reports counts on"(t) {
+    /** @type {(count: number, first: number, last: number) => Promise<any>} */
+    const report = (count, first, last) => {
+      const [from, to] = [first, last].map((day) => `2027-01-0${day}T00:00:00Z`);
+      return checkIn(t, "north", "1.0.0", { crashes: [{ ...CRASH, count, first: from, last: to }] });
+    };
+
+    await report(40, 1, 2);
+    await report(3, 3, 3);
+    // A late summary, and then the new series again.
+    await report(40, 1, 2);
+    await report(5, 3, 4);
+    await t.until(async () => (await call(t, "GET", "/app/sites/north")).crashes[0]?.count === 45);
+  },
+
   async "an import under the name of another cluster is refused"(t) {
     const island = summary("1.0.0", { cluster: "1".repeat(32) });
     await checkIn(t, "north", "1.0.0");

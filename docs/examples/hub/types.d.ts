@@ -41,6 +41,9 @@ declare namespace Hub {
     kind: string;
     version: string;
     count: number;
+    /** How many of `count` came before `first`, in reports that the site no longer has. */
+    earlier?: number;
+    first: number;
     last: number;
     frames: string[];
   }
@@ -74,6 +77,8 @@ declare namespace Hub {
     isSilent: boolean;
     /** The latest cluster ids under this name. A second one is a restored or copied cluster. */
     clusters: string[];
+    /** When a summary last had another cluster id than the one before it. */
+    clusterChangedAt: number;
     consent: string;
     request: Request | null;
     crashDigest: string;

@@ -5,6 +5,7 @@ import { element, facts, field, healthOf, siteLink, styled, table, time, withCom
 /** @typedef {import("./views.js").Child} Child */
 
 const REFRESH_MS = 10_000;
+const WEEK_MS = 7 * 86_400_000;
 const SITES_SHOWN_MAX = 20;
 
 /** @type {Record<string, string>} */
@@ -89,7 +90,12 @@ async function sitesPage() {
 
   const heads = ["Site", "Health", "Alarms", "Machines up", "Ringfort", "App", "Channel", "Last contact"];
   const rows = sites.map(([name, site]) => [
-    element("span", {}, siteLink(name), site.clusters.length > 1 && styled("warn", " several clusters")),
+    element(
+      "span",
+      {},
+      siteLink(name),
+      Date.now() - site.clusterChangedAt < WEEK_MS && styled("warn", " several clusters"),
+    ),
     healthOf(site).label,
     site.summary?.alarms.join(", ") ?? "",
     machinesOf(site.summary),
@@ -141,10 +147,10 @@ async function sitePage(name) {
     element("option", channel === site.channel ? { selected: "" } : {}, channel),
   );
   const crashRows = crashes.map((crash) => [
-    element("a", { href: `/crashes#${crash.fingerprint}` }, crash.frames[0] ?? crash.kind),
+    element("a", { href: `/crashes#${crash.fingerprint}` }, crash.frames.slice(0, 2).join(", in ") || crash.kind),
     crash.version,
     String(crash.count),
-    time(crash.last),
+    time(Math.min(crash.last, site.contact)),
   ]);
   const remove = async () => {
     if (
