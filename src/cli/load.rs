@@ -10,7 +10,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use ringfort_base::{codec, open_files, rng, time};
 use serde_json::{Value, json};
 
-use crate::client::{Client, escape};
+use crate::client::{Client, Target, escape};
 use crate::load::lanes::{Run, Work};
 use crate::load::plan::{Plan, Shape};
 use crate::load::tally::{Tally, Verdict, milliseconds};
@@ -18,7 +18,7 @@ use crate::output;
 use crate::output::{Done, Failure, read};
 use ringfort_api::bucket::{BucketView, PutBucketRequest};
 use ringfort_base::exit::Exit;
-use ringfort_base::limits::VALUE_BYTES_MAX;
+use ringfort_base::limits::{OWNER_CONNECTIONS_MAX, VALUE_BYTES_MAX};
 use ringfort_http::problem::ProblemDocument;
 use ringfort_net::client::full_body;
 
@@ -93,7 +93,7 @@ pub struct LoadArguments {
 impl LoadArguments {
     /// # Errors
     /// A usage failure; nothing was sent.
-    fn check(&self) -> Done {
+    fn check(&self, target: &Target) -> Done {
         let bad =
             |what: &str, max: usize| Failure::new(Exit::Usage, format!("{what} may be 1 to {max}; nothing was sent"));
         if !(1..=LOAD_CONNECTIONS_MAX).contains(&self.connections) {
@@ -104,6 +104,14 @@ impl LoadArguments {
         }
         if !(1..=VALUE_BYTES_MAX).contains(&self.size) {
             return Err(bad("--size", VALUE_BYTES_MAX));
+        }
+
+        if matches!(target, Target::Socket(_)) && self.connections + self.waiting > OWNER_CONNECTIONS_MAX {
+            let why = format!(
+                "the control socket takes {OWNER_CONNECTIONS_MAX} connections, with those of --waiting; use --url for more; \
+                 nothing was sent"
+            );
+            return Err(Failure::new(Exit::Usage, why));
         }
         Ok(())
     }
@@ -168,7 +176,7 @@ impl LoadArguments {
 /// Of the way to the node before the run; 3 where more than one request in a thousand failed or was missed, 4 where
 /// fewer did.
 pub async fn load(client: &Client, arguments: &LoadArguments, as_json: bool) -> Done {
-    arguments.check()?;
+    arguments.check(client.target())?;
     let shape = arguments.shape()?;
     let mut work = arguments.work()?;
     let _as_many_as_may_be = open_files::raise_limit();

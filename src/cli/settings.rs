@@ -60,7 +60,7 @@ pub enum SettingCommand {
     Contacts,
     /// Test a group of settings on every machine
     Test {
-        /// backups, mail, support, updates, snmp, web, cors, calls, syslog, oidc or guards, or one of their keys
+        /// backups, s3, mail, hub, support, updates, snmp, address, web, cors, calls, syslog, oidc or guards, or one of their keys
         group: String,
     },
 }

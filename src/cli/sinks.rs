@@ -96,7 +96,7 @@ pub struct CreateArguments {
     /// A bucket whose changes it delivers; repeat it for each
     #[arg(long, required = true)]
     bucket: Vec<String>,
-    /// The receiver's URL, or `pull` if consumers fetch
+    /// The receiver's URL, `app:NAME` for an export of the app, or `pull` if consumers fetch
     #[arg(long, value_name = "URL|pull")]
     to: String,
     #[command(flatten)]
@@ -111,7 +111,7 @@ pub struct SetArguments {
     /// Replace the list of buckets whose changes it delivers; repeat it for each
     #[arg(long)]
     bucket: Vec<String>,
-    /// The receiver's URL, or `pull`; a change of server removes the stored Authorization value
+    /// The receiver's URL, `app:NAME` or `pull`; a change of server removes the stored Authorization value
     #[arg(long, value_name = "URL|pull")]
     to: Option<String>,
     #[command(flatten)]

@@ -103,6 +103,8 @@ async fn it_refuses_before_it_sends_anything() {
     for wrong in [["--mix", "101"], ["--connections", "0"], ["--size", "0"], ["--devices", "0"], ["--seconds", "0"]] {
         assert_eq!(load(dir.path(), &url, Some(&token), &wrong).await.code, 64, "{wrong:?}");
     }
+    let crowded = support::cli::run(&node, &["load", "--waiting", "2"]);
+    assert!(crowded.code == 64 && crowded.err.contains("use --url"), "{crowded:?}");
     let nobody = load(dir.path(), "http://127.0.0.1:9", None, &[]).await;
     assert_eq!(nobody.code, 69, "{nobody:?}");
     let stranger = load(dir.path(), &url, None, &[]).await;
