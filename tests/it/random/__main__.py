@@ -6,6 +6,7 @@ A feature is one module, named in FEATURES. It declares its steps with `world.st
 the lists of checks there. Any change to the steps gives each seed another run.
 
 These steps run one at a time. For steps and faults that overlap under load, see `--overlap --help`.
+For the upgrade and the ageing of a large site, see `--lifetime --help`.
 """
 import argparse
 import collections
@@ -21,6 +22,7 @@ import tempfile
 import time
 import traceback
 
+import lifetime.run
 import overlap.run
 from nodes import Violation
 from world import AFTER_STEP, AT_END, STEPS, TRAITS, World
@@ -103,6 +105,8 @@ def main():
 
     if "--overlap" in sys.argv:
         return overlap.run.main()
+    if "--lifetime" in sys.argv:
+        return lifetime.run.main()
 
     for feature in FEATURES:
         importlib.import_module(feature)

@@ -253,9 +253,12 @@ def parse_options():
 
 
 def main():
-    options = parse_options()
-    directory = tempfile.mkdtemp(prefix="ringfort-overlap-")
-    run = Run(options, directory)
+    return execute(Run(parse_options(), tempfile.mkdtemp(prefix="ringfort-overlap-")))
+
+
+def execute(run):
+    """Plays the run, prints its outcome, and returns the exit status."""
+    options, directory = run.options, run.cluster.directory
     print(f"seed {options.seed}", flush=True)
 
     try:
