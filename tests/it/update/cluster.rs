@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use axum::http::Method;
+
 use crate::support::cli::run;
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
@@ -89,7 +91,7 @@ async fn an_update_stops_if_no_machine_has_its_file_and_goes_on_after_an_upload(
     assert_eq!(call(&site.nodes[0].owner(), "POST", "/v1/update", &[], file).await.status, 202);
     // Another machine may have failed before the upload, and report that after the first order.
     eventually("the update goes on", async || {
-        site.order("resume").await;
+        let _refused_or_restarting = site.nodes[0].owner().ask(Method::POST, "/v1/update/resume").await;
         (site.ask(0, "/v1/update").await?["release"] == "9.0.0").then_some(())
     })
     .await;
