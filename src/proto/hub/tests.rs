@@ -9,6 +9,8 @@ use super::{
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
 use crate::control::format::Level;
+use crate::control::update::ReleaseFile;
+use crate::control::update::preview::Preview;
 use crate::control::{Command, State};
 use ringfort_base::{codec, time};
 
@@ -166,6 +168,14 @@ fn the_hub_has_these_bytes_and_needs_level_three() {
     let section = format!("183d016f01017203776879060301010131016e01016b{sha256}010101310501000132");
     assert!(codec::hex(&bytes).ends_with(&section), "{}", codec::hex(&bytes));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}
+
+#[test]
+fn the_check_of_an_offered_release_has_these_bytes() {
+    let preview = Preview { release: "1".to_owned(), file: ReleaseFile { bytes: 5, sha256: [7; 32] } };
+    let detail = preview.audit_record_of_offer([8; 32]).detail.unwrap();
+    let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
+    assert_eq!(codec::hex(&postcard::to_stdvec(&detail).unwrap()), expected);
 }
 
 #[test]
