@@ -16,7 +16,8 @@ const README: &str = include_str!("../../README.md");
 #[test]
 fn the_readme_shows_the_app_that_it_runs() {
     let source = include_str!("../../docs/examples/sensors/app.js");
-    let code: Vec<_> = source.lines().filter(|line| !line.is_empty() && !line.starts_with("/**")).collect();
+    let code: Vec<_> =
+        source.lines().filter(|line| !line.starts_with("/**")).skip_while(|line| line.is_empty()).collect();
 
     assert_eq!(code_blocks(README, "js")[0].lines().collect::<Vec<_>>(), code);
 }

@@ -3,11 +3,17 @@
 /** @type {{ initial: object, report: Method, wake: Method }} */
 export const Sensor = {
   initial: { reports: 0 },
+
   report(me) {
-    me.wakeAt = me.now + 60_000; // this timer survives the loss of a machine
+    // The timer survives the loss of a machine.
+    me.wakeAt = me.now + 60_000;
     me.alarm("silent", false);
-    return ++me.state.reports; // on two machines' disks before the response
+
+    // The count is on two machines' disks before the response.
+    me.state.reports += 1;
+    return me.state.reports;
   },
+
   wake(me) {
     me.alarm("silent", true);
   },
@@ -16,7 +22,8 @@ export const Sensor = {
 /** @type {Ringfort.App} */
 export default {
   async fetch(_request, ctx) {
-    const reports = await ctx.call("Sensor", ctx.device?.id ?? "guest", "report");
+    const sensor = ctx.device?.id ?? "guest";
+    const reports = await ctx.call("Sensor", sensor, "report");
     return Response.json(reports);
   },
 };
