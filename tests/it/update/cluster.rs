@@ -2,13 +2,13 @@
 
 use std::fs;
 
-use axum::http::Method;
+use hyper::Method;
 
 use crate::support::cli::run;
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
 use crate::support::update::{ends, release, required_release};
-use crate::support::{call, eventually};
+use crate::support::{Ask, call, eventually};
 
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// This program as a release below the format level.
