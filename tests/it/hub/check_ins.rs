@@ -71,6 +71,20 @@ impl FakeHub {
         *self.response.lock() =
             format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
     }
+
+    fn offer_app(&self, version: &str, package: &[u8]) {
+        let offer = json!({ "version": version, "key": "app", "sha256": codec::hex(&checksum::sha256(&[package])) });
+        self.respond("200 OK", &json!({ "hub": 1, "app": offer }).to_string());
+    }
+
+    async fn next_download(&self) -> TcpStream {
+        eventually("the download", async || self.downloads.lock().pop()).await
+    }
+}
+
+async fn send_file(mut download: TcpStream, file: &[u8]) {
+    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", file.len());
+    download.write_all(&[head.as_bytes(), file].concat()).await.unwrap();
 }
 
 async fn fail_once(vendor: &Vendor, site: &Node, version: &str, code: &str, text: &str) {
@@ -130,8 +144,7 @@ async fn check_ins_go_on_during_a_download_and_an_offer_that_ends_meanwhile_is_n
     apply(&site.owner(), vendor.pack_setup("1.0.0", "")).await;
 
     let package = vendor.pack_setup("1.1.0", "");
-    let offer = json!({ "version": "1.1.0", "key": "app", "sha256": codec::hex(&checksum::sha256(&[&package])) });
-    hub.respond("200 OK", &json!({ "hub": 1, "app": offer }).to_string());
+    hub.offer_app("1.1.0", &package);
     for (key, value) in [("check_in_every", "5s"), ("update_window", "00:00-24:00"), ("hub_url", &hub.url)] {
         set(&site.owner(), key, value).await;
     }
@@ -140,14 +153,34 @@ async fn check_ins_go_on_during_a_download_and_an_offer_that_ends_meanwhile_is_n
         eventually("check-ins", async || (hub.bodies.lock().len() >= count).then_some(())).await;
     };
 
-    let mut download = eventually("the download", async || hub.downloads.lock().pop()).await;
+    let download = hub.next_download().await;
     until_check_ins(1).await;
     hub.respond("200 OK", r#"{"hub":1}"#);
-    let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", package.len());
-    download.write_all(&[head.as_bytes(), &package].concat()).await.unwrap();
+    send_file(download, &package).await;
 
     until_check_ins(3).await;
     assert_eq!(get(&site.owner(), "app").await["versions"][0]["version"], "1.0.0");
+}
+
+#[tokio::test]
+async fn the_window_confirms_its_download_as_an_installing_site() {
+    let (vendor, hub) = (Vendor::new(), FakeHub::start().await);
+    let site = vendor.site("data").await;
+    vendor.write("app.js", WORKING);
+    apply(&site.owner(), vendor.pack_setup("1.0.0", "")).await;
+
+    let package = vendor.pack_setup("1.1.0", "");
+    hub.offer_app("1.1.0", &package);
+    set(&site.owner(), "update_window", "00:00-24:00").await;
+    set(&site.owner(), "hub_url", &hub.url).await;
+    send_file(hub.next_download().await, &package).await;
+
+    let version = async || get(&site.owner(), "app").await["versions"][0]["version"].take();
+    eventually("the upgrade", async || (version().await == "1.1.0").then_some(())).await;
+
+    // A hub shows other sites the versions that are on trial, which the window would take for a withdrawn offer.
+    let confirmation: Value = serde_json::from_str(&hub.bodies.lock()[1]).unwrap();
+    assert_eq!(confirmation["check_in"]["installs_now"], true, "{confirmation}");
 }
 
 #[tokio::test]
