@@ -57,6 +57,12 @@ const PARAMETERS: &[Parameter] = &[
         "bytes=0-99",
     ),
     parameter::header(
+        "If-Match",
+        "Respond with 412 unless one of these ETags matches",
+        ParameterType::TextUpTo(4096),
+        "*",
+    ),
+    parameter::header(
         "If-Range",
         "Send the range only if this ETag still matches, and otherwise the whole value",
         ParameterType::TextUpTo(256),
