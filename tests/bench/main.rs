@@ -47,11 +47,11 @@ pub fn median(figures: impl IntoIterator<Item = f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
-/// Prints the medians of two series of interleaved rounds, and of the ratio in each round.
+/// Prints the medians of two series of interleaved rounds, their ratio, and the ratio in each round.
 pub fn compare(what: &str, ours: &[f64], peer: &str, theirs: &[f64]) {
     let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
-    let [ours, theirs, ratio] = [ours, theirs, &ratios].map(|all| median(all.iter().copied()));
-    println!("{what}: {ours:.2}; {peer} {theirs:.2}; ratio {ratio:.2} {ratios:.2?}");
+    let [ours, theirs] = [ours, theirs].map(|all| median(all.iter().copied()));
+    println!("{what}: {ours:.2}; {peer} {theirs:.2}; ratio {:.2} {ratios:.2?}", ours / theirs);
 }
 
 /// Compares the first series with each of the others.
