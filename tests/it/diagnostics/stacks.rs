@@ -50,7 +50,10 @@ async fn a_signal_from_another_process_is_marked_as_such() {
         let report = first_report(&node.data, 1).await;
         assert_eq!(report.exit_status, Some(128 + signal.as_raw()));
         assert!(report.thread.unwrap().ends_with("(signal sent by another process)"));
-        assert!(report.backtrace.len() > 5, "{:#?}", report.backtrace);
+
+        // The kernel may choose a thread that is just starting, whose whole stack has two frames.
+        let is_whole = report.backtrace.last().is_some_and(|frame| frame.contains("__clone"));
+        assert!(is_whole || report.backtrace.len() > 5, "{:#?}", report.backtrace);
     }
 }
 
