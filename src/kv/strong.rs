@@ -141,11 +141,10 @@ impl Strong {
         self.read_including(key, &[]).await
     }
 
-    /// Like [`Self::read`], but also decides every write that an owner has accepted, so that none takes effect later. It
-    /// costs a proposal while an owner is down.
+    /// Like [`Self::read`], but also decides every earlier proposal, so that none takes effect later. That costs a
+    /// proposal, because a read in one round misses a write that is still in the network or waiting for a disk.
     pub async fn read_settled(self: &Arc<Self>, key: &IndexKey) -> Result<Option<Sibling>, NodeError> {
-        let (rules, _) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
-        self.read_including(key, &rules.owners()).await
+        self.read_by_proposal(key, SteadyTime::now()).await
     }
 
     /// Like [`Self::read_settled`], but the owner that made the key's last proposal needs only a majority. No other node
@@ -192,6 +191,14 @@ impl Strong {
         if let Verdict::Chosen(object) = verdict {
             return Ok(object.and_then(|object| cell::value(&object).cloned()));
         }
+        self.read_by_proposal(key, began).await
+    }
+
+    async fn read_by_proposal(
+        self: &Arc<Self>,
+        key: &IndexKey,
+        began: SteadyTime,
+    ) -> Result<Option<Sibling>, NodeError> {
         match Box::pin(self.decide(key, Operation::Read, began)).await? {
             (Outcome::Found(value), _) => Ok(value),
             _ => Err(NodeError::Unknown),

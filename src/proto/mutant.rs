@@ -133,6 +133,8 @@ pub enum Mutant {
     TrimWhatIsNotLogged,
     /// A deleted strong key is purged with its outbox.
     PurgeWithAnOutbox,
+    /// A new sink's copy reads a strong key in one round, which leaves an earlier proposal undecided.
+    CopyWithoutSettling,
 }
 
 #[cfg(not(feature = "mutants"))]

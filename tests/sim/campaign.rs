@@ -339,9 +339,10 @@ pub const QUEUE_MUTANTS: [Mutant; 4] =
     [Mutant::TakeFromTheOwnCopy, Mutant::CountAStaleReceipt, Mutant::SkipTheFirstJob, Mutant::PutRenewsTheLease];
 
 /// Those that only a world with strong keys and sinks can catch, each with the promise that it breaks.
-pub const OUTBOX_MUTANTS: [(Mutant, Promise); 4] = [
+pub const OUTBOX_MUTANTS: [(Mutant, Promise); 5] = [
     (Mutant::VersionFromTheBallot, Promise::Delivered),
     (Mutant::LogWhatIsOnlyAccepted, Promise::Chosen),
     (Mutant::TrimWhatIsNotLogged, Promise::Delivered),
     (Mutant::PurgeWithAnOutbox, Promise::Delivered),
+    (Mutant::CopyWithoutSettling, Promise::Delivered),
 ];

@@ -4,8 +4,10 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Stdio;
 
+use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use crate::support::faults::{await_strace, delay_syncs};
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
 use crate::support::register::{DEVICES, Gate, Held, ask, furnish, get, hand_over, is_refused, lone_node};
@@ -54,6 +56,39 @@ async fn one_program_holds_an_id_and_its_saves_stay_in_order() {
     let third = two.hold("a").await;
     assert_eq!((third.fence, third.state.as_str()), (3, ""));
     second.is_fenced(&admin, "5").await;
+}
+
+#[tokio::test]
+async fn a_release_that_waits_for_the_disk_does_not_undo_a_later_grant() {
+    const STATE: &str = "\"in every version of the row\"";
+    let (dir, _node, admin) = lone_node().await;
+    let gate = Gate::begin(&admin, "one", 3600).await;
+    let mut held = gate.hold("a").await;
+    held.save(&admin, STATE).await;
+
+    let journaled_versions = || -> usize {
+        let count = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).matches(STATE).count();
+        let segments = std::fs::read_dir(dir.path().join("d/journal")).unwrap();
+        segments.filter_map(|segment| std::fs::read(segment.unwrap().path()).ok()).map(count).sum()
+    };
+    let versions_before = journaled_versions();
+
+    let worker = call(&admin, "GET", "/v1/status", &[], "").await.json()["worker_pid"].as_i64().unwrap();
+    let worker = Pid::from_raw(worker.try_into().unwrap()).unwrap();
+    let mut strace = delay_syncs(worker);
+    await_strace(worker).await;
+
+    // The program acts as if its release had timed out.
+    let take_again = async {
+        eventually("the release", async || (journaled_versions() > versions_before).then_some(())).await;
+        gate.hold("a").await
+    };
+    let (released, granted) = tokio::join!(held.let_go(&admin, ""), take_again);
+    strace.kill().and_then(|()| strace.wait()).unwrap();
+
+    let row = get(&admin, "/a").await;
+    assert_eq!(released.status, 204);
+    assert_eq!((&row["holder"]["name"], &row["fence"]), (&json!("one"), &json!(granted.fence)));
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::support::api::{ask, get, three_vote};
 use crate::support::cluster::Cluster;
-use crate::support::faults::{delay_syncs, fail_reads, worker};
+use crate::support::faults::{await_strace, delay_syncs, fail_reads, worker};
 use crate::support::receiver::table;
 use crate::support::sinks::{Shop, create, files, id, next, post, put, put_many, settled, sum, totals, until};
 use crate::support::{self, Node, eventually};
@@ -138,12 +138,7 @@ mod root {
 
         let slow = worker(&cluster).await;
         let _strace = Running(delay_syncs(slow));
-        let is_traced = |thread: std::io::Result<std::fs::DirEntry>| {
-            let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
-            !status.contains("TracerPid:\t0")
-        };
-        let threads = format!("/proc/{}/task", slow.as_raw_nonzero());
-        eventually("the slow disk", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
+        await_strace(slow).await;
         assert_eq!(post(&client, "queue/park", json!({ "ids": waiting })).await["events"], 60);
         assert_eq!(post(&client, "queue/next?wait=0s", Value::Null).await["events"], json!([]));
     }

@@ -52,6 +52,17 @@ pub fn delay_syncs(worker: Pid) -> Child {
     Command::new("strace").args(words).stdin(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
+/// Waits until strace has attached to every thread.
+pub async fn await_strace(worker: Pid) {
+    let is_traced = |thread: std::io::Result<std::fs::DirEntry>| {
+        let status = std::fs::read_to_string(thread.unwrap().path().join("status")).unwrap_or_default();
+        !status.contains("TracerPid:\t0")
+    };
+
+    let threads = format!("/proc/{}/task", worker.as_raw_nonzero());
+    eventually("strace", async || std::fs::read_dir(&threads).unwrap().all(is_traced).then_some(())).await;
+}
+
 /// The cuts that leave a node alone.
 pub fn apart(node: usize) -> String {
     ["requests", "bulk", "control", "gossip"].map(|lane| format!("{lane}@{} ", node + 1)).concat()

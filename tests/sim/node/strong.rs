@@ -53,7 +53,9 @@ impl Node {
     /// A device's request.
     pub(super) fn strong_request(&mut self, io: &mut Io, reply: ReplyTo, key: KeyId, operation: Operation) {
         let deadline_ms = io.now_ms() + BUDGET / 1000;
-        if operation != Operation::Read {
+        // A write from before a sink has no outbox entry, so a proposal must decide it before the sink's copy.
+        let must_settle = matches!(reply, ReplyTo::Copy { .. }) && !Mutant::CopyWithoutSettling.is_on();
+        if operation != Operation::Read || must_settle {
             return self.route(io, reply, key, operation.into(), deadline_ms);
         }
         let (rules, epoch) = self.rules(io, key);
