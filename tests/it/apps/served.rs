@@ -18,11 +18,12 @@ async fn put_note(site: &WebSite, key: &str) {
     assert_eq!(call(&site.owner, "PUT", &format!("/v1/kv/notes/{key}"), &[], "1").await.status, 200);
 }
 
-/// Checks that the stream ends, without a change that is made from now on.
-async fn assert_ends(site: &WebSite, stream: Answer, reason: &str) {
-    put_note(site, "room/late").await;
+/// Checks that the stream ends, without a change that is made from now on. The key must be new, because a stream can
+/// get a change that was made just before it opened.
+async fn assert_ends(site: &WebSite, stream: Answer, key: &str, reason: &str) {
+    put_note(site, key).await;
     let rest = tokio::time::timeout(TIMEOUT, Reply::read(stream)).await.unwrap();
-    assert!(rest.text().contains(&format!(r#""reason":"{reason}""#)) && !rest.text().contains("room/late"), "{rest:?}");
+    assert!(rest.text().contains(&format!(r#""reason":"{reason}""#)) && !rest.text().contains(key), "{rest:?}");
 }
 
 #[tokio::test]
@@ -54,15 +55,15 @@ async fn a_stream_ends_with_the_access_that_opened_it() {
 
     let stream = listen(&user).await;
     site.set_groups("clerk", &["depot"]).await;
-    assert_ends(&site, stream, "renew").await;
+    assert_ends(&site, stream, "room/regrouped", "renew").await;
 
     let stream = listen(&user).await;
     call(&site.owner, "DELETE", "/v1/users/clerk", &[], "").await;
-    assert_ends(&site, stream, "access").await;
+    assert_ends(&site, stream, "room/removed", "access").await;
 
     let stream = listen(&site.visitor()).await;
     site.deploy_with_public("2", "[]").await;
-    assert_ends(&site, stream, "renew").await;
+    assert_ends(&site, stream, "room/private", "renew").await;
 }
 
 #[tokio::test]
