@@ -16,6 +16,12 @@ async fn first_report(data: &std::path::Path, node: u64) -> Report {
     report
 }
 
+fn thread_named(process: i64, name: &str) -> Pid {
+    let mut threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().map(Result::unwrap);
+    let thread = threads.find(|it| std::fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.trim() == name));
+    Pid::from_raw(thread.unwrap().file_name().to_str().unwrap().parse().unwrap()).unwrap()
+}
+
 fn assert_first_thread_is_in_drill(report: &Report) {
     let mut frames = report.backtrace.iter().take_while(|line| !line.starts_with("thread "));
     assert!(frames.any(|frame| frame.contains("ringfort::node::diagnostics::drill::")), "{:#?}", report.backtrace);
@@ -45,15 +51,13 @@ async fn a_signal_from_another_process_is_marked_as_such() {
         let node = Node::start(&dir.path().join("data")).await;
         let worker = node.status().await["worker_pid"].as_i64().unwrap();
 
-        kill_process(Pid::from_raw(worker.try_into().unwrap()).unwrap(), signal).unwrap();
+        // Linux prefers the thread whose id is given. It could otherwise choose one that is just starting.
+        kill_process(thread_named(worker, "beat"), signal).unwrap();
 
         let report = first_report(&node.data, 1).await;
         assert_eq!(report.exit_status, Some(128 + signal.as_raw()));
         assert!(report.thread.unwrap().ends_with("(signal sent by another process)"));
-
-        // The kernel may choose a thread that is just starting, whose whole stack has two frames.
-        let is_whole = report.backtrace.last().is_some_and(|frame| frame.contains("__clone"));
-        assert!(is_whole || report.backtrace.len() > 5, "{:#?}", report.backtrace);
+        assert!(report.backtrace.len() > 5, "{:#?}", report.backtrace);
     }
 }
 
