@@ -3,8 +3,8 @@
 //!
 //! The owners first compare Merkle roots, of many partitions in one request. They then compare the leaves under
 //! differing roots (`merkle`), and the fingerprints of the keys in differing leaves. A difference is checked again
-//! after a pause, and repaired only if neither side has changed. That leaves writes in flight and pending hints alone.
-//! A repair merges in both directions and never overwrites.
+//! after a pause. Under writes it is repaired only if neither side has changed, which leaves writes in flight and
+//! pending hints alone. A repair merges in both directions and never overwrites.
 //!
 //! The same owner of a pair always starts ([`asks`]), so a pair never compares a partition twice at once.
 //!
@@ -253,8 +253,15 @@ impl<P: Clone + Ord> Compare<P> {
         if !self.is_awaited(question, Step::LookAgain) {
             return;
         }
-        // If one side has changed, that write may still be on its way to the other.
-        self.suspects.retain(|key, pair| now.get(key) == Some(pair));
+
+        // If one side has changed, that write may still be on its way to the other. In a settled partition the change
+        // is usually a repair by a third owner, which nothing passes on.
+        let is_settled = self.mode == Mode::Settled;
+        self.suspects.retain(|key, pair| {
+            let Some(current) = now.get(key) else { return false };
+            let is_unchanged = std::mem::replace(pair, *current) == *current;
+            is_unchanged || (is_settled && current.mine != current.theirs)
+        });
         self.done.differing += self.suspects.len();
         let there = |(key, pair): (&P, &Pair)| pair.theirs.is_some().then(|| key.clone());
         let keys: Vec<P> = self.suspects.iter().filter_map(there).collect();

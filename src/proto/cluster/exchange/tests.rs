@@ -164,12 +164,33 @@ fn what_differs_twice_is_brought_and_sent() {
 
 #[test]
 fn what_changes_between_two_looks_is_left_alone() {
+    for mode in [Mode::Busy, Mode::Thorough] {
+        let mut compare = Compare::<u8>::begin(mode, 0);
+        compare.leaves(1, some(), 0);
+        compare.handle_timeout(SAMPLE_AGAIN_MS);
+        compare.leaves(2, some(), SAMPLE_AGAIN_MS);
+        compare.digests(3, [(1, 10)], [(1, 11)], None, SAMPLE_AGAIN_MS);
+        compare.handle_timeout(SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
+
+        let now = BTreeMap::from([(1, Pair { mine: Some(10), theirs: Some(12) })]);
+        compare.looked_again(4, &now, SAMPLE_AGAIN_MS + LOOK_AGAIN_MS);
+        assert_eq!(compare.outcome(), Some(Ended::default()), "a write is under way");
+    }
+}
+
+#[test]
+fn a_repair_by_a_third_owner_does_not_cancel_that_of_a_settled_partition() {
     let mut compare = Compare::<u8>::begin(Mode::Settled, 0);
-    compare.leaves(1, some(), 1);
-    compare.digests(2, [(1, 10)], [(1, 11)], None, 2);
-    compare.handle_timeout(2 + LOOK_AGAIN_MS);
-    compare.looked_again(3, &BTreeMap::from([(1, Pair { mine: Some(10), theirs: Some(12) })]), 9);
-    assert_eq!(compare.outcome(), Some(Ended::default()), "a write is under way");
+    compare.leaves(1, some(), 0);
+    compare.digests(2, [(1, 10), (2, 20)], [(1, 11), (2, 21)], None, 0);
+    compare.handle_timeout(LOOK_AGAIN_MS);
+
+    let pair = |mine, theirs| Pair { mine: Some(mine), theirs: Some(theirs) };
+    compare.looked_again(3, &BTreeMap::from([(1, pair(10, 12)), (2, pair(22, 22))]), LOOK_AGAIN_MS);
+    assert_eq!(compare.poll_effect(), Some(Effect::Bring { question: 4, keys: vec![1] }));
+
+    compare.brought(4, 1, LOOK_AGAIN_MS);
+    assert_eq!(compare.poll_effect(), Some(Effect::Send { question: 5, keys: vec![(1, Some(12))] }));
 }
 
 #[test]
