@@ -10,6 +10,7 @@ pub mod connection;
 pub mod connections;
 mod conversation;
 pub mod cookie;
+mod cork;
 mod cors;
 pub mod count;
 pub mod crashes;

@@ -16,9 +16,9 @@ use axum::body::Body;
 use axum::http::{HeaderValue, Request, StatusCode, Version, header};
 use bytes::BytesMut;
 use futures_util::TryFutureExt;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use ringfort_runtime::connections::ConnectionLimits;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -29,6 +29,7 @@ use self::web_port::{OpenSockets, WebPort};
 use crate::connection::Overstayed;
 use crate::connections::{ConnectionSlot, ConnectionTable};
 use crate::conversation::{Conversation, asked_to_stop};
+use crate::cork::{Cork, Corked, CorkingExecutor};
 use crate::lingering_close::Lingering;
 use crate::peer::Peer;
 use crate::served::Served;
@@ -372,13 +373,19 @@ impl Server {
         mut stop: watch::Receiver<bool>,
     ) {
         let spellings = crate::header_case::extension().await;
+        let cork = Cork::default();
+        let stream = Corked { stream, cork: cork.clone() };
         let service = service_fn(move |request: Request<Incoming>| {
             let is_http_1 = request.version() <= Version::HTTP_11;
+            let upload_cork = (!is_http_1 && !request.body().is_end_stream()).then(|| cork.clone());
             conversation.answer(request.map(Body::new)).map_ok(move |mut response| {
                 // hyper closes the connection after an unread body, but may decide that after it has sent the head. The
                 // client would then lose its next request.
                 if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {
                     response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                }
+                if let Some(cork) = upload_cork.filter(|_| !response.status().is_success()) {
+                    cork.hold_until_yield();
                 }
                 response.extensions_mut().extend(spellings.clone());
                 response
@@ -413,8 +420,8 @@ trait AnyStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> AnyStream for S {}
 
-fn builder() -> auto::Builder<TokioExecutor> {
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+fn builder() -> auto::Builder<CorkingExecutor> {
+    let mut builder = auto::Builder::new(CorkingExecutor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -450,7 +457,9 @@ mod tests {
     use std::time::Duration;
 
     use axum::Router;
-    use tokio::io::AsyncWriteExt;
+    use axum::body::Body;
+    use axum::http::StatusCode;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::sync::watch;
     use tokio::time::{Instant, sleep};
 
@@ -470,6 +479,38 @@ mod tests {
         assert!(bind_control(&path).is_err());
         drop(other);
         assert!(bind_control(&path).is_ok());
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_refusal_of_an_http2_upload_arrives_in_one_piece() {
+        // The connection's task runs while the request's task is between the head and the body.
+        let refuse = async || {
+            let reason = futures_util::stream::once(async {
+                tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(100)));
+                Ok::<_, std::io::Error>("the reason")
+            });
+            (StatusCode::NOT_FOUND, Body::from_stream(reason))
+        };
+        let (_stop, stop) = watch::channel(false);
+        let served = Arc::new(Router::new().fallback(refuse).into());
+        let server =
+            Server { served, node: None, connections: ConnectionTable::new(super::ConnectionLimits::of(4)), stop };
+        let slot = server.connections.admit([127, 0, 0, 1].into()).await.unwrap();
+        let (mut client, stream) = tokio::io::duplex(4096);
+        tokio::spawn(server.converse(stream, Peer::Local, slot));
+
+        // The preface, empty SETTINGS, and HEADERS for `POST http://a/` without END_STREAM.
+        let request =
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x06\x01\x04\0\0\0\x01\x83\x86\x84\x41\x01a";
+        client.write_all(request).await.unwrap();
+
+        // HEADERS with END_HEADERS on stream 1, and the static index of status 404.
+        let contains = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
+        let mut received = Vec::with_capacity(4096);
+        while !contains(&received, b"\x01\x04\0\0\0\x01\x8d") {
+            assert_ne!(client.read_buf(&mut received).await.unwrap(), 0);
+        }
+        assert!(contains(&received, b"the reason"), "{received:?}");
     }
 
     #[tokio::test(start_paused = true)]

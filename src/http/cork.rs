@@ -1,0 +1,121 @@
+//! Sends the head and the body of an HTTP/2 refusal in one write.
+//!
+//! hyper queues the two in the request's task, while the connection's task may flush between them. If curl 7.88 gets
+//! the head alone, it ends its upload short of `Content-Length`. h2 then resets the stream, and the body with the reason
+//! is lost.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+
+use hyper::rt::Executor;
+use hyper_util::rt::TokioExecutor;
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+tokio::task_local! {
+    /// Lasts for one poll of a request's task, so a response that waits for flow control holds nothing up.
+    static HOLD: Cell<Option<Hold>>;
+}
+
+/// Holds back the writes of one connection.
+#[derive(Clone, Default)]
+pub struct Cork(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    holds: usize,
+    /// A hold has ended since the last write, so the connection may have more frames than it has buffered.
+    is_released: bool,
+    writer: Option<Waker>,
+}
+
+impl Cork {
+    /// Holds writes back until the current task yields. It has no effect outside the tasks of [`CorkingExecutor`].
+    pub fn hold_until_yield(&self) {
+        let _not_http_2 = HOLD.try_with(|hold| {
+            self.0.lock().holds += 1;
+            hold.set(Some(Hold(self.clone())));
+        });
+    }
+
+    fn poll_open(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.0.lock();
+        if state.holds > 0 {
+            state.writer = Some(context.waker().clone());
+        } else if std::mem::take(&mut state.is_released) {
+            context.waker().wake_by_ref();
+        } else {
+            return Poll::Ready(());
+        }
+        Poll::Pending
+    }
+}
+
+struct Hold(Cork);
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        let mut state = self.0.0.lock();
+        state.holds -= 1;
+        state.is_released = true;
+        if let Some(writer) = state.writer.take() {
+            writer.wake();
+        }
+    }
+}
+
+/// Runs hyper's tasks, and ends a task's hold after each poll.
+#[derive(Clone, Copy)]
+pub struct CorkingExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for CorkingExecutor {
+    fn execute(&self, task: F) {
+        let mut task = Box::pin(task);
+        TokioExecutor::new()
+            .execute(poll_fn(move |context| HOLD.sync_scope(Cell::new(None), || task.as_mut().poll(context))));
+    }
+}
+
+/// A stream whose writes wait for its [`Cork`].
+pub struct Corked<S> {
+    pub stream: S,
+    pub cork: Cork,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(context, to)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(self.cork.poll_open(context));
+        Pin::new(&mut self.stream).poll_write(context, from)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        from: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.cork.poll_open(context));
+        Pin::new(&mut self.stream).poll_write_vectored(context, from)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
