@@ -227,20 +227,11 @@ async fn upload(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let begin = async {
-        let options = upload_options(&parts.uri, &parts.headers)?;
-        let file = resolve_file(&node, &parts.uri).await?;
-        Ok::<_, Problem>((node.files.begin_upload(&caller, file.clone(), options).await?, file))
-    };
 
     // Validate before reading the body, so that a client that waits for `100 Continue` does not send it in vain.
-    let (upload, file) = match begin.await {
-        Ok(begun) => begun,
-        Err(problem) => {
-            body::discard(parts.version, body);
-            return Err(problem);
-        }
-    };
+    let options = upload_options(&parts.uri, &parts.headers)?;
+    let file = resolve_file(&node, &parts.uri).await?;
+    let upload = node.files.begin_upload(&caller, file.clone(), options).await?;
 
     let old = node.file_changes.version_before(&caller, &file).await;
     let version = upload.receive(body::stream(body, UPLOAD_STALL_TIMEOUT)).await.map_err(problem_from_write_error)?;

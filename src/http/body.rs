@@ -198,20 +198,6 @@ pub fn stream(body: Body, rest: Duration) -> mpsc::Receiver<Result<Bytes, io::Er
     pieces
 }
 
-/// Drops the body of a refused request. Over HTTP/2 it is read on for a moment, because curl 7.88 loses a response
-/// that a reset of its stream follows.
-pub fn discard(version: axum::http::Version, mut body: Body) {
-    if version == axum::http::Version::HTTP_2 && !body.is_end_stream() {
-        worker::spawn(
-            "discard",
-            timeout(
-                ringfort_base::limits::LINGER_TIMEOUT,
-                async move { while let Some(Ok(_)) = body.frame().await {} },
-            ),
-        );
-    }
-}
-
 /// Reads a JSON request document. Fails with 413, with a 400 that gives line and column of invalid JSON, or with a 422
 /// that names an unknown or mistyped field.
 pub async fn document<T: DeserializeOwned>(node: &Node, headers: &HeaderMap, body: Body) -> Result<T, Problem> {

@@ -153,7 +153,7 @@ impl Gate {
                 }
                 admission::download::guard(&gate.node, credential, response)
             }
-            Err(problem) => refuse(&gate.node, row, problem, request),
+            Err(problem) => (row.refuse)(&gate.node, problem, &RefusedRequest::of(&request)),
         };
 
         add_headers(&gate.node, route, (from, admitted), &mut response);
@@ -170,13 +170,6 @@ fn add_headers(node: &Node, route: &Route, (from, admitted): (Option<IpAddr>, bo
     if route.need != Need::Nothing {
         add_control_age(node, response);
     }
-}
-
-/// Renders `problem` in the route's error format, and discards the request body.
-fn refuse(node: &Node, row: &RouteEntry, problem: Problem, request: Request) -> Response {
-    let response = (row.refuse)(node, problem, &RefusedRequest::of(&request));
-    crate::body::discard(request.version(), request.into_body());
-    response
 }
 
 /// Whether a request needs one of the node's request slots.

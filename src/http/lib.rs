@@ -15,6 +15,7 @@ mod cors;
 pub mod count;
 pub mod crashes;
 pub mod devices;
+mod draining_body;
 mod erased;
 pub mod etag;
 pub mod frames;

@@ -30,6 +30,7 @@ use crate::connection::Overstayed;
 use crate::connections::{ConnectionSlot, ConnectionTable};
 use crate::conversation::{Conversation, asked_to_stop};
 use crate::cork::{Cork, Corked, CorkingExecutor};
+use crate::draining_body::DrainingBody;
 use crate::lingering_close::Lingering;
 use crate::peer::Peer;
 use crate::served::Served;
@@ -377,8 +378,12 @@ impl Server {
         let stream = Corked { stream, cork: cork.clone() };
         let service = service_fn(move |request: Request<Incoming>| {
             let is_http_1 = request.version() <= Version::HTTP_11;
-            let upload_cork = (!is_http_1 && !request.body().is_end_stream()).then(|| cork.clone());
-            conversation.answer(request.map(Body::new)).map_ok(move |mut response| {
+            let is_http_2_upload = !is_http_1 && !request.body().is_end_stream();
+            let upload_cork = is_http_2_upload.then(|| cork.clone());
+            let request =
+                request.map(|body| if is_http_2_upload { Body::new(DrainingBody::new(body)) } else { Body::new(body) });
+
+            conversation.answer(request).map_ok(move |mut response| {
                 // hyper closes the connection after an unread body, but may decide that after it has sent the head. The
                 // client would then lose its next request.
                 if is_http_1 && response.status() == StatusCode::PAYLOAD_TOO_LARGE {

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::gate::{self, Gate};
 use crate::problem::{Problem, ProblemNote};
-use crate::{body, cors, host, path, peer, readiness};
+use crate::{cors, host, path, peer, readiness};
 use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
@@ -46,7 +46,6 @@ pub(super) async fn respond(gate: &Gate, mut request: Request) -> Response {
         count_refusal(node, &request, &problem);
         sign_in::refuse(node, &request, problem)
     });
-    body::discard(request.version(), request.into_body());
 
     gate::add_security_headers(&mut response, None);
     if node.cluster.sends_away() {

@@ -131,6 +131,8 @@ async fn curl_gets_the_refusal_of_a_large_upload_over_http2() {
     let cluster = Cluster::start(1).await;
     let script = r#"head -c 8M /dev/zero > image
         for _ in 1 2 3 4 5; do curl -sS --http2-prior-knowledge -H "$AUTH" -T image "$A" | grep -q no_such_bucket; done
+        curl -sS --http2-prior-knowledge -H "$AUTH" -F image=@image "$A" | grep -q no_such_method
+        curl -sS --http2-prior-knowledge -H "$AUTH" -T image "$RINGFORT_URL/v1/documents/tariff" | grep -q too_large
         curl -sS --http2-prior-knowledge -T image "$A" | grep -q unauthorized"#;
     assert!(shell(&cluster, cluster.dir.path(), script).status().unwrap().success());
 }
