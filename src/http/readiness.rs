@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 
 use crate::problem::Problem;
 use ringfort_node::Node;
+use ringfort_proto::control::difference::private;
 use ringfort_proto::control::part::Drain;
 
 /// The body of a successful probe.
@@ -15,7 +16,7 @@ pub fn check(node: &Node) -> Result<(), Problem> {
     if node.stopping.has_begun() {
         unavailable("draining", "this node is stopping; use another".to_owned())
     } else if let Some(Drain { reason, .. }) = node.cluster.diverted() {
-        let detail = format!("this node is drained ({reason}); it answers, but use another");
+        let detail = format!("this node is drained ({}); it answers, but use another", private(&reason));
         unavailable("draining", detail)
     } else if !node.cluster.is_serving() || !node.cluster.has_met() {
         let detail = match node.durability.loss().map(|loss| (loss.why, loss.merged, loss.partitions)) {

@@ -56,6 +56,23 @@ async fn a_bundle_has_everything_that_is_declared_and_no_secret() {
     assert!(made["names"].as_object().unwrap().values().any(|name| name == "zacharias"), "{made}");
 }
 
+#[tokio::test]
+async fn a_bundle_with_pseudonyms_lacks_the_reason_that_a_probe_was_given() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    call(&node.owner(), "POST", "/v1/members/1/drain", &[], r#"{"reason":"the caretaker swaps a disk"}"#).await;
+    let probe =
+        async || call(&node.owner(), "GET", "/readyz", &[], "").await.text().contains("caretaker").then_some(());
+    eventually("a refused probe", probe).await;
+
+    let has_reason = async |options| {
+        let files = unpacked(&node, options).await.1;
+        files.iter().any(|(_, bytes)| String::from_utf8_lossy(bytes).contains("caretaker"))
+    };
+    assert!(has_reason(json!({})).await);
+    assert!(!has_reason(json!({ "hide_names": true })).await);
+}
+
 /// Where people and careless programs leave secrets. `{}` is one.
 const PATHS: [(&str, &str); 20] = [
     ("GET", "/v1/kv/readings/{}"),
