@@ -14,6 +14,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::list::Range;
 use ringfort_proto::control::Command;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::log::backlog::TAKEOVER_MS;
@@ -68,9 +69,14 @@ impl SinkService {
     }
 
     async fn copy_page(&self, view: &View, bucket: &str, feed: &Feed, with_deleted: bool) -> Result<(), NodeError> {
-        let id = view.named(bucket)?.id;
+        let (id, kind) = view.named(bucket).map(|known| (known.id, known.definition.kind))?;
         let (log, _) = view.log_of(id).ok_or(NodeError::Busy)?;
         self.keys.check_log_room(log)?;
+        // Settling a strong key stores it again on every owner, and votes may use the disk's reserve.
+        if kind.is_strong() && self.members_up().iter().any(|node| self.cluster.has_alarm(*node, Code::DiskFull)) {
+            return Err(NodeError::NoSpace);
+        }
+
         let after = feed.copied_to.as_ref().map(|key| key.0.to_vec()).unwrap_or_default();
         let mut changes = Vec::new();
         let mut keys = 0;

@@ -7,9 +7,11 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::api::ask;
+use crate::support::apps::set_disk_full;
 use crate::support::cluster::{Cluster, kill};
 use crate::support::faults::Roamer;
 use crate::support::metrics::metric;
+use crate::support::queues::until_alarm;
 use crate::support::receiver::{Receiver, table};
 use crate::support::sinks::{create, exported, next, post, put, settled, write_under_faults};
 use crate::support::{Node, call, eventually};
@@ -123,4 +125,25 @@ async fn a_write_that_only_one_owner_accepted_takes_no_effect_after_the_copy() {
     let read =
         async || Some(call(&cluster.client(2), "GET", "/v1/kv/orders/k", &[], "").await).filter(|it| it.status == 200);
     assert_eq!(eventually("a read", read).await.json(), copied["data"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_copy_waits_while_a_disk_is_full() {
+    let cluster = Cluster::start(3).await;
+    let receiver = Receiver::start().await;
+    cluster.bucket("orders", json!({ "kind": "strong" })).await;
+    put(&cluster.client(0), "k", json!(1)).await;
+    set_disk_full(&cluster.owner(2), &cluster.data(2), true).await;
+    until_alarm(&cluster.owner(0), r#""code":"disk_full""#, true).await;
+
+    // The first machine copies, and sees the third one's alarm in its gossip.
+    let sink = json!({ "buckets": ["orders"], "to": receiver.url });
+    assert_eq!(ask(&cluster.client(0), "PUT", "sinks/erp", sink).await.status, 201);
+    put(&cluster.client(0), "later", json!(2)).await;
+    eventually("the later write", async || receiver.events().into_iter().find(|it| it["subject"] == "later")).await;
+    assert_eq!(ask(&cluster.client(0), "GET", "sinks/erp", Value::Null).await.json()["copying"], json!(["orders"]));
+    assert!(receiver.events().iter().all(|it| it["subject"] != "k"));
+
+    set_disk_full(&cluster.owner(2), &cluster.data(2), false).await;
+    eventually("the copy", async || receiver.events().into_iter().find(|it| it["subject"] == "k")).await;
 }

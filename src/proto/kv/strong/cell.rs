@@ -102,8 +102,8 @@ pub fn plain(value: Sibling) -> Object {
 }
 
 /// The context that an owner reports to a watch; `None` for a key that was never written. A value has the context that
-/// [`plain`] gives it, so a promise or a failed condition causes no event. Each deletion has its own context, or the
-/// watch would mistake it for the previous one.
+/// [`plain`] gives it, so a watch that knows the value ignores a promise or a failed condition. Each deletion has its
+/// own context, or the watch would mistake it for the previous one.
 #[must_use]
 pub fn report(object: &Object) -> Option<Context> {
     // The last operation is the last proposal that changed the value, so a trim repeats no deletion.
