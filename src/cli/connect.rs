@@ -89,6 +89,10 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
                 && port.is_some_and(|port: u16| TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok())
         };
         if let Some(url) = dev.endpoints.iter().find(listens).or(dev.endpoints.first()) {
+            if std::env::var_os("RINGFORT_DATA").is_some() {
+                output::note(format_args!("warning: RINGFORT_DATA is ignored, because ./{DEV_FILE} comes first"));
+            }
+
             // Not `RINGFORT_TOKEN`: it goes with `RINGFORT_URL`, to another node.
             let token = token_file.unwrap_or_else(|| Redacted::new(dev.admin_token));
             return Ok((reach(url, Some(token), global, config)?, format!("./{DEV_FILE}")));

@@ -198,6 +198,7 @@ async fn a_node_is_found_by_flag_then_variable_then_dev_file_then_socket() {
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
     let by_file = run(&[], &[("RINGFORT_DATA", "/nowhere")]);
     assert!(by_file.code == 0 && by_file.err.contains("(./ringfort-dev/dev.json)"), "{by_file:?}");
+    assert!(by_file.err.contains("RINGFORT_DATA is ignored"), "{by_file:?}");
     std::fs::write(here.join("ringfort-dev/dev.json"), dev(nowhere)).unwrap();
     let down = run(&[], &[("RINGFORT_DATA", &data)]);
     assert!(down.code == 69 && down.err.contains("nothing was changed"), "{down:?}");
