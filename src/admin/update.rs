@@ -239,6 +239,12 @@ impl Updates {
         let _nobody_left = switches.wait_for(|switches| *switches).await;
     }
 
+    /// Whether the installed program is testing this release.
+    pub async fn is_on_probation(&self) -> Result<bool, NodeError> {
+        let data = self.disk.dir().to_owned();
+        worker::block("reading which release runs", move || Ok(slots::Slots::read(&data).trial.is_some())).await
+    }
+
     /// Creates an empty directory for an incoming release.
     async fn incoming(&self) -> Result<PathBuf, NodeError> {
         let incoming = slots::directory(self.disk.dir(), "incoming");

@@ -134,10 +134,14 @@ async fn worker_pid(client: &Client) -> Result<u32, String> {
     pid.ok_or_else(|| "its status names no worker".to_owned())
 }
 
-/// Reads the first key of the first bucket, if there is one.
+/// Reads the first key of the first bucket that holds values, if there is one.
 async fn read_first_key(client: &Client) -> Result<(), String> {
     let text = |document: &Value, at: &str| document.pointer(at).and_then(Value::as_str).map(str::to_owned);
-    let Some(bucket) = text(&get_json(client, "/v1/buckets").await?, "/buckets/0/name") else { return Ok(()) };
+    let listed = get_json(client, "/v1/buckets").await?;
+    let mut buckets = listed.get("buckets").and_then(Value::as_array).into_iter().flatten();
+    let first = buckets.find(|bucket| bucket.get("kind").is_none_or(|kind| kind != "file"));
+    let Some(bucket) = first.and_then(|bucket| text(bucket, "/name")) else { return Ok(()) };
+
     let Some(key) = text(&get_json(client, &format!("/v1/kv/{bucket}?limit=1")).await?, "/keys/0/key") else {
         return Ok(());
     };

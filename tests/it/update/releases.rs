@@ -205,3 +205,23 @@ async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
     );
     machine(dir.path()).await;
 }
+
+#[tokio::test]
+async fn an_update_passes_if_the_first_bucket_holds_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let keys = trusted(dir.path());
+    // Long enough for six failed checks, which end a probation.
+    let environment = [("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()), ("RINGFORT_TEST_PROBATION", "10")];
+    let node = Node::start_with(&dir.path().join("data"), &[], &environment).await;
+    assert_eq!(call(&node.owner(), "PUT", "/v1/buckets/firmware", &[], r#"{"kind":"file"}"#).await.status, 201);
+    call(&node.owner(), "POST", "/v1/update", &[], release(dir.path(), "9.0.0", "")).await;
+
+    // The installed program of an earlier release sends this request, and needs a page.
+    let probe = "/v1/kv/firmware?limit=1";
+    let status = async || Some(node.owner().send(Method::GET, probe, &[], full_body("")).await.ok()?.head.status);
+    support::eventually("a page", async || status().await.filter(hyper::StatusCode::is_success)).await;
+    assert_eq!(call(&node.owner(), "GET", "/v1/kv/firmware", &[], "").await.status, 409);
+
+    assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], "9.0.0");
+    assert_eq!(call(&node.owner(), "GET", probe, &[], "").await.status, 409);
+}

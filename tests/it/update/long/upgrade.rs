@@ -12,6 +12,11 @@ use crate::support::{Node, Reply, call, eventually};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
     let mut site = Site::start(&as_old()).await;
+    if old_level() >= Level::TWO {
+        // The old program tests the new one by listing the first bucket.
+        let created = call(&site.nodes[0].owner(), "PUT", "/v1/buckets/archive", &[], r#"{"kind":"file"}"#).await;
+        assert_eq!(created.status, 201);
+    }
     let writers = site.write();
     site.update(OWN).await;
     assert_eq!(site.order("rollback").await.status, 200);
