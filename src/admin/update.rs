@@ -280,14 +280,19 @@ impl Updates {
         let strip = move || archive::strip_outer_gzip(&upload).and_then(|()| about(&upload)).map_err(io_error);
         let file = worker::block(RECEIVING, strip).await?;
 
-        let release =
-            self.unpack(expected).await?.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
+        let unpacked = self.unpack(expected, Some(file)).await?;
+        let release = unpacked.map_err(|why| NodeError::Unsuitable(format!("{why}; nothing was changed")))?;
         Ok(Preview { release, file })
     }
 
     /// Verifies the received file and moves it into its slot. Returns the release, or a message for the operator as the
-    /// inner error.
-    async fn unpack(&self, expected: Option<String>) -> Result<Result<String, String>, NodeError> {
+    /// inner error. `offered` describes the file if the cluster has yet to accept it.
+    async fn unpack(
+        &self,
+        expected: Option<String>,
+        offered: Option<ReleaseFile>,
+    ) -> Result<Result<String, String>, NodeError> {
+        let control = Arc::clone(&self.control);
         let data = self.disk.dir().to_owned();
         let keys = self.configuration.now().update_keys.clone();
         worker::block("unpacking a release", move || {
@@ -307,6 +312,14 @@ impl Updates {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Ok(unpacked);
             }
+            // The slot may hold the way back, or the file of the current rollout.
+            if let Some(file) = offered.filter(|_| place.exists())
+                && let Err(refused) = control.state().check_offer(release, file, Level::NEWEST)
+            {
+                fs::remove_dir_all(&incoming).map_err(io_error)?;
+                return Err(NodeError::Control(refused));
+            }
+
             let _none = fs::remove_dir_all(&place);
             fs::rename(&incoming, &place)
                 .and_then(|()| File::open(data.join("slots"))?.sync_all())

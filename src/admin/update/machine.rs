@@ -300,7 +300,7 @@ impl Updates {
             };
             match copied {
                 Copied::Whole => {
-                    return match self.unpack(None).await? {
+                    return match self.unpack(None, None).await? {
                         Ok(_release) => Ok(true),
                         Err(reason) => self.report(rollout, Progress::Failed { reason }).await.map(|()| true),
                     };

@@ -225,3 +225,22 @@ async fn an_update_passes_if_the_first_bucket_holds_files() {
     assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], "9.0.0");
     assert_eq!(call(&node.owner(), "GET", probe, &[], "").await.status, 409);
 }
+
+#[tokio::test]
+async fn a_refused_release_does_not_replace_the_way_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = machine(dir.path()).await;
+    let upload =
+        async |name, lines| call(&node.owner(), "POST", "/v1/update", &[], release(dir.path(), name, lines)).await;
+    for name in ["9.1.0", "9.2.0"] {
+        upload(name, "").await;
+        assert_eq!(ends(&node, &["complete"]).await["release"], name);
+    }
+
+    let refused = upload("9.1.0", "# another build").await;
+    assert!(refused.status >= 400 && refused.text().contains("is no update"), "{refused:?}");
+
+    call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
+    assert_eq!(ends(&node, &["finished", "stopped"]).await["release"], "9.1.0");
+    assert!(!fs::read_to_string(node.data.join("slots/9.1.0/ringfort")).unwrap().contains("another build"));
+}
