@@ -18,8 +18,8 @@ use crate::setup::{self, Setup, Step};
 use crate::unsuitable_error;
 use crate::view::AppStatus;
 use ringfort_backup::app::AppPackages;
-use ringfort_base::codec;
 use ringfort_base::message::without_outcome;
+use ringfort_base::{codec, release};
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
@@ -293,6 +293,12 @@ impl Deployments {
 
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
+        }
+        if let Some(old) = state.update.open_releases().find(|name| release::is_newer(release::own(), name)) {
+            notes.push(format!(
+                "the cluster can still go back to release {old}; if this version needs a newer runtime, run `ringfort app \
+                 rollback` before `ringfort update rollback`"
+            ));
         }
         if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
             notes.push(

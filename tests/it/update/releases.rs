@@ -9,6 +9,7 @@ use std::time::Duration;
 use hyper::Method;
 use ringfort::net::client::full_body;
 
+use crate::support::apps::{Vendor, apply};
 use crate::support::cli::run;
 use crate::support::update::{ends, release, required_release, trusted};
 use crate::support::{self, Ask, BINARY, Node, call};
@@ -243,4 +244,25 @@ async fn a_refused_release_does_not_replace_the_way_back() {
     call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
     assert_eq!(ends(&node, &["finished", "stopped"]).await["release"], "9.1.0");
     assert!(!fs::read_to_string(node.data.join("slots/9.1.0/ringfort")).unwrap().contains("another build"));
+}
+
+#[tokio::test]
+async fn a_deployment_warns_while_the_cluster_can_go_back_to_an_older_runtime() {
+    let vendor = Vendor::new();
+    let dir = vendor.path("site");
+    fs::create_dir(&dir).unwrap();
+    let keys = format!("{},{}", trusted(&dir).display(), vendor.path("vendor.pub").display());
+    let environment = [("RINGFORT_UPDATE_KEYS", keys.as_str()), ("RINGFORT_TEST_PROBATION", "1")];
+    let node = Node::start_with(&dir.join("data"), &[], &environment).await;
+    let warns = async |version| {
+        let plan = apply(&node.owner(), vendor.pack(version, "export default { fetch: () => new Response() }")).await;
+        plan["notes"].to_string().contains("`ringfort app rollback` before")
+    };
+
+    call(&node.owner(), "POST", "/v1/update", &[], release(&dir, "9.0.0", "")).await;
+    ends(&node, &["complete"]).await;
+    assert!(warns("1").await);
+
+    call(&node.owner(), "POST", "/v1/update/finish", &[], "").await;
+    assert!(!warns("2").await);
 }
