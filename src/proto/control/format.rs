@@ -156,7 +156,8 @@ impl State {
         if let Some(old) = members.iter().find(|member| has_told(&member.release) && is_older(&member.release)) {
             let name = &old.name;
             let runs = &old.release;
-            return refuse(format!("{name} still runs {runs}; update all machines, then run `ringfort update finish`"));
+            let finish = self.update.open_releases().next().map_or("", |_| ", then run `ringfort update finish`");
+            return refuse(format!("{name} still runs {runs}; update all machines{finish}"));
         }
         match self.update.open_releases().find(|name| is_older(name)) {
             Some(old) => refuse(format!("the cluster can still go back to {old}; run `ringfort update finish` first")),
