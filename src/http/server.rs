@@ -491,6 +491,7 @@ mod tests {
         // The connection's task runs while the request's task is between the head and the body.
         let refuse = async || {
             let reason = futures_util::stream::once(async {
+                #[expect(clippy::disallowed_methods, reason = "stands for a preempted thread, which does not yield")]
                 tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(100)));
                 Ok::<_, std::io::Error>("the reason")
             });
@@ -502,7 +503,7 @@ mod tests {
             Server { served, node: None, connections: ConnectionTable::new(super::ConnectionLimits::of(4)), stop };
         let slot = server.connections.admit([127, 0, 0, 1].into()).await.unwrap();
         let (mut client, stream) = tokio::io::duplex(4096);
-        tokio::spawn(server.converse(stream, Peer::Local, slot));
+        ringfort_runtime::worker::spawn("connection", server.converse(stream, Peer::Local, slot));
 
         // The preface, empty SETTINGS, and HEADERS for `POST http://a/` without END_STREAM.
         let request =
