@@ -1,8 +1,10 @@
 //! A worker that hangs or gets a fatal signal leaves a backtrace in its crash report.
 
+use std::process::Command;
+
 use ringfort::observe::crash::{self, Report};
 use ringfort::runtime::drill::CUT_FILE;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::support::cluster::Cluster;
 use crate::support::crash_reports::reports;
@@ -16,10 +18,14 @@ async fn first_report(data: &std::path::Path, node: u64) -> Report {
     report
 }
 
-fn thread_named(process: i64, name: &str) -> Pid {
+/// Sends a signal with `tgkill`, for which rustix has no safe function. Any thread could take one from `kill`.
+fn signal_thread(process: i64, name: &str, signal: Signal) {
     let mut threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().map(Result::unwrap);
     let thread = threads.find(|it| std::fs::read_to_string(it.path().join("comm")).is_ok_and(|it| it.trim() == name));
-    Pid::from_raw(thread.unwrap().file_name().to_str().unwrap().parse().unwrap()).unwrap()
+
+    let arguments = format!("{process}, {}, {}", thread.unwrap().file_name().display(), signal.as_raw());
+    let script = format!("import ctypes; assert ctypes.CDLL(None).tgkill({arguments}) == 0");
+    assert!(Command::new("python3").args(["-c", &script]).status().unwrap().success());
 }
 
 fn assert_first_thread_is_in_drill(report: &Report) {
@@ -51,8 +57,8 @@ async fn a_signal_from_another_process_is_marked_as_such() {
         let node = Node::start(&dir.path().join("data")).await;
         let worker = node.status().await["worker_pid"].as_i64().unwrap();
 
-        // Linux prefers the thread whose id is given. It could otherwise choose one that is just starting.
-        kill_process(thread_named(worker, "beat"), signal).unwrap();
+        // The stack of a thread that is just starting has only two frames.
+        signal_thread(worker, "beat", signal);
 
         let report = first_report(&node.data, 1).await;
         assert_eq!(report.exit_status, Some(128 + signal.as_raw()));
