@@ -97,17 +97,20 @@ async fn contacts_that_cannot_be_saved_raise_an_alarm() {
     set_up(&node, definition(&factory)).await;
     write(&device(&node, &factory, "a").await, "a").await;
 
-    // The removal of a fleet saves the table at once.
+    // The removal of a fleet saves the table at once, unless the node had no time to notice that fleet.
     let has_alarm_after_save = async || {
         ask(&node.owner(), "PUT", "fleets/other", definition(&factory)).await;
         ask(&node.owner(), "DELETE", "fleets/other", Value::Null).await;
         node.status().await["alarms"].to_string().contains("contacts of devices cannot be saved")
     };
-    assert!(!has_alarm_after_save().await);
+    eventually("the first save", async || {
+        assert!(!has_alarm_after_save().await);
+        node.data.join("blackbox/devices").exists().then_some(())
+    })
+    .await;
 
-    let obstacle = node.data.join("blackbox/devices.next");
-    eventually("the first save", async || node.data.join("blackbox/devices").exists().then_some(())).await;
-    std::fs::create_dir(obstacle).unwrap();
+    // A save may be using the path.
+    eventually("the obstacle", async || std::fs::create_dir(node.data.join("blackbox/devices.next")).ok()).await;
     write(&device(&node, &factory, "b").await, "b").await;
     eventually("the alarm", async || has_alarm_after_save().await.then_some(())).await;
 }
