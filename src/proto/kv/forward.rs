@@ -12,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use ringfort_base::id::NodeId;
 
+use crate::kv::quorum::write::QUORUM_WAIT_MS;
 use crate::mutant::Mutant;
 
 /// How long an owner may take to confirm receipt: several round trips on a bad line.
 pub const RECEIVED_MS: u64 = 100;
-/// A forward waits at least this long before it gives up on slow owners: as long as a write waits for a silent owner.
-const TIMEOUT_MS: u64 = 1_000;
+/// A forward waits at least this long before it gives up on slow owners: as long as a write waits for its quorum.
+const TIMEOUT_MS: u64 = QUORUM_WAIT_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
@@ -177,19 +178,19 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_owner_gets_a_second_if_no_other_owner_is_left() {
+    fn a_slow_owner_gets_two_seconds_if_no_other_owner_is_left() {
         let late = || {
             let mut forward = Forward::new(vec![A], 0, 10_000);
             assert_eq!(forward.poll_effect(), Some(Effect::Ask(A)));
             forward.handle_timeout(RECEIVED_MS);
-            assert_eq!((forward.poll_effect(), forward.poll_timeout()), (None, Some(1000)));
+            assert_eq!((forward.poll_effect(), forward.poll_timeout()), (None, Some(2000)));
             forward
         };
         let mut at_work = late();
         at_work.handle(A, Input::Received, 400);
         assert_eq!(at_work.poll_timeout(), Some(5200));
         let mut silent = late();
-        silent.handle_timeout(1000);
+        silent.handle_timeout(2000);
         assert_eq!(silent.poll_effect(), Some(Effect::GiveUp { perhaps_done: true }));
     }
 

@@ -25,8 +25,12 @@ use ringfort_base::id::NodeId;
 #[cfg(test)]
 mod tests;
 
-/// An owner that is silent for this long gets a hint and is not asked again. It is longer than a slow sync.
+/// Once the write is answered, an owner that is silent for this long gets a hint and is not asked again. It is longer
+/// than a slow sync.
 const SILENT_MS: u64 = 1_000;
+/// The same before the answer. It outlasts an election: an owner that lacks the coordinator's view holds the merge
+/// until a leader sends that view.
+pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
@@ -96,13 +100,13 @@ pub struct Write {
     /// Owners that have merged this write but hold a higher one.
     beaten_at: Vec<NodeId>,
     held: Owners,
-    /// Owners that have not responded yet. They count as silent from `silent_at_ms`.
+    /// Owners that have not responded yet. They count as silent from [`Write::silent_at_ms`].
     asked: Owners,
     /// Owners that rejected the write's epoch. They are asked again in the next epoch, or get a hint.
     refused_as_stale: Vec<NodeId>,
     stale: bool,
     answered: bool,
-    silent_at_ms: u64,
+    waiting_since_ms: u64,
     deadline_ms: u64,
     todo: VecDeque<Effect>,
 }
@@ -132,7 +136,7 @@ impl Write {
             refused_as_stale: Vec::new(),
             stale: false,
             answered: false,
-            silent_at_ms: 0,
+            waiting_since_ms: now_ms,
             deadline_ms,
             todo: VecDeque::new(),
         };
@@ -142,7 +146,7 @@ impl Write {
 
     /// Sends the write to every owner that is not known to hold it.
     fn send(&mut self, now_ms: u64) {
-        self.silent_at_ms = now_ms + SILENT_MS;
+        self.waiting_since_ms = now_ms;
         self.refused_as_stale.clear();
         let owners = owners_of(&self.rules);
         let held = &self.held;
@@ -299,11 +303,15 @@ impl Write {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<u64> {
         (!self.is_done())
-            .then(|| if self.answered { self.silent_at_ms } else { self.silent_at_ms.min(self.deadline_ms) })
+            .then(|| if self.answered { self.silent_at_ms() } else { self.silent_at_ms().min(self.deadline_ms) })
+    }
+
+    fn silent_at_ms(&self) -> u64 {
+        self.waiting_since_ms + if self.answered { SILENT_MS } else { QUORUM_WAIT_MS }
     }
 
     pub fn handle_timeout(&mut self, now_ms: u64) {
-        if now_ms >= self.silent_at_ms {
+        if now_ms >= self.silent_at_ms() {
             for owner in self.asked.clone() {
                 // The local journal never counts as silent before the answer.
                 if owner != self.me || self.answered {
@@ -311,7 +319,7 @@ impl Write {
                     self.asked.retain(|asked| *asked != owner);
                 }
             }
-            self.silent_at_ms = now_ms + SILENT_MS;
+            self.waiting_since_ms = now_ms;
         }
         if !self.answered && now_ms >= self.deadline_ms {
             for owner in self.asked.clone() {

@@ -6,11 +6,12 @@ use proptest::collection::vec;
 use proptest::prelude::any;
 use proptest::proptest;
 
-use super::{Answer, Effect, Input, SILENT_MS, Write};
+use super::{Answer, Effect, Input, QUORUM_WAIT_MS, SILENT_MS, Write};
 use crate::kv::causal::{Actor, Dot};
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::Quorum;
 use ringfort_base::id::{Incarnation, NodeId};
+use ringfort_base::limits::CONTROL_LEASE;
 
 const DEADLINE: u64 = 5_000;
 
@@ -122,7 +123,7 @@ fn a_stale_write_waits_for_the_newer_rules_although_all_other_owners_have_answer
     assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 2]) })]);
 
     let mut write = waiting();
-    write.handle_timeout(SILENT_MS);
+    write.handle_timeout(QUORUM_WAIT_MS);
     assert_eq!(effects(&mut write), []);
     write.handle_timeout(DEADLINE);
     let answer = Effect::Answer(Answer::Unknown { acked_by: nodes([1, 3]) });
@@ -231,12 +232,30 @@ fn an_lww_write_is_minted_again_once_however_many_write_the_key() {
 }
 
 #[test]
+fn a_write_without_a_quorum_waits_out_an_election() {
+    // The control leader has died. The third owner lacks the coordinator's view until a new leader sends it.
+    let elected_ms = 2 * u64::try_from(CONTROL_LEASE.as_millis()).unwrap() + 100;
+    let mut write = begun(vec![rule(1..=3, 2)], None);
+    let _asked = effects(&mut write);
+    write.handle(NodeId(1), HELD, 1);
+    write.handle(NodeId(2), Input::Refused, 1);
+    assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(2) }]);
+
+    write.handle_timeout(elected_ms);
+    assert_eq!(effects(&mut write), []);
+
+    write.handle(NodeId(3), HELD, elected_ms);
+    assert_eq!(effects(&mut write), [Effect::Answer(Answer::Ok { acked_by: nodes([1, 3]) })]);
+    assert!(write.is_done());
+}
+
+#[test]
 fn what_is_not_held_in_time_is_unknown() {
     let mut write = begun(vec![rule(1..=3, 3)], None);
     let _asked = effects(&mut write);
     write.handle(NodeId(1), HELD, 1);
     write.handle(NodeId(2), HELD, 1);
-    write.handle_timeout(SILENT_MS);
+    write.handle_timeout(QUORUM_WAIT_MS);
     let expected = Effect::Answer(Answer::Unknown { acked_by: nodes([1, 2]) });
     assert_eq!(effects(&mut write), [Effect::Hint { to: NodeId(3) }, expected]);
 }
