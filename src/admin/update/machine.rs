@@ -282,7 +282,7 @@ impl Updates {
     async fn get_ready(&self, rollout: &Rollout) -> Result<bool, NodeError> {
         let Some(file) = rollout.file else {
             let reason = format!(
-                "this machine never ran release {}; install it there with `ringfort install`, then `ringfort update resume`",
+                "this machine does not have release {}; install it there with `ringfort install`, then `ringfort update resume`",
                 rollout.release
             );
             return self.report(rollout, Progress::Failed { reason }).await.map(|()| true);
@@ -364,8 +364,8 @@ impl Updates {
     /// Has the new program check this machine's configuration and files before anything stops.
     async fn preflight(&self, release: &str) -> Result<(), String> {
         let program = slots::program(self.disk.dir(), release);
-        if !program.exists() {
-            // It is the installed release, which has already run on this machine.
+        if release == installed() || !program.exists() {
+            // The installed program has already run here. It starts even if a refused upload has left a slot.
             return Ok(());
         }
         let mut command = process::Command::new(program);

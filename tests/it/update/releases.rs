@@ -247,6 +247,23 @@ async fn a_refused_release_does_not_replace_the_way_back() {
 }
 
 #[tokio::test]
+async fn a_refused_build_of_the_installed_release_does_not_block_the_rollback() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = machine(dir.path()).await;
+    let upload =
+        async |name, lines| call(&node.owner(), "POST", "/v1/update", &[], release(dir.path(), name, lines)).await;
+    upload("9.0.0", "").await;
+    ends(&node, &["complete"]).await;
+
+    let installed = env!("CARGO_PKG_VERSION");
+    assert_eq!(upload(installed, "exit 1").await.status, 409);
+
+    call(&node.owner(), "POST", "/v1/update/rollback", &[], "").await;
+    let view = ends(&node, &["finished", "stopped"]).await;
+    assert_eq!(view["release"], installed, "{view}");
+}
+
+#[tokio::test]
 async fn a_deployment_warns_while_the_cluster_can_go_back_to_an_older_runtime() {
     let vendor = Vendor::new();
     let dir = vendor.path("site");
