@@ -300,6 +300,15 @@ impl Deployments {
                  rollback` before `ringfort update rollback`"
             ));
         }
+        let mut members = state.members.keys().filter_map(|node| state.member(*node));
+        if let Some(old) =
+            members.find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
+        {
+            notes.push(format!(
+                "machine {} still runs release {}; if this version needs a newer runtime, it fails there",
+                old.name, old.release
+            ));
+        }
         if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
             notes.push(
                 "this package needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),

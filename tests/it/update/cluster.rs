@@ -4,6 +4,7 @@ use std::fs;
 
 use hyper::Method;
 
+use crate::support::apps::{Vendor, apply, set};
 use crate::support::cli::run;
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
@@ -57,6 +58,22 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
     site.until_they_run(&[0, 2], OWN).await;
     site.nodes[1] = site.spawn(1, &[]);
     assert_eq!(ends(&site.nodes[1], &["finished"]).await["release"], OWN);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deployment_warns_during_an_upgrade_by_hand() {
+    let mut site = Site::start(&["env", "RINGFORT_TEST_RELEASE=0.4.9"]).await;
+    set(&site.nodes[0].owner(), "app_unsigned", "true").await;
+    site.nodes[0].kill();
+    site.in_front.clear();
+    site.nodes[0] = site.spawn(0, &[]);
+    site.nodes[0].get_ready().await;
+    eventually("a leader", async || (site.order("cancel").await.status == 409).then_some(())).await;
+
+    let vendor = Vendor::new();
+    vendor.pack("1", "export default { fetch: () => new Response() }");
+    let plan = apply(&site.nodes[0].owner(), vendor.pack_with(&["--unsigned"])).await;
+    assert!(plan["notes"].to_string().contains("machine n2 still runs release 0.4.9"), "{plan}");
 }
 
 /// Has a machine check a build of release 9.0.0 whose program has this comment.
