@@ -426,7 +426,7 @@ impl Code {
                 warning(43, "site_clock_skew", "has another time than its second site").patience_ms(0, 15_000)
             }
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
-            Self::UpdateFailed => warning(36, "update_failed", "went back to its old release"),
+            Self::UpdateFailed => warning(36, "update_failed", "has stopped an update"),
             Self::CheckInFailing => warning(62, "check_in_failing", "cannot check in with the vendor"),
             // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")
