@@ -294,21 +294,7 @@ impl Deployments {
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
-        if let Some(old) = state.update.open_releases().find(|name| release::is_newer(release::own(), name)) {
-            notes.push(format!(
-                "the cluster can still go back to release {old}; if this version needs a newer runtime, run `ringfort app \
-                 rollback` before `ringfort update rollback`"
-            ));
-        }
-        let mut members = state.members.keys().filter_map(|node| state.member(*node));
-        if let Some(old) =
-            members.find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
-        {
-            notes.push(format!(
-                "machine {} still runs release {}; if this version needs a newer runtime, it fails there",
-                old.name, old.release
-            ));
-        }
+        notes.extend(notes_on_older_runtimes(&state));
         if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
             notes.push(
                 "this package needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
@@ -470,4 +456,25 @@ fn rights_of(package: &Package) -> BTreeSet<String> {
     let secrets = secrets.keys().map(|name| format!("read secret `{name}`"));
     rights.extend(buckets.chain(documents).chain(fleets).chain(servers).chain(secrets));
     rights
+}
+
+/// Warns of older releases that run the app now, or would after a rollback.
+fn notes_on_older_runtimes(state: &State) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(old) = state.update.open_releases().find(|name| release::is_newer(release::own(), name)) {
+        notes.push(format!(
+            "the cluster can still go back to release {old}; if this version needs a newer runtime, run `ringfort app \
+             rollback` before `ringfort update rollback`"
+        ));
+    }
+
+    let mut members = state.members.keys().filter_map(|node| state.member(*node));
+    if let Some(old) = members.find(|it| release::is_one(&it.release) && release::is_newer(release::own(), &it.release))
+    {
+        notes.push(format!(
+            "machine {} still runs release {}; if this version needs a newer runtime, it fails there",
+            old.name, old.release
+        ));
+    }
+    notes
 }
