@@ -51,7 +51,7 @@ fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
 
 #[test]
 fn a_tombstone_that_a_read_brings_back_is_purged_again() {
-    for seed in [3308, 7939] {
+    for seed in [3327, 7945] {
         keeps_the_promises_in(seed, |report| report.read_while_purged);
     }
 }
@@ -261,9 +261,9 @@ fn every_mutant_of_the_change_log_is_caught() {
     for mutant in LOG_MUTANTS {
         // Some need a disk that is lost at the right moment, so the search begins where it succeeded last.
         let (seed, promise) = match mutant {
-            Mutant::SkipTheEntryOfAnOvertakenWrite => (131, Promise::Delivered),
-            Mutant::CopyInTheOldEpoch => (23, Promise::Delivered),
-            Mutant::RefillFromOneOwner => (227, Promise::Durable),
+            Mutant::SkipTheEntryOfAnOvertakenWrite => (13, Promise::Delivered),
+            Mutant::CopyInTheOldEpoch => (5, Promise::Delivered),
+            Mutant::RefillFromOneOwner => (22, Promise::Durable),
             _ => (0, Promise::Delivered),
         };
         let plan = Plan { seed, sinks: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
