@@ -450,7 +450,7 @@ async fn the_examples_of_the_manual_run() {
 async fn measure(copies: u64) -> ([f64; 2], u64) {
     // The block cache follows the machine's memory, and only the larger file fills it. This limit gives it 16 MiB everywhere.
     let group = Group::of("memory");
-    group.allow(&["memory.limit_in_bytes", "memory.max"], "8G");
+    group.allow(&["memory.limit_in_bytes", "memory.max"], "256M");
     let site = Site::start_with(&["sh", "-c", &group.launcher()]).await;
     let first = std::fs::read_to_string(airports()).unwrap();
     let edited = edited_airports();
