@@ -513,6 +513,10 @@ mod root {
         });
         let lookers: Vec<_> = lookers.collect();
         let alarm = eventually("another machine tells it", async || {
+            // The node's pool may already have a thread for each search, so a second process of the group forks too.
+            let mut fork = tokio::process::Command::new("sh");
+            fork.args(["-c", &few.launcher(), "sh", "-c", "true & wait"]).output().await.unwrap();
+
             let all = client.ask(hyper::Method::GET, "/v1/alarms").await.ok()?;
             let mut all = all["alarms"].as_array()?.iter().map(|told| &told["alarm"]);
             all.find(|alarm| alarm["code"] == "threads_used_up" && alarm["node"] == NUMBER).cloned()
