@@ -303,6 +303,8 @@ export default {
     t.ok(!(await keys()).includes("north/99.zip") && (await keys()).includes("south/1.zip"));
 
     await t.advance("91d");
+    // Pruning by age needs two runs, and `t.advance` does not wait for a task.
+    await t.until(async () => Date.now() - (await call(t, "GET", "/v1/kv/last-runs/prune")) < 86_400_000);
     await t.advance("1h");
     await t.until(async () => (await keys()).length === 0);
   },
