@@ -52,7 +52,8 @@ pub const FORMAT: u32 = format_for_level(Level::NEWEST);
 /// release that supports the level can restore the backup, so it stays usable after a rollback.
 #[must_use]
 pub const fn format_for_level(level: Level) -> u32 {
-    level.0 as u32 + 1
+    // Level 4 adds nothing to a backup.
+    if level.0 > Level::THREE.0 { 4 } else { level.0 as u32 + 1 }
 }
 
 /// A line must hold the largest object that merging replicas can produce, in base64.

@@ -22,7 +22,7 @@ mod tests;
 pub struct Level(pub u8);
 
 /// The first release of each level above the base, in order.
-const FIRST_RELEASES: [&str; 3] = ["0.3.0", "0.4.0", "0.5.0"];
+const FIRST_RELEASES: [&str; 4] = ["0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 
 impl Level {
     /// All that release 0.2.0 reads.
@@ -33,8 +33,10 @@ impl Level {
     pub const TWO: Self = Self(2);
     /// All that release 0.5.0 adds.
     pub const THREE: Self = Self(3);
+    /// All that release 0.6.0 adds.
+    pub const FOUR: Self = Self(4);
     /// The highest that this program reads.
-    pub const NEWEST: Self = Self::THREE;
+    pub const NEWEST: Self = Self::FOUR;
 
     /// The highest level that a release reads, as far as this program knows.
     #[must_use]

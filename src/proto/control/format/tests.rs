@@ -45,7 +45,7 @@ fn updated() -> State {
 #[test]
 fn a_release_reads_the_levels_up_to_its_own() {
     let levels = ["", "0.2.9", "0.3.0-rc.1", "0.3.0", "0.4.0", "7.0.0"].map(|name| Level::of(name).0);
-    assert_eq!(levels, [0, 0, 0, 1, 2, 3]);
+    assert_eq!(levels, [0, 0, 0, 1, 2, 4]);
     assert_eq!(Level::of(env!("CARGO_PKG_VERSION")), Level::NEWEST, "a new level needs a new release");
 }
 
