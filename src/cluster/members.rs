@@ -453,7 +453,7 @@ impl Gossiper {
             handoff: figures.handoff,
             durable_positions: self.membership.durability.durable_positions(),
             wall_ms: figures.wall_ms,
-            alarms: self.membership.cluster.own_alarms(),
+            alarms: self.membership.cluster.own_alarms().for_level(view.state.level()),
             // Recompute this digest, because it changes faster than the rest and peers compare it with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),

@@ -479,6 +479,9 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
         | Code::ConfigRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::BackupMissing
+        | Code::RestoredCopy
+        | Code::ControlDiverged
         | Code::MailFailing
         | Code::SnmpFailing
         | Code::WebPortFailing
@@ -573,6 +576,9 @@ fn rules_for_cleared(code: Code) -> Vec<Rule> {
         | Code::RequestsRefused
         | Code::ProgramReplaced
         | Code::BackupFailed
+        | Code::BackupMissing
+        | Code::RestoredCopy
+        | Code::ControlDiverged
         | Code::TaskFailing
         | Code::MailFailing
         | Code::SnmpFailing

@@ -5,7 +5,9 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 /// The page and the anchor for an alarm.
 pub fn link(code: Code) -> &'static str {
     match code {
-        Code::MemberDown | Code::MemberVanished | Code::Removed | Code::Twin => "/manual/operation/alarms#machines",
+        Code::MemberDown | Code::MemberVanished | Code::Removed | Code::Twin | Code::ControlDiverged => {
+            "/manual/operation/alarms#machines"
+        }
         Code::Recovering => "/manual/operation/cluster#a-machine-that-is-recovering",
         Code::CrashLoop => "/manual/operation/cluster#when-a-machine-fails-at-every-start",
         Code::NoQuorum
@@ -39,6 +41,8 @@ pub fn link(code: Code) -> &'static str {
             "/manual/operation/refusals-and-failing-jobs#jobs-that-fail"
         }
         Code::BackupFailed
+        | Code::BackupMissing
+        | Code::RestoredCopy
         | Code::RestoreUnfinished
         | Code::SourceFailed
         | Code::SavesFenced

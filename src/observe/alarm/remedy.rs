@@ -44,7 +44,7 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         Code::NoQuorum | Code::NoControl | Code::QuorumAtRisk => {
             (MACHINE, None, "If they have new addresses or will never come back, follow the manual.")
         }
-        Code::FilesGone => (MACHINE, None, "The manual has the steps."),
+        Code::FilesGone | Code::ControlDiverged => (MACHINE, None, "The manual has the steps."),
         Code::Twin
         | Code::Recovering
         | Code::DiskFull
@@ -84,6 +84,8 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
             (("/support/check-ins", "Diagnostics › Support › Check-ins"), None, "Fix the cause, then check in again.")
         }
         Code::BackupFailed => (BACKUPS, None, "Until then, download a backup by hand."),
+        Code::BackupMissing => (BACKUPS, None, "Download a backup, and check the automatic ones."),
+        Code::RestoredCopy => (BACKUPS, None, "If the site is lost, let this cluster replace it."),
         Code::RestoreUnfinished => (BACKUPS, None, "Restore the same backup again."),
         Code::MailFailing => {
             (("/settings/mail", "Settings › Mail"), None, "Correct the settings for mail, and test them.")

@@ -5,6 +5,8 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::control::format::Level;
+
 /// Ordered by importance within a severity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Code {
@@ -12,6 +14,8 @@ pub enum Code {
     Removed,
     /// Two machines use the same node id.
     Twin,
+    /// A node's control state has another history than the cluster's.
+    ControlDiverged,
     /// A node has lost acked data.
     Recovering,
     /// The files of a running node were removed or renamed.
@@ -69,6 +73,10 @@ pub enum Code {
     /// A certificate is near its end.
     CertificateEnds,
     BackupFailed,
+    /// The cluster has data and no recent backup.
+    BackupMissing,
+    /// The cluster was restored from a backup, and has not replaced the site.
+    RestoredCopy,
     /// The last run of a task did not succeed.
     TaskFailing,
     MailFailing,
@@ -120,9 +128,10 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 63] = [
+pub const CODES: [Code; 66] = [
     Code::Removed,
     Code::Twin,
+    Code::ControlDiverged,
     Code::Recovering,
     Code::FilesGone,
     Code::DiskFull,
@@ -157,6 +166,8 @@ pub const CODES: [Code; 63] = [
     Code::ProgramReplaced,
     Code::CertificateEnds,
     Code::BackupFailed,
+    Code::BackupMissing,
+    Code::RestoredCopy,
     Code::TaskFailing,
     Code::MailFailing,
     Code::SnmpFailing,
@@ -186,13 +197,20 @@ pub const CODES: [Code; 63] = [
     Code::LogDropped,
 ];
 
-/// A set of codes for gossip. Each code keeps its bit in all releases. All 64 bits are taken.
+/// A set of codes for gossip. Each code keeps its bit in all releases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct CodeSet(u64);
+pub struct CodeSet(u128);
 
 impl CodeSet {
-    /// Not an alarm: the node asks others to take over its work. Gossip has no other field that older releases skip.
-    const IMPAIRED: u64 = 1 << 63;
+    /// Not an alarm: the node asks others to take over its work.
+    const IMPAIRED: u128 = 1 << 63;
+
+    /// The codes that gossip may carry at this level. Below level 4 a peer may decode the set as a `u64`, which postcard
+    /// encodes as the same varint.
+    #[must_use]
+    pub fn for_level(self, level: Level) -> Self {
+        if level >= Level::FOUR { self } else { Self(self.0 & u128::from(u64::MAX)) }
+    }
 
     #[must_use]
     pub fn impaired(self) -> Self {
@@ -267,6 +285,9 @@ impl Code {
             Self::Removed => critical(0, "removed", "was removed from the cluster and cannot come back"),
             // Here and below, a returning node must be heard once or twice before its alarm clears.
             Self::Twin => critical(1, "twin", "runs twice: two machines have a copy of its data").patience_ms(0, 2_000),
+            Self::ControlDiverged => {
+                critical(64, "control_diverged", "has another history of the control state than the cluster")
+            }
             Self::Recovering => {
                 critical(2, "recovering", "lost data that it had confirmed, and gets it back from the others")
                     .causes(&[Self::CorruptRecord])
@@ -382,6 +403,8 @@ impl Code {
             }
             Self::CertificateEnds => warning(26, "certificate_ends", "has a certificate that ends soon"),
             Self::BackupFailed => warning(35, "backup_failed", "could not make its backup"),
+            Self::BackupMissing => warning(65, "backup_missing", "has no recent backup").causes(&[Self::BackupFailed]),
+            Self::RestoredCopy => warning(66, "restored_copy", "is a restored copy, and calls no server"),
             // A task that runs every few seconds may fail once.
             Self::TaskFailing => warning(46, "task_failing", "has a task that fails").patience_ms(20_000, 0),
             Self::MailFailing => warning(47, "mail_failing", "cannot send mail"),
@@ -472,6 +495,8 @@ impl Code {
             Self::AccessRefused
                 | Self::RequestsRefused
                 | Self::BackupFailed
+                | Self::BackupMissing
+                | Self::RestoredCopy
                 | Self::TaskFailing
                 | Self::MailFailing
                 | Self::CheckInFailing
@@ -507,7 +532,7 @@ impl Code {
     }
 
     /// Its bit in a [`CodeSet`]. A new code takes the next number, and no number is reused.
-    fn bit(self) -> u64 {
+    fn bit(self) -> u128 {
         1 << self.row().bit
     }
 
@@ -560,6 +585,16 @@ impl fmt::Display for Severity {
 #[cfg(test)]
 mod tests {
     use super::{CODES, Code, CodeSet};
+    use crate::control::format::Level;
+
+    #[test]
+    fn below_level_four_a_set_decodes_as_64_bits() {
+        let set = CodeSet::from_iter([Code::DiskFull, Code::ControlDiverged]).impaired();
+        let bytes = postcard::to_stdvec(&set.for_level(Level::THREE)).unwrap();
+
+        assert_eq!(postcard::from_bytes::<u64>(&bytes), Ok(1 << 63 | 1 << 4));
+        assert_eq!(set.for_level(Level::FOUR), set);
+    }
 
     #[test]
     fn each_code_has_a_bit_of_its_own_and_what_is_not_known_is_left_out() {
