@@ -89,9 +89,9 @@ impl Log {
         on_poison: OnPoison,
     ) -> Result<(Self, Report), JournalError> {
         let disk = Arc::new(FsDisk::new(dir.to_owned()));
-        let mut kept = LogCache::default();
+        let mut kept = LogCache::after(snapshot);
         let (log, report) = recovery::open(disk, SIZES, birth, &mut |records, behind| kept.replay(records, behind))?;
-        kept.settle(snapshot)?;
+        kept.settle()?;
         kept.opened_at(log.position());
         let kept = Arc::new(Mutex::new(kept));
         let journal = Journal::spawn("control", log, Behind(Arc::clone(&kept)), on_poison)
@@ -139,7 +139,7 @@ impl Log {
         self.journal.durable_group()
     }
 
-    /// Bytes of records written since [`Log::begin_anew`].
+    /// Bytes of records since the last snapshot, or since [`Log::begin_anew`].
     #[must_use]
     pub fn logged(&self) -> u64 {
         lock(&self.kept).logged

@@ -14,7 +14,7 @@ use openraft::{Entry, EntryPayload};
 use crate::lane::{LaneError, RaftLane};
 use crate::log::SIZES;
 use crate::log::kept::LogCache;
-use crate::log::record::Record;
+use crate::log::record::{Base, Record};
 use crate::message::{Request, RequestFrame, Response, ResponseFrame, Status};
 use crate::snapshot;
 use crate::snapshot::Snapshot;
@@ -42,10 +42,10 @@ struct Found {
 
 fn look(dir: &Path) -> Result<Found, JournalError> {
     let snapshot = snapshot::read(dir)?;
-    let mut kept = LogCache::default();
+    let mut kept = LogCache::after(snapshot.last);
     let disk = FsDisk::new(dir.to_owned());
     let (superblock, report) = recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
-    kept.settle(snapshot.last)?;
+    kept.settle()?;
     Ok(Found { snapshot, kept, superblock, report })
 }
 
@@ -287,8 +287,8 @@ fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
     let disk = Arc::new(FsDisk::new(fresh.clone()));
     let (mut log, _) = recovery::open(disk, SIZES, Some(anew.birth), &mut |_, _| Ok(()))?;
     // An uncommitted vote for itself, so the node runs an election when it starts.
-    let ballot = Record::Ballot(Ballot { term, node: me, committed: false }).seal();
-    log.append([ballot.as_slice()])?;
+    let ballot = Some(Ballot { term, node: me, committed: false });
+    log.append([Record::Base(Base { purged: last, ballot, committed: Some(last) }).seal().as_slice()])?;
     log.sync()?;
     let membership = MembershipEntry { id: Some(last), members: Members::sole(me) };
     snapshot::write(&fresh, &snapshot::encode(Some(last), &membership, &anew.state)).map_err(io())?;

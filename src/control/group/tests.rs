@@ -13,8 +13,10 @@ use crate::consensus::{Consensus, ProposeError};
 use crate::lane::{Call, LaneError, RaftLane};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::time;
+use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control;
+use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::control::{Applied, Command, State};
 use ringfort_proto::kv::bucket::Definition;
@@ -25,6 +27,7 @@ mod faults;
 mod formats;
 mod growth;
 mod pledges;
+mod repairs;
 
 /// Far above what anything here takes on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -101,6 +104,11 @@ fn begin() -> Command {
     })
 }
 
+fn recovery(generation: u64, lost: &[u64]) -> Recovery {
+    let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
+    Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
+}
+
 /// Waits for a value.
 async fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = time::mono() + TIMEOUT;
@@ -172,7 +180,10 @@ impl Cluster {
         std::fs::create_dir(&copy).unwrap();
         for file in std::fs::read_dir(&old).unwrap() {
             let file = file.unwrap();
-            std::fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+            // The journal may still be preparing its next segment.
+            if file.path().extension().is_none_or(|extension| extension != "new") {
+                std::fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+            }
         }
         group.0.log.close();
         std::fs::remove_dir_all(&old).unwrap();

@@ -32,12 +32,14 @@ pub struct LogCache {
     lines: BTreeMap<u64, LoggedEntry>,
     /// The membership changes among `lines`.
     members: BTreeMap<u64, Members>,
+    /// The last entry in the snapshot when the journal was opened.
+    snapshot: Option<Id>,
     /// The last purged entry.
     pub purged: Option<Id>,
     pub ballot: Option<Ballot>,
     /// The last entry known to be committed.
     pub committed: Option<Id>,
-    /// Bytes of records since the last reset.
+    /// Bytes of records since the last snapshot.
     pub logged: u64,
     /// Where the next journal group begins, once that is known.
     next: Option<Position>,
@@ -46,6 +48,12 @@ pub struct LogCache {
 }
 
 impl LogCache {
+    /// An empty cache for the replay of a journal. `snapshot` is the last entry in the snapshot.
+    #[must_use]
+    pub fn after(snapshot: Option<Id>) -> Self {
+        Self { snapshot, ..Self::default() }
+    }
+
     /// Applies one journal group during recovery.
     pub fn replay(&mut self, records: &[&[u8]], behind: Position) -> Result<(), JournalError> {
         let group = self.next.map_or(Group::First, Group::At);
@@ -61,7 +69,7 @@ impl LogCache {
         match record {
             Record::Line(line) => {
                 let index = line.id.index;
-                if self.last().is_some_and(|last| last.index + 1 != index) {
+                if self.last().is_some_and(|last| last.index + 1 != index) && !self.skip_to(index) {
                     return Err(corrupt(format!("entry {index} does not follow on the one before it")));
                 }
                 let entry = line.entry().ok_or_else(|| corrupt(format!("entry {index} names no group")))?;
@@ -78,18 +86,34 @@ impl LogCache {
         Ok(())
     }
 
-    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log.
-    pub fn settle(&mut self, snapshot: Option<Id>) -> Result<(), JournalError> {
-        let first = self.lines.keys().next().copied();
-        if first.is_some_and(|first| first != self.purged.map_or(0, |purged| purged.index + 1)) {
-            return Err(corrupt(format!("entries before {} are missing", first.unwrap_or_default())));
+    /// Bridges a gap before the entry `index` with the snapshot, and returns whether that covers it. Releases before
+    /// 0.6.0 wrote no `Base` for a snapshot that they found beside an empty log.
+    fn skip_to(&mut self, index: u64) -> bool {
+        let is_ahead = self.last().is_none_or(|last| last.index < index);
+        let is_covered = is_ahead && self.snapshot.is_some_and(|snapshot| index <= snapshot.index + 1);
+        if is_covered {
+            self.truncate(0);
+            self.purged = None;
         }
-        if let Some(purged) = self.purged.filter(|purged| snapshot.is_none_or(|known| known.index < purged.index)) {
-            return Err(corrupt(format!("entries up to {} are in a snapshot that is not there", purged.index)));
+        is_covered
+    }
+
+    /// After replay, fails with `Corrupt` if entries are missing between the snapshot and the log. A log that ends
+    /// before the snapshot stays as it is, so that openraft purges it and the journal gets the `Base`.
+    pub fn settle(&mut self) -> Result<(), JournalError> {
+        let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
+        if next(self.purged) > next(self.snapshot) {
+            let last = next(self.purged) - 1;
+            return Err(corrupt(format!("entries up to {last} are in a snapshot that is not there")));
         }
-        if self.lines.is_empty() {
-            self.purged = snapshot.or(self.purged);
+
+        if let Some(first) = self.lines.keys().next().copied().filter(|first| *first != next(self.purged)) {
+            // As in `skip_to`.
+            let covering = self.snapshot.filter(|snapshot| first <= snapshot.index + 1);
+            self.purge(covering.ok_or_else(|| corrupt(format!("entries before {first} are missing")))?);
         }
+
+        self.logged = self.lines.range(next(self.snapshot)..).map(|(_, place)| place.bytes as u64).sum();
         Ok(())
     }
 

@@ -125,13 +125,13 @@ fn commands_go_on_while_a_snapshot_is_on_its_way_to_a_slow_disk_and_a_close_wait
     assert!(known < 29);
     // A pipe cannot be synced: it counted for nothing, and nothing is lost.
     assert!(!dir.path().join("snapshot").exists());
+    fs::remove_file(&slow).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let group = runtime.block_on(open(dir.path()));
     assert_eq!(group.state(), before);
     group.close();
     drop(group);
     // Nor does it leave out or repeat what the entries behind it say.
-    fs::remove_file(&slow).unwrap();
     fs::write(dir.path().join("snapshot"), bytes).unwrap();
     let group = runtime.block_on(open(dir.path()));
     assert_eq!(group.state(), before);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::consensus::{Consensus, ProposeError};
 use crate::group::Birth;
-use crate::group::tests::{Cluster, birth, eventually, names, put};
+use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
 use crate::message::{Proposed, Request, RequestFrame, Response, ResponseFrame, Role};
 use crate::recover;
 use ringfort_base::codec::Blob;
@@ -13,7 +13,6 @@ use ringfort_base::limits::CONTROL_LEASE;
 use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::members::{Announcement, Change};
-use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::{Applied, Command, Refused};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,11 +82,6 @@ async fn a_sole_voter_stands_at_once_and_has_its_state_when_it_is_open() {
         assert!(began.elapsed() < 2 * CONTROL_LEASE, "it waited for somebody: {:?}", began.elapsed());
     }
     cluster.close();
-}
-
-fn recovery(generation: u64, lost: &[u64]) -> Recovery {
-    let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
-    Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
 }
 
 /// Enough for a snapshot, in a few commands of which nothing but their own bytes is left.
