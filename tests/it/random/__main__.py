@@ -7,6 +7,7 @@ the lists of checks there. Any change to the steps gives each seed another run.
 
 These steps run one at a time. For steps and faults that overlap under load, see `--overlap --help`.
 For the upgrade and the ageing of a large site, see `--lifetime --help`.
+For damaged files and their repair, see `--damage --help`.
 """
 import argparse
 import collections
@@ -22,6 +23,7 @@ import tempfile
 import time
 import traceback
 
+import damage.run
 import lifetime.run
 import overlap.run
 from nodes import Violation
@@ -107,6 +109,8 @@ def main():
         return overlap.run.main()
     if "--lifetime" in sys.argv:
         return lifetime.run.main()
+    if "--damage" in sys.argv:
+        return damage.run.main()
 
     for feature in FEATURES:
         importlib.import_module(feature)

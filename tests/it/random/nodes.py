@@ -72,12 +72,15 @@ class Node:
         # None of the caller's RINGFORT_* may lead to a foreign cluster.
         self.environment = {"PATH": os.defpath, "HOME": directory}
 
-    def start(self, *more):
+    def launch(self, *more):
         words = ["run", "--data", self.data, "--name", self.name, "--listen", f"http://{HOST}:{self.port}",
                  "--peer-listen", f"{HOST}:{self.peer_port}", *more]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([self.binary, *words], env=self.environment, stdin=subprocess.DEVNULL,
                                             stdout=log, stderr=log, process_group=0)
+
+    def start(self, *more):
+        self.launch(*more)
         eventually(lambda: require(self.process.poll() is not None or self.send("GET", "/healthz").status == 200,
                                    f"{self.name} does not answer"))
         require(self.process.poll() is None, f"{self.name} ends at its start with {self.process.returncode}")
