@@ -7,7 +7,8 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::response::Parts;
+use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
 use crate::vendor::{TRANSFER_TIMEOUT, Vendor};
@@ -24,6 +25,7 @@ const TEXT_BYTES_MAX: usize = 1000;
 const ID_BYTES_MAX: usize = 64;
 const KEY_BYTES_MAX: usize = 200;
 const WRONG_PORT: &str = "check that `hub_url` has the port of the hub's API, not that of its pages";
+const BLOCKED: &str = "the response is not that of a hub; check whether a proxy or web filter blocks the address";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HubClient {
@@ -84,33 +86,38 @@ impl HubClient {
 
         // The port of the hub's pages takes check-ins too, but serves no files.
         let files = self.at("v1/files/offers?limit=1");
-        let status = files.exchange(Method::GET, Bytes::new(), CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut io::sink());
-        let status = status.map_err(|why| self.failure(&why))?;
-        if status != StatusCode::OK {
-            return Err(format!("{} takes check-ins, but answers {status} for files; {WRONG_PORT}", self.address()));
+        let head = files.exchange(Method::GET, Bytes::new(), CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut io::sink());
+        let head @ Parts { status, .. } = &head.map_err(|why| self.failure(&why))?;
+        if *status != StatusCode::OK {
+            let advice = if is_block_page(head) { BLOCKED } else { WRONG_PORT };
+            return Err(format!("{} takes check-ins, but answers {status} for files; {advice}", self.address()));
         }
         Ok(format!("{} knows this site as {}; no summary was sent", self.address(), self.site))
     }
 
     pub fn download(&self, file: &OfferFile, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
         let server = self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
-        match server.exchange(Method::GET, Bytes::new(), TRANSFER_TIMEOUT, bytes_max, writer) {
-            Ok(StatusCode::OK) => Ok(()),
-            Ok(status @ StatusCode::UNAUTHORIZED) => {
-                Err(format!("{} answers {status} for the offered file; {WRONG_PORT}", self.address()))
-            }
-            Ok(status) => Err(format!("{} answers {status} for the offered file", self.address())),
-            Err(why) => Err(self.failure(&format!("the download failed: {why}"))),
+        let head = server.exchange(Method::GET, Bytes::new(), TRANSFER_TIMEOUT, bytes_max, writer);
+        let head = head.map_err(|why| self.failure(&format!("the download failed: {why}")))?;
+
+        let refused = format!("{} answers {} for the offered file", self.address(), head.status);
+        match head.status {
+            StatusCode::OK => Ok(()),
+            _ if is_block_page(&head) => Err(format!("{refused}; {BLOCKED}")),
+            StatusCode::UNAUTHORIZED => Err(format!("{refused}; {WRONG_PORT}")),
+            _ => Err(refused),
         }
     }
 
     fn call(&self, method: Method, body: Bytes) -> Result<HubResponse, String> {
         let server = self.at(&format!("app/check-in?site={}", self.site));
         let mut response = Vec::new();
-        let status = server.exchange(method, body, CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut response);
+        let head = server.exchange(method, body, CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut response);
+        let head = head.map_err(|why| self.failure(&why))?;
 
-        match status.map_err(|why| self.failure(&why))? {
+        match head.status {
             StatusCode::OK => parse(&response, self.origin()).map_err(|why| self.failure(&why)),
+            status if is_block_page(&head) => Err(format!("{} answers {status}: {BLOCKED}", self.address())),
             status => Err(format!("{} answers {status}{}", self.address(), likely_cause(status))),
         }
     }
@@ -122,6 +129,13 @@ impl HubClient {
     fn failure(&self, why: &str) -> String {
         self.server.explain_failure(&format!("{}: {why}", self.address()))
     }
+}
+
+/// Whether something between the site and the hub has refused the request. A hub's own refusals are JSON.
+fn is_block_page(head: &Parts) -> bool {
+    let media_type = head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    matches!(head.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
+        && !media_type.is_some_and(|media_type| media_type.contains("json"))
 }
 
 fn likely_cause(status: StatusCode) -> &'static str {

@@ -6,7 +6,8 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{Method, StatusCode};
+use http::Method;
+use http::response::Parts;
 use self_update::Release;
 use self_update::backends::manifest::parse_manifest;
 use tokio::runtime::Handle;
@@ -89,15 +90,15 @@ impl Vendor {
         timeout: Duration,
         bytes_max: u64,
         writer: &mut dyn io::Write,
-    ) -> Result<StatusCode, String> {
+    ) -> Result<Parts, String> {
         let deadline = time::mono() + timeout;
         let response = self.request_until(method, &self.url, body, Some(deadline))?;
 
-        let status = response.head.status;
-        if status.is_success() {
+        let head = response.head.clone();
+        if head.status.is_success() {
             copy_body(response, bytes_max, writer, &|| within(RESPONSE_TIMEOUT, Some(deadline)))?;
         }
-        Ok(status)
+        Ok(head)
     }
 
     /// Tests the connection by reading the list. Blocks.

@@ -215,7 +215,8 @@ async fn a_hub_that_fails_is_named_raises_an_alarm_and_fails_no_request() {
         ("200 OK", &escape.to_string(), "invalid version, key or digest"),
         ("200 OK", &" ".repeat(2 << 20), "larger than 1 MiB"),
         ("302 Found\r\nlocation: /intranet", "", "follows no redirect"),
-        ("401 Unauthorized", "intranet", "does not accept the token"),
+        ("403 Forbidden\r\ncontent-type: text/html", "intranet", "a proxy or web filter"),
+        ("401 Unauthorized\r\ncontent-type: application/problem+json", "intranet", "does not accept the token"),
     ] {
         hub.respond(status, body);
         until_cause(cause).await;
