@@ -46,6 +46,9 @@ pub struct S3Backups {
     pub backups: Option<Vec<S3Backup>>,
     /// Why uploads fail or are overdue, as this machine sees it.
     pub failure: Option<String>,
+    /// Why old backups stay, or why the list may be incomplete.
+    #[serde(default)]
+    pub notes: Vec<String>,
 }
 
 /// The parameters of `POST /v1/restore`, plus a decryption key.
@@ -63,7 +66,8 @@ pub struct S3RestoreRequest {
 }
 
 async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
-    Ok(Json(S3Backups { backups: node.s3_backups.list().await?, failure: node.s3_backups.failure() }))
+    let (backups, notes) = node.s3_backups.list().await?.map(|listing| (listing.backups, listing.notes)).unzip();
+    Ok(Json(S3Backups { backups, failure: node.s3_backups.failure(), notes: notes.unwrap_or_default() }))
 }
 
 async fn restore(

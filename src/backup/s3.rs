@@ -1,4 +1,4 @@
-//! Names, lists and restores backups in S3-compatible storage, and tests the S3 settings.
+//! Names, lists and restores backups in S3-compatible storage.
 //!
 //! ```text
 //! FOLDER/ringfort-CLUSTER[.empty]-TIME.backup.gz[.age]
@@ -7,7 +7,10 @@
 
 mod client;
 mod error;
+mod objects;
+mod retention;
 mod scheduler;
+mod trial;
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -21,14 +24,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use self::client::{Client, Object, Upload, with_timeout};
+use self::client::{Client, Upload, with_timeout};
 use self::error::S3Error;
+use self::objects::Object;
 use self::scheduler::Announcement;
 use super::progress::Step;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
 use super::{Backups, encryption, refusal_error};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::rejection::Reason;
@@ -81,7 +85,7 @@ impl Status {
     }
 
     fn record_success(&mut self) {
-        *self = Self { announcement: self.announcement, ..Self::new() };
+        *self = Self { announcement: std::mem::take(&mut self.announcement), ..Self::new() };
     }
 }
 
@@ -101,6 +105,16 @@ pub struct S3Backup {
     pub cluster: String,
     pub of_this_cluster: bool,
     pub encrypted: bool,
+    /// Whether a delete marker hides it from other S3 clients. It can be restored all the same.
+    #[serde(default)]
+    pub hidden: bool,
+}
+
+pub struct S3Listing {
+    /// The backups of all clusters in the folder, the newest first.
+    pub backups: Vec<S3Backup>,
+    /// Why old backups stay, or why the list may be incomplete.
+    pub notes: Vec<String>,
 }
 
 struct BackupName {
@@ -147,13 +161,15 @@ impl S3Backups {
         self.backups.configuration.now().s3_backups.clone().map(|schedule| schedule.dir)
     }
 
-    /// The backups of all clusters in the folder, the newest first. `None` if S3 is not set up.
-    pub async fn list(&self) -> Result<Option<Vec<S3Backup>>, NodeError> {
-        let Some(folder) = self.folder() else { return Ok(None) };
-        let mut listed = with_timeout(LIST_TIMEOUT, self.client(folder, SHORT_RETRY_PERIOD).list()).await?;
-        sort::by_key(&mut listed, |object| Reverse(backup::time_of(&object.name)));
+    /// Lists the folder. `None` if S3 is not set up.
+    pub async fn list(&self) -> Result<Option<S3Listing>, NodeError> {
+        let Some(schedule) = self.backups.configuration.now().s3_backups.clone() else { return Ok(None) };
+        let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
+        let mut listing = with_timeout(LIST_TIMEOUT, client.list()).await?;
+        sort::by_key(&mut listing.objects, |object| Reverse(backup::time_of(&object.name)));
+        let notes = Box::pin(self.notes(&client, &schedule, &mut listing)).await;
 
-        let view = |Object { name, bytes }| {
+        let view = |Object { name, bytes, is_hidden, .. }| {
             let BackupName { cluster, saved, is_encrypted } = BackupName::parse(&name)?;
             let of_this_cluster = cluster == self.backups.cluster.who.cluster.to_string();
             Some(S3Backup {
@@ -163,44 +179,10 @@ impl S3Backups {
                 cluster,
                 of_this_cluster,
                 encrypted: is_encrypted,
+                hidden: is_hidden,
             })
         };
-        Ok(Some(listed.into_iter().filter_map(view).collect()))
-    }
-
-    /// Uploads, reads and deletes a small object.
-    pub async fn test(&self) -> Result<String, String> {
-        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, SHORT_RETRY_PERIOD);
-        let cannot = |what| move |error: S3Error| format!("it cannot {what}: {}", error.text);
-        let who = &self.backups.cluster.who;
-        let name = format!("ringfort-{}-{}.test", who.cluster, who.node);
-        let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
-        let bytes = body.len() as u64;
-
-        client.list().await.map_err(cannot("list the bucket"))?;
-        let upload = client.create_upload(&name).await.map_err(cannot("upload"))?;
-        let sent =
-            async { client.complete(&upload, &[client.upload_part(&upload, 1, body.clone()).await?], bytes).await };
-        if let Err(error) = Box::pin(sent).await {
-            let _reported_below = client.abort(&upload).await;
-            return Err(cannot("upload")(error));
-        }
-
-        let read =
-            read_first_bytes(&client, Object { name: name.clone(), bytes }).await.map_err(cannot("read or restore"));
-        if read.as_ref().is_ok_and(|read| *read != body) {
-            return Err("S3 returns other bytes than were uploaded".to_owned());
-        }
-
-        // Report these failures without failing the test, because an access key without these permissions can still
-        // upload backups.
-        let caveats = [
-            read.err(),
-            client.delete(&name).await.err().map(cannot("prune old backups")),
-            client.list_unfinished_uploads().await.err().map(cannot("find abandoned uploads")),
-        ];
-        let caveats: String = caveats.into_iter().flatten().map(|caveat| format!(". But {caveat}")).collect();
-        Ok(format!("it can upload to S3; {}{caveats}", self.backups.describe_contents()))
+        Ok(Some(S3Listing { backups: listing.objects.into_iter().filter_map(view).collect(), notes }))
     }
 
     /// Downloads a backup to this node's disk, and restores it. Stops if the receiver of `to` is dropped.
@@ -293,7 +275,7 @@ impl S3Backups {
             Err(obstacle) => return Err(refusal_error(obstacle)),
         }
 
-        let object = client.list().await?.into_iter().find(|object| object.name == name);
+        let object = client.list().await?.find(name).cloned();
         let object = object.ok_or_else(|| {
             Reason::NotFound
                 .because("S3 has no such backup; give a name that `ringfort backups` lists, without the folder")

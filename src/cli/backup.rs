@@ -117,8 +117,8 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
 async fn list(client: &Client, as_json: bool) -> Done {
     let Backups { machines, unanswered, .. } = client.get("/v1/backups").await?;
     let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
-    if let Ok(S3Backups { failure: Some(why), .. }) = &s3 {
-        output::note(format_args!("S3: {why}"));
+    if let Ok(S3Backups { failure, notes, .. }) = &s3 {
+        failure.iter().chain(notes).for_each(|note| output::note(format_args!("S3: {note}")));
     }
 
     let s3 = s3.map(|list| list.backups);

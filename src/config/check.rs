@@ -201,7 +201,6 @@ pub(super) fn check_backup_keys(value: &str) -> Result<(), String> {
     good.then_some(()).ok_or_else(|| "give one or more keys, and either all or none of them post-quantum".to_owned())
 }
 
-/// A backup of the whole cluster in less time than that would be one without end.
 pub(super) fn check_s3_url(value: &str) -> Result<(), String> {
     if value.is_empty() {
         return Ok(());
@@ -227,6 +226,17 @@ pub(super) fn check_s3_folder(value: &str) -> Result<(), String> {
 pub(super) fn check_s3_word(value: &str) -> Result<(), String> {
     let good = value.len() <= 256 && value.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
     good.then_some(()).ok_or_else(|| "must be one word of up to 256 ASCII characters, without /".to_owned())
+}
+
+pub(super) fn check_s3_encryption(value: &str) -> Result<(), String> {
+    let methods = crate::shared::S3_ENCRYPTION_METHODS;
+    let good = value.is_empty() || methods.contains(&value);
+    good.then_some(()).ok_or_else(|| format!("must be one of {}", methods.join(", ")))
+}
+
+pub(super) fn check_s3_kms_key(value: &str) -> Result<(), String> {
+    let good = value.len() <= 2048 && value.bytes().all(|byte| byte.is_ascii_graphic());
+    good.then_some(()).ok_or_else(|| "must be the id or the ARN of a key, without spaces".to_owned())
 }
 
 pub(super) fn check_buckets(value: &str) -> Result<(), String> {

@@ -21,7 +21,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 70] = [
+pub(super) const KEYS: [KeyDefinition; 72] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -420,6 +420,20 @@ pub(super) const KEYS: [KeyDefinition; 70] = [
         help: "the id of the access key for that bucket",
         live: true,
         check: check::check_s3_word,
+    },
+    KeyDefinition {
+        name: "backup_s3_encryption",
+        default: "",
+        help: "the server-side encryption to request: AES256, aws:kms or aws:kms:dsse; default: the bucket's own",
+        live: true,
+        check: check::check_s3_encryption,
+    },
+    KeyDefinition {
+        name: "backup_s3_kms_key",
+        default: "",
+        help: "the id or ARN of the KMS key for that encryption; default: the provider's",
+        live: true,
+        check: check::check_s3_kms_key,
     },
     KeyDefinition {
         name: "syslog_url",

@@ -14,6 +14,8 @@ use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settin
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
 pub const BACKUPS_INSIDE: &str = "backups";
+/// The values of `backup_s3_encryption`, as the header `x-amz-server-side-encryption` takes them.
+pub const S3_ENCRYPTION_METHODS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 const PEM: &str = "-----BEGIN";
 
 /// Keys that are set and tested together.
@@ -31,7 +33,18 @@ pub const GUARDS: Group = Group {
 
 pub const GROUPS: [Group; 14] = [
     Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key", "backup_without"] },
-    Group { name: "s3", keys: &[S3_URL, "backup_s3_folder", "backup_s3_region", "backup_s3_access_key", S3_SECRET] },
+    Group {
+        name: "s3",
+        keys: &[
+            S3_URL,
+            "backup_s3_folder",
+            "backup_s3_region",
+            "backup_s3_access_key",
+            S3_SECRET,
+            "backup_s3_encryption",
+            "backup_s3_kms_key",
+        ],
+    },
     Group {
         name: "mail",
         keys: &[
@@ -107,6 +120,10 @@ pub fn why_not_shared(name: &str) -> String {
 /// The format level at which every machine heeds this setting.
 #[must_use]
 pub fn level(key: &str, value: &str) -> Level {
+    if ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
+        return Level::FOUR;
+    }
+
     let grants_pages = || sign_on::parse_grants(value).is_ok_and(|all| all.iter().any(|(_, it)| it.is_for_pages()));
     if key.starts_with("web_") || (key == "oidc_scopes" && grants_pages()) {
         return Level::THREE;

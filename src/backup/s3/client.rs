@@ -1,4 +1,4 @@
-//! The requests of the S3 API that backups need. `rusty_s3` signs each URL, and `net::call` sends it.
+//! Sends requests to S3, and uploads and downloads objects. `rusty_s3` signs each URL, and `net::call` sends it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,8 +12,10 @@ use tokio::time::{sleep, timeout};
 use url::Url;
 
 use super::error::{ErrorBody, S3Error};
+use super::objects::{DAMAGED_SUFFIX, Listing, Object, VersionsEntry};
 use ringfort_base::backoff::Backoff;
 use ringfort_base::{codec, time};
+use ringfort_config::shared::S3_ENCRYPTION_METHODS;
 use ringfort_net::call::Endpoint;
 use ringfort_net::client::Response;
 use ringfort_proto::kv::backup;
@@ -33,11 +35,10 @@ const BYTES_PER_S_MIN: u64 = 32 * 1024;
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
 /// The largest XML response. It must hold one page of a listing, which has 1,000 objects.
 const XML_RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
-const LIST_PAGES_MAX: usize = 100;
 /// The prefix of every object name that Ringfort writes.
-const NAME_PREFIX: &str = "ringfort-";
-/// An empty marker object with this suffix hides a truncated backup that could not be deleted.
-const DAMAGED_SUFFIX: &str = ".damaged";
+pub(super) const NAME_PREFIX: &str = "ringfort-";
+const ENCRYPTION_HEADER: &str = "x-amz-server-side-encryption";
+const KMS_KEY_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 #[derive(Clone)]
 pub(super) struct Client {
@@ -46,15 +47,6 @@ pub(super) struct Client {
     pub configuration: Arc<Configuration>,
     /// How long a request is retried after transient errors.
     pub retry_for: Duration,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-pub(super) struct Object {
-    /// The object's key, relative to the backup folder.
-    #[serde(rename = "Key")]
-    pub name: String,
-    #[serde(rename = "Size")]
-    pub bytes: u64,
 }
 
 /// A multipart upload.
@@ -70,7 +62,7 @@ pub(super) struct Upload {
 /// An XML response body. Each variant is named after its root element.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
-enum XmlResponse {
+pub(super) enum XmlResponse {
     Error(ErrorBody),
     ListBucketResult {
         #[serde(default)]
@@ -78,17 +70,23 @@ enum XmlResponse {
         is_truncated: bool,
         next_continuation_token: Option<String>,
     },
+    ListVersionsResult {
+        #[serde(default, rename = "$value")]
+        entries: Vec<VersionsEntry>,
+    },
     ListMultipartUploadsResult {
         #[serde(default)]
         upload: Vec<Upload>,
     },
+    /// `rclone serve s3` sends the shorter name.
+    #[serde(alias = "InitiateMultipartUpload")]
     InitiateMultipartUploadResult {
         upload_id: String,
     },
     CompleteMultipartUploadResult {},
 }
 
-struct Request<'r> {
+pub(super) struct Request<'r> {
     method: Method,
     /// The object's name, or `None` for a request to the bucket itself.
     name: Option<&'r str>,
@@ -100,7 +98,7 @@ struct Request<'r> {
 }
 
 impl<'r> Request<'r> {
-    fn new(method: Method, name: Option<&'r str>, query: &'r [(&'r str, &'r str)]) -> Self {
+    pub fn new(method: Method, name: Option<&'r str>, query: &'r [(&'r str, &'r str)]) -> Self {
         Self { method, name, query, headers: Vec::new(), body: Bytes::new(), timeout: TIMEOUT }
     }
 }
@@ -126,50 +124,76 @@ impl Retries {
 }
 
 impl Client {
-    /// The objects in the folder that may be ours, without backups that are marked as damaged.
-    pub async fn list(&self) -> Result<Vec<Object>, S3Error> {
-        let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
-        let mut all = Vec::<Object>::new();
-        let mut token = None::<String>;
-
-        for _ in 0..LIST_PAGES_MAX {
-            let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
-            query.extend([("list-type", "2"), ("prefix", &prefix)]);
-            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) =
-                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
-            else {
-                return Err(S3Error::unexpected());
-            };
-
-            all.extend(
-                contents.into_iter().filter_map(|it| Some(Object { name: self.relative_name(&it.name)?, ..it })),
-            );
-            if !is_truncated {
-                let damaged: Vec<_> = all.iter().filter_map(|it| it.name.strip_suffix(DAMAGED_SUFFIX)).collect();
-                return Ok(all.iter().filter(|it| !damaged.contains(&&*it.name)).cloned().collect());
-            }
-            token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
-        }
-        Err(S3Error::permanent("the list of the folder in S3 has no end; choose another `backup_s3_folder`"))
-    }
-
-    /// The first thousand unfinished uploads in the folder.
+    /// The unfinished uploads in the folder, up to a thousand.
     pub async fn list_unfinished_uploads(&self) -> Result<Vec<Upload>, S3Error> {
         let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
-        let (_, document) =
-            self.send_with_retries(&Request::new(Method::Get, None, &[("prefix", &prefix), ("uploads", "")])).await?;
-        let Some(XmlResponse::ListMultipartUploadsResult { upload }) = document else {
-            return Err(S3Error::unexpected());
+        let uploads = self.list_uploads(&[("prefix", &prefix), ("uploads", "")]).await?;
+        if !uploads.is_empty() {
+            return Ok(uploads);
+        }
+
+        // MinIO takes a prefix for a whole name, and lists all uploads only without one. A policy that limits the key
+        // to its folder may refuse that request, and then the first response holds.
+        match self.list_uploads(&[("uploads", "")]).await {
+            Err(error) if error.is_transient => Err(error),
+            listed => Ok(listed.unwrap_or(uploads)),
+        }
+    }
+
+    async fn list_uploads(&self, query: &[(&str, &str)]) -> Result<Vec<Upload>, S3Error> {
+        let uploads = match self.send_with_retries(&Request::new(Method::Get, None, query)).await {
+            Ok((_, Some(XmlResponse::ListMultipartUploadsResult { upload }))) => upload,
+            Ok(_) => return Err(S3Error::unexpected()),
+            // This is how `rclone serve s3` reports a bucket without uploads.
+            Err(error) if error.is_absent => Vec::new(),
+            Err(error) => return Err(error),
         };
-        Ok(upload.into_iter().filter_map(|it| Some(Upload { name: self.relative_name(&it.name)?, ..it })).collect())
+        Ok(uploads.into_iter().filter_map(|it| Some(Upload { name: self.relative_name(&it.name)?, ..it })).collect())
     }
 
     pub async fn create_upload(&self, name: &str) -> Result<Upload, S3Error> {
-        let (_, document) = self.send_with_retries(&Request::new(Method::Post, Some(name), &[("uploads", "")])).await?;
-        let Some(XmlResponse::InitiateMultipartUploadResult { upload_id }) = document else {
+        match self.create_upload_with(name, self.encryption_headers()).await {
+            Err(error) if error.is_denied => Err(Box::pin(self.explain_denied_upload(name, error)).await),
+            Err(error) if self.folder.encryption.is_some() => Err(error.explain_encrypted_upload()),
+            created => created,
+        }
+    }
+
+    async fn create_upload_with(&self, name: &str, headers: Vec<(&'static str, String)>) -> Result<Upload, S3Error> {
+        let request = Request { headers, ..Request::new(Method::Post, Some(name), &[("uploads", "")]) };
+        let (_, Some(XmlResponse::InitiateMultipartUploadResult { upload_id })) =
+            self.send_with_retries(&request).await?
+        else {
             return Err(S3Error::unexpected());
         };
         Ok(Upload { name: name.to_owned(), id: upload_id })
+    }
+
+    /// The headers that request server-side encryption. They belong on the request that creates an object, and S3
+    /// refuses them on a part.
+    fn encryption_headers(&self) -> Vec<(&'static str, String)> {
+        let headers = [(ENCRYPTION_HEADER, &self.folder.encryption), (KMS_KEY_HEADER, &self.folder.kms_key)];
+        headers.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect()
+    }
+
+    /// A policy that demands server-side encryption causes the same response as a missing permission. This tells them
+    /// apart by creating an empty upload with each method.
+    async fn explain_denied_upload(&self, name: &str, error: S3Error) -> S3Error {
+        let others = S3_ENCRYPTION_METHODS.into_iter().filter(|it| self.folder.encryption.as_deref() != Some(it));
+        for method in others {
+            if let Ok(upload) = self.create_upload_with(name, vec![(ENCRYPTION_HEADER, method.to_owned())]).await {
+                // It has no parts, and the next backup aborts it if this fails.
+                let _best_effort = self.abort(&upload).await;
+                return error.with_cause(format_args!(
+                    "the bucket's policy demands server-side encryption; set `backup_s3_encryption` to {method}"
+                ));
+            }
+        }
+
+        error.with_cause(
+            "access is denied; the key lacks `s3:PutObject`, the bucket is full, or its policy demands another \
+             server-side encryption (`backup_s3_encryption`, `backup_s3_kms_key`)",
+        )
     }
 
     /// Uploads one part and returns its ETag. Part numbers start at 1.
@@ -186,11 +210,12 @@ impl Client {
             ..Request::new(Method::Put, Some(&upload.name), &query)
         };
         let (headers, _) = self.send_with_retries(&request).await?;
-        headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned).ok_or_else(S3Error::unexpected)
+        header_text(&headers, header::ETAG.as_str()).map(str::to_owned).ok_or_else(S3Error::unexpected)
     }
 
     /// Completes a multipart upload, and waits until the folder lists the object. Fails if its size is not `bytes`.
-    pub async fn complete(&self, upload: &Upload, etags: &[String], bytes: u64) -> Result<(), S3Error> {
+    /// Returns that listing, and the object.
+    pub async fn complete(&self, upload: &Upload, etags: &[String], bytes: u64) -> Result<(Listing, Object), S3Error> {
         let mut xml = r#"<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">"#.to_owned();
         for (number, etag) in (1..).zip(etags) {
             let etag = quick_xml::escape::partial_escape(etag);
@@ -204,59 +229,62 @@ impl Client {
             timeout: COMPLETION_TIMEOUT,
             ..Request::new(Method::Post, Some(&upload.name), &query)
         };
-        let error_if_unlisted = match self.send_with_retries(&request).await {
-            Ok((_, Some(XmlResponse::CompleteMultipartUploadResult {}))) => {
-                S3Error { is_transient: true, ..S3Error::permanent("S3 has accepted the upload, but does not list it") }
+        let (headers, error_if_unlisted) = match self.send_with_retries(&request).await {
+            Ok((headers, Some(XmlResponse::CompleteMultipartUploadResult {}))) => {
+                (headers, S3Error::transient("S3 has accepted the upload, but does not list it"))
             }
-            Ok(_) => S3Error::unexpected(),
+            Ok((headers, _)) => (headers, S3Error::unexpected()),
             // The upload is also gone if an earlier attempt completed it, so check the listing.
-            Err(error) if error.is_absent => error,
+            Err(error) if error.is_absent => (HeaderMap::new(), error),
             Err(error) => return Err(error),
         };
 
         let mut retries = self.retries();
-        let listed_bytes = loop {
-            if let Some(object) = self.list().await?.into_iter().find(|object| object.name == upload.name) {
-                break object.bytes;
+        let (mut listing, object) = loop {
+            // A failed listing of the versions must not hold up a finished backup for the whole retry period.
+            match (Self { retry_for: Duration::ZERO, ..self.clone() }).list().await {
+                Ok(listing) => match listing.find(&upload.name).filter(|object| !object.is_hidden).cloned() {
+                    Some(object) => break (listing, object),
+                    None => retries.wait_or_give_up(error_if_unlisted.clone()).await?,
+                },
+                Err(error) => retries.wait_or_give_up(error).await?,
             }
-            retries.wait_or_give_up(error_if_unlisted.clone()).await?;
         };
-        if listed_bytes == bytes {
-            return Ok(());
+        listing.detect_versioning(&headers);
+        if object.bytes == bytes {
+            return Ok((listing, object));
         }
 
-        let advice = match self.delete_or_mark_damaged(&upload.name).await {
+        let advice = match Box::pin(self.delete_or_mark_damaged(&listing, &object)).await {
             Ok(()) => "it does not count as a backup",
             Err(_) => "delete it",
         };
-        Err(S3Error::permanent(format!("S3 has kept {listed_bytes} of {bytes} bytes of {}; {advice}", upload.name)))
+        Err(S3Error::permanent(format!("S3 has kept {} of {bytes} bytes of {}; {advice}", object.bytes, upload.name)))
     }
 
     /// Deletes a truncated object. If that fails, marks it as damaged, so that no node mistakes it for a backup.
-    async fn delete_or_mark_damaged(&self, name: &str) -> Result<(), S3Error> {
-        let deleted = self.delete(name).await;
-        if deleted.is_ok() || backup::time_of(name).is_none() {
+    async fn delete_or_mark_damaged(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
+        let deleted = self.delete(listing, object).await;
+        if deleted.is_ok() || backup::time_of(&object.name).is_none() {
             return deleted;
         }
 
-        let marker = format!("{name}{DAMAGED_SUFFIX}");
-        let headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
+        let marker = format!("{}{DAMAGED_SUFFIX}", object.name);
+        let mut headers = vec![("content-md5", codec::base64(&Md5::digest([])))];
+        headers.extend(self.encryption_headers());
         self.send_with_retries(&Request { headers, ..Request::new(Method::Put, Some(&marker), &[]) }).await.map(drop)
     }
 
     pub async fn abort(&self, upload: &Upload) -> Result<(), S3Error> {
-        self.send_delete(&upload.name, &[("uploadId", &upload.id)]).await
+        let aborted = self.send_delete(&upload.name, &[("uploadId", &upload.id)]).await;
+        aborted.map(drop).map_err(|error| error.or_missing_permission("s3:AbortMultipartUpload"))
     }
 
-    pub async fn delete(&self, name: &str) -> Result<(), S3Error> {
-        self.send_delete(name, &[]).await
-    }
-
-    /// Sends a DELETE request. A missing object or upload counts as success.
-    async fn send_delete(&self, name: &str, query: &[(&str, &str)]) -> Result<(), S3Error> {
+    /// Sends a DELETE request, and returns the response's headers. A missing object or upload counts as success.
+    pub async fn send_delete(&self, name: &str, query: &[(&str, &str)]) -> Result<HeaderMap, S3Error> {
         match self.send_with_retries(&Request::new(Method::Delete, Some(name), query)).await {
-            Err(error) if !error.is_absent => Err(error),
-            Ok(_) | Err(_) => Ok(()),
+            Err(error) if error.is_absent => Ok(HeaderMap::new()),
+            response => response.map(|(headers, _)| headers),
         }
     }
 
@@ -266,7 +294,7 @@ impl Client {
     }
 
     /// Strips the folder from a key. `None` for a key in a subfolder, or one that Ringfort cannot have written.
-    fn relative_name(&self, key: &str) -> Option<String> {
+    pub fn relative_name(&self, key: &str) -> Option<String> {
         let is_plain = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
         key.strip_prefix(&self.folder.prefix).filter(is_plain).map(str::to_owned)
     }
@@ -277,7 +305,7 @@ impl Client {
     }
 
     /// Sends a request, retrying transient errors. The document is `None` if the body is empty or of an unknown type.
-    async fn send_with_retries(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
+    pub async fn send_with_retries(&self, request: &Request<'_>) -> Result<(HeaderMap, Option<XmlResponse>), S3Error> {
         let mut retries = self.retries();
         loop {
             match with_timeout(request.timeout, async { self.read_response(Box::pin(self.send(request)).await?).await })
@@ -316,7 +344,7 @@ impl Client {
     }
 
     fn sign(&self, request: &Request<'_>) -> Result<Url, S3Error> {
-        let S3Folder { url, prefix, region, access_key, secret } = &self.folder;
+        let S3Folder { url, prefix, region, access_key, secret, .. } = &self.folder;
         let (Some(access_key), Some(secret)) = (access_key, secret) else {
             let missing = if access_key.is_none() { "backup_s3_access_key" } else { "backup_s3_secret" };
             return Err(S3Error::permanent(format!("`{missing}` is not set")));
@@ -343,6 +371,10 @@ impl Client {
             headers,
         ))
     }
+}
+
+pub(super) fn header_text<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h str> {
+    headers.get(name)?.to_str().ok()
 }
 
 pub(super) async fn with_timeout<T>(
@@ -390,14 +422,19 @@ impl Download {
     async fn open(&mut self) -> Result<Response, S3Error> {
         let range = (self.offset > 0).then(|| ("range", format!("bytes={}-", self.offset)));
         let expected = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+        let query = Vec::from_iter(self.object.query());
         let request =
-            Request { headers: Vec::from_iter(range), ..Request::new(Method::Get, Some(&self.object.name), &[]) };
+            Request { headers: Vec::from_iter(range), ..Request::new(Method::Get, Some(&self.object.name), &query) };
+        let permission = if query.is_empty() { "s3:GetObject" } else { "s3:GetObjectVersion" };
 
         let response = self.client.send(&request).await?;
         match response.head.status {
             status if status == expected => Ok(response),
             status if status.is_success() => Err(S3Error::permanent("the download broke off, and S3 cannot resume it")),
-            _ => self.client.read_response(response).await.and(Err(S3Error::unexpected())),
+            _ => match self.client.read_response(response).await {
+                Ok(_) => Err(S3Error::unexpected()),
+                Err(error) => Err(error.or_missing_permission(permission)),
+            },
         }
     }
 }

@@ -1,12 +1,14 @@
 //! Turns an error response of S3 into a message with its cause. The server's own message is never quoted: it may repeat
 //! a signed request, and it would let an admin read the responses of arbitrary servers.
 
+use std::fmt;
 use std::time::UNIX_EPOCH;
 
 use hyper::http::response::Parts;
 use hyper::{StatusCode, header};
 use serde::Deserialize;
 
+use super::client::header_text;
 use ringfort_base::{time, units};
 use ringfort_proto::control::difference::private;
 use ringfort_runtime::error::NodeError;
@@ -16,13 +18,19 @@ use ringfort_runtime::error::NodeError;
 const CLOCK_SKEW_THRESHOLD_MS: u64 = 5 * 60_000;
 const IDENTIFIER_BYTES_MAX: usize = 64;
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct S3Error {
     pub text: String,
     /// The same request may succeed later.
     pub is_transient: bool,
     /// The object or upload does not exist.
     pub is_absent: bool,
+    /// S3 denies access, and its response shows no more specific cause.
+    pub is_denied: bool,
+    /// S3 rejects the request, and its response shows no cause.
+    is_rejected: bool,
+    /// The response's status and error code. Empty if there was no error response.
+    response: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -46,14 +54,15 @@ fn safe_identifier(text: &str) -> Option<&str> {
 
 impl S3Error {
     pub fn permanent(text: impl Into<String>) -> Self {
-        Self { text: text.into(), is_transient: false, is_absent: false }
+        Self { text: text.into(), ..Self::default() }
+    }
+
+    pub fn transient(text: impl Into<String>) -> Self {
+        Self { is_transient: true, ..Self::permanent(text) }
     }
 
     pub fn connection(why: impl AsRef<str>) -> Self {
-        Self {
-            is_transient: true,
-            ..Self::permanent(format!("the connection to S3 failed: {}", private(why.as_ref())))
-        }
+        Self::transient(format!("the connection to S3 failed: {}", private(why.as_ref())))
     }
 
     pub fn unexpected() -> Self {
@@ -63,31 +72,74 @@ impl S3Error {
         )
     }
 
+    /// Replaces the cause of an error response, for a caller that knows a more specific one.
+    pub fn with_cause(&self, cause: impl fmt::Display) -> Self {
+        Self { text: format!("S3 responds with {}: {cause}", self.response), ..self.clone() }
+    }
+
+    /// Names the permission that the request needs, if access was denied.
+    pub fn or_missing_permission(&self, permission: &str) -> Self {
+        if !self.is_denied {
+            return self.clone();
+        }
+        self.with_cause(format_args!("access is denied; check that the key has `{permission}`"))
+    }
+
+    /// Explains the refusal to delete a version. For a locked one, Amazon responds with 403 and MinIO with 400.
+    pub fn explain_version_deletion(self) -> Self {
+        if self.is_denied {
+            self.with_cause("the key lacks `s3:DeleteObjectVersion`, or Object Lock protects the version")
+        } else if self.is_rejected {
+            self.with_cause("it refuses to delete the version, as it does under Object Lock")
+        } else {
+            self
+        }
+    }
+
+    /// Explains the failure of a request for server-side encryption.
+    pub fn explain_encrypted_upload(self) -> Self {
+        if !self.is_rejected {
+            return self;
+        }
+        self.with_cause("it refuses the server-side encryption; check `backup_s3_encryption` and `backup_s3_kms_key`")
+    }
+
     /// Explains an error response. `region` and `now_ms` are the values that the request was signed with.
     pub fn from_response(head: &Parts, document: &ErrorBody, region: &str, now_ms: u64) -> Self {
-        let header_text = |name: &str| head.headers.get(name)?.to_str().ok();
         let status = head.status;
         let code = safe_identifier(&document.code).unwrap_or_default();
         let other_region = safe_identifier(&document.region)
-            .or_else(|| safe_identifier(header_text("x-amz-bucket-region")?))
+            .or_else(|| safe_identifier(header_text(&head.headers, "x-amz-bucket-region")?))
             .filter(|it| *it != region);
 
-        let date = header_text(header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
+        let date =
+            header_text(&head.headers, header::DATE.as_str()).and_then(|date| httpdate::parse_http_date(date).ok());
         let server_ms = date.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map_or(now_ms, time::millis);
         let skew_ms = server_ms.abs_diff(now_ms);
 
-        let mut is_transient = false;
+        let mut error = Self {
+            is_absent: matches!(code, "NoSuchKey" | "NoSuchVersion" | "NoSuchUpload"),
+            response: format!("{} {code}", status.as_u16()).trim_end().to_owned(),
+            ..Self::default()
+        };
         let cause = match (code, status.as_u16(), other_region) {
             ("InvalidAccessKeyId", ..) => "it does not know the access key; check `backup_s3_access_key`".to_owned(),
             ("NoSuchBucket", ..) => "there is no such bucket; create it, or check `backup_s3_url`".to_owned(),
-            ("NoSuchKey", ..) => "the file is no longer there".to_owned(),
+            ("NoSuchKey" | "NoSuchVersion", ..) => "the file is no longer there".to_owned(),
+            ("InvalidObjectState", ..) => {
+                "the file is in archive storage; retrieve it at the provider first, which can take hours".to_owned()
+            }
+            ("EntityTooLarge", ..) | (_, 413, _) => "the request is too large for the server or for a proxy before \
+                 it; raise the size limit there (`client_max_body_size` in nginx) above a backup's part, which has \
+                 8 MiB or more"
+                .to_owned(),
             ("NoSuchUpload", ..) => "the upload was aborted at the server".to_owned(),
             ("QuotaExceeded" | "XMinioAdminBucketQuotaExceeded" | "XMinioStorageFull", ..) | (_, 507, _) => {
                 "the bucket is full; raise its quota, or delete old backups there".to_owned()
             }
             ("SignatureDoesNotMatch", _, None) => "the secret key is wrong; check `backup_s3_secret`".to_owned(),
             ("RequestTimeout" | "BadDigest" | "IncompleteBody", ..) | (_, 408 | 429, _) | ("SlowDown", ..) => {
-                is_transient = true;
+                error.is_transient = true;
                 "it is overloaded, or the connection is unreliable".to_owned()
             }
             (_, 400 | 401 | 403, _) if skew_ms > CLOCK_SKEW_THRESHOLD_MS || code == "RequestTimeTooSkewed" => {
@@ -103,20 +155,23 @@ impl S3Error {
                 "it rejects the region; check `backup_s3_region`".to_owned()
             }
             (_, 300..400, _) => "it redirects to another address; put that one into `backup_s3_url`".to_owned(),
+            // S3 names a code for each refusal.
+            ("", 401 | 403, _) => {
+                "the response is not that of S3; check whether a proxy or web filter blocks the address".to_owned()
+            }
             (_, 401 | 403, _) => {
-                "access is denied; the key lacks a permission, or the bucket is locked or full".to_owned()
+                error.is_denied = true;
+                "access is denied; the key lacks a permission, or the bucket is full".to_owned()
             }
             (_, 200 | 500.., _) if status != StatusCode::NOT_IMPLEMENTED => {
-                is_transient = true;
+                error.is_transient = true;
                 "it has failed or is full; see the log of that server".to_owned()
             }
-            _ => "it refuses the request; check `backup_s3_url`".to_owned(),
+            _ => {
+                error.is_rejected = true;
+                "it refuses the request; check `backup_s3_url`".to_owned()
+            }
         };
-
-        Self {
-            text: format!("S3 responds with {}: {cause}", format!("{} {code}", status.as_u16()).trim_end()),
-            is_transient,
-            is_absent: matches!(code, "NoSuchKey" | "NoSuchUpload"),
-        }
+        error.with_cause(cause)
     }
 }

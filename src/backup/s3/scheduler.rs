@@ -14,8 +14,9 @@ use futures_util::future::try_join;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::client::{Client, Object, Upload};
-use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD};
+use super::client::{Client, Upload};
+use super::objects::Listing;
+use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
 use crate::backup_io_error;
 use ringfort_base::time;
 use ringfort_proto::control::Refused;
@@ -39,6 +40,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
 const RETRY_FACTOR: u32 = 5;
 /// An unfinished upload of another cluster is abandoned at this age.
 const ABANDONED_AFTER_MS: u64 = 7 * 86_400_000;
+/// The upload of a settings test is abandoned at this age, long after the test's timeout.
+const TEST_ABANDONED_AFTER_MS: u64 = 600_000;
 
 /// S3 accepts 10,000 parts of at least 5 MiB, and some servers require equal sizes. So the part size is derived from
 /// the backup's estimated size, and grows only if that estimate was far too low.
@@ -48,13 +51,21 @@ const PARTS_BEFORE_GROWTH: usize = 7000;
 const PARTS_PER_DOUBLING: usize = 600;
 
 /// The upload state that a node reports to its peers.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Announcement {
     /// The [`S3Folder::fingerprint`] of the node's settings.
     folder: u64,
     is_uploading: bool,
     /// The time of this cluster's newest backup in the folder, as far as the node knows.
     pub newest_ms: u64,
+    /// Why old backups stayed after the node's last upload. It is forgotten when another node has uploaded.
+    #[serde(default)]
+    pub prune_failure: Option<String>,
+}
+
+/// The size of the parts of a backup that has `raw_bytes` before compression.
+pub(super) fn part_bytes(raw_bytes: u64) -> usize {
+    usize::try_from(PART_BYTES_MIN.max(raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX)
 }
 
 /// State that carries over between checks.
@@ -99,7 +110,7 @@ impl S3Backups {
     }
 
     pub fn announcement(&self) -> Announcement {
-        self.status.lock().announcement
+        self.status.lock().announcement.clone()
     }
 
     async fn keep_uploading(&self, schedule: &Schedule<S3Folder>) {
@@ -136,6 +147,7 @@ impl S3Backups {
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
         let earlier_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);
         if newest_ms > earlier_ms && (earlier_ms > 0 || !is_due) {
+            status.announcement.prune_failure = None;
             status.record_success();
         }
         is_due
@@ -160,13 +172,14 @@ impl S3Backups {
         let _announced = AnnouncementGuard(self);
 
         let own = Announcement { is_uploading: false, ..self.announcement() };
+        let folder = own.folder;
         let (all, unreachable) = cluster.ask_all(Question::S3Upload, ASK_WITHIN, async { own }).await;
         history.peer_uploaded_at.take_if(|at| unreachable.is_empty() || at.elapsed() >= TAKEOVER_AFTER);
         if all.iter().any(|node| node.is_uploading) {
             history.peer_uploaded_at = Some(time::mono());
         }
 
-        let peer_times = all.iter().filter(|node| node.folder == own.folder).map(|node| node.newest_ms);
+        let peer_times = all.iter().filter(|node| node.folder == folder).map(|node| node.newest_ms);
         if !self.record_newest_and_check_due(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some()
         {
             return Ok(());
@@ -195,13 +208,14 @@ impl S3Backups {
         let listed = client.list().await?;
         let own = self.own_backups(&listed);
         let aborted = self.abort_abandoned(&client).await;
-        if !self.record_newest_and_check_due(schedule, own.iter().map(|(saved, _)| saved.at_ms)) {
+        let visible = own.iter().filter(|(_, object)| !object.is_hidden);
+        if !self.record_newest_and_check_due(schedule, visible.map(|(saved, _)| saved.at_ms)) {
             return Ok(());
         }
 
         // An empty cluster may be waiting for a restore, so it must not upload a backup that would then be the newest.
         // Even an empty folder may only be misconfigured, so upload there only if there are documents to save.
-        let has_others = listed.iter().filter_map(|it| BackupName::parse(&it.name)).count() > own.len();
+        let has_others = listed.objects.iter().filter_map(|it| BackupName::parse(&it.name)).count() > own.len();
         if self.backups.is_cluster_empty()
             && (has_others || self.backups.control.state().sections.documents.all.is_empty())
         {
@@ -210,43 +224,36 @@ impl S3Backups {
             return Ok(());
         }
 
-        let new = Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD))).await?;
+        let (new, listing) = Box::pin(self.upload(&self.client(schedule.dir.clone(), TRANSFER_RETRY_PERIOD))).await?;
         self.uploads.fetch_add(1, Ordering::Relaxed);
         self.record_newest_and_check_due(schedule, Some(new.at_ms));
         self.status.lock().record_success();
 
-        // Object lock or a restrictive policy may refuse deletions. That is only a warning, because the new backup is
+        // Object Lock or a restrictive policy may refuse deletions. That is only a warning, because the new backup is
         // stored.
-        let mut cleaned = self.abort_abandoned(&client).await.and(aborted);
-        let pushed_out = schedule.pushed_out(own.iter().map(|(saved, _)| *saved).collect(), new);
-        for (_, name) in own.iter().filter(|(saved, _)| pushed_out.contains(&saved.at_ms)) {
-            cleaned = cleaned.and(client.delete(name).await.map_err(NodeError::from));
+        if let Err(error) = self.abort_abandoned(&client).await.and(aborted) {
+            tracing::warn!(%error, "abandoned uploads stay in S3");
         }
-        if let Err(error) = cleaned {
-            tracing::warn!(%error, "old backups or uploads stay in S3");
+        if let Err(error) = Box::pin(self.prune(&client, schedule, &listing, new)).await {
+            tracing::warn!(error = error.text, "old backups stay in S3");
+            self.status.lock().announcement.prune_failure = Some(error.text);
         }
         Ok(())
-    }
-
-    fn own_backups<'l>(&self, listed: &'l [Object]) -> Vec<(Saved, &'l str)> {
-        let cluster = self.backups.cluster.who.cluster.to_string();
-        let own = |it: &'l Object| {
-            Some((BackupName::parse(&it.name).filter(|name| name.cluster == cluster)?.saved, &*it.name))
-        };
-        listed.iter().filter_map(own).collect()
     }
 
     /// Aborts this cluster's unfinished uploads, and old ones of other clusters. Only the node whose turn it is may
     /// call this, or it could abort a running upload.
     async fn abort_abandoned(&self, client: &Client) -> Result<(), NodeError> {
         let cluster = &self.backups.cluster;
+        let age_ms = |at_ms| cluster.time_ms().saturating_sub(at_ms);
         let is_abandoned = |name: BackupName| {
-            name.cluster == cluster.who.cluster.to_string()
-                || cluster.time_ms().saturating_sub(name.saved.at_ms) > ABANDONED_AFTER_MS
+            name.cluster == cluster.who.cluster.to_string() || age_ms(name.saved.at_ms) > ABANDONED_AFTER_MS
         };
 
         for upload in client.list_unfinished_uploads().await? {
-            if BackupName::parse(&upload.name).is_some_and(is_abandoned) {
+            if BackupName::parse(&upload.name).is_some_and(is_abandoned)
+                || trial::time_of_part_upload(&upload.name).is_some_and(|at_ms| age_ms(at_ms) > TEST_ABANDONED_AFTER_MS)
+            {
                 client.abort(&upload).await?;
             }
         }
@@ -260,11 +267,12 @@ impl S3Backups {
         }
     }
 
-    async fn upload(&self, client: &Client) -> Result<Saved, NodeError> {
+    /// Uploads a backup, and returns it with a listing that includes it.
+    async fn upload(&self, client: &Client) -> Result<(Saved, Listing), NodeError> {
         let cluster = &self.backups.cluster;
         let at_ms = cluster.time_ms();
         let backup = self.backups.start_automatic_backup().await?;
-        let part_bytes = usize::try_from(PART_BYTES_MIN.max(backup.raw_bytes / PARTS_PLANNED)).unwrap_or(usize::MAX);
+        let part_bytes = part_bytes(backup.raw_bytes);
         let mut parts = PartSplitter { pieces: backup.pieces, rest: Bytes::new(), part_bytes, count: 0 };
 
         // Read the first part before choosing the name, which records whether there are values. A backup that fills a
@@ -289,10 +297,10 @@ impl S3Backups {
             part = next;
         }
 
-        client.complete(&upload, &etags, bytes).await?;
+        let (listing, _) = client.complete(&upload, &etags, bytes).await?;
         *self.unfinished.lock() = None;
         tracing::info!(name = upload.name, bytes, "a backup was uploaded");
-        Ok(saved)
+        Ok((saved, listing))
     }
 }
 

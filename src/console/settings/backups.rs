@@ -32,6 +32,7 @@ pub(super) struct Backups {
     /// `None` if S3 is not set up, or cannot be listed.
     in_s3: Option<Vec<S3Backup>>,
     s3_failure: Option<String>,
+    s3_notes: Vec<String>,
     has_restore_result: bool,
 }
 
@@ -49,14 +50,16 @@ impl Backups {
     pub(super) async fn of(node: &Node, visit: &Visit, forms: Forms) -> Self {
         // The forms name the machines that do not answer.
         let ((machines, _), listed) = tokio::join!(node.backups.cluster_status(), Box::pin(node.s3_backups.list()));
-        let (in_s3, s3_failure) = match listed {
-            Ok(in_s3) => (in_s3, node.s3_backups.failure()),
+        let (listing, s3_failure) = match listed {
+            Ok(listing) => (listing, node.s3_backups.failure()),
             Err(error) => (None, Some(error.to_string())),
         };
+        let (in_s3, s3_notes) = listing.map(|listing| (listing.backups, listing.notes)).unzip();
 
         Self {
             in_s3,
             s3_failure,
+            s3_notes: s3_notes.unwrap_or_default(),
             has_restore_result: matches!(node.s3_backups.detached_restore(), Some(DetachedRestore::Ended(_))),
             page: Page::new(node, visit, Section::Settings, "Backups"),
             forms,

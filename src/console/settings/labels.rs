@@ -27,7 +27,7 @@ pub static GROUPS: [GroupLabel; 14] = [
         path: super::backups::PATH,
         page: "Backups",
         title: "Backups to S3",
-        about: "The cluster uploads one backup in each interval, with the settings of the automatic backups. Save the public keys there first. The test uploads, reads and deletes a small file.",
+        about: "The cluster uploads one backup in each interval, with the settings of the automatic backups. Save the public keys there first. The test uploads, reads and deletes a small file, and sends one part of a backup's size.",
     },
     GroupLabel {
         name: "mail",
@@ -116,7 +116,7 @@ pub static GROUPS: [GroupLabel; 14] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 53] = [
+const FIELDS: [(&str, &str, &str); 55] = [
     (
         "backup_dir",
         "Directory",
@@ -134,6 +134,12 @@ const FIELDS: [(&str, &str, &str); 53] = [
     ("backup_s3_region", "Region", "As the provider names it."),
     ("backup_s3_access_key", "Access key", "Its id."),
     ("backup_s3_secret", "Secret key", "It is never shown again. Another address needs it again."),
+    (
+        "backup_s3_encryption",
+        "Server-side encryption",
+        "AES256, aws:kms or aws:kms:dsse, if the bucket's policy demands it. Empty: the bucket's default.",
+    ),
+    ("backup_s3_kms_key", "KMS key", "Its id or ARN, for aws:kms. Empty: the provider's key."),
     (
         "mail_server",
         "Relay",

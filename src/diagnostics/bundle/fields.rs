@@ -13,8 +13,9 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 33] = [
+const OF_CUSTOMER: [&str; 34] = [
     "backup_s3_url",
+    "backup_s3_kms_key",
     "backup_s3_folder",
     "backup_s3_access_key",
     "backup_without",

@@ -14,17 +14,27 @@ pub struct S3Folder {
     pub region: String,
     pub access_key: Option<String>,
     pub secret: Option<Secret>,
+    /// The method of server-side encryption that uploads request.
+    pub encryption: Option<String>,
+    pub kms_key: Option<String>,
 }
 
 impl S3Folder {
     pub(super) fn of(config: &Config, shared: &Settings) -> Option<Self> {
         let folder = config.named("backup_s3_folder").unwrap_or_default();
+        let kms_key = config.named("backup_s3_kms_key");
+        // S3 refuses a KMS key without a method.
+        let encryption =
+            config.named("backup_s3_encryption").or_else(|| kms_key.as_ref().map(|_| "aws:kms".to_owned()));
+
         Some(Self {
             url: config.named(S3_URL)?.trim_end_matches('/').to_owned(),
             prefix: folder.split('/').filter(|name| !name.is_empty()).flat_map(|name| [name, "/"]).collect(),
             region: config.named("backup_s3_region").unwrap_or_default(),
             access_key: config.named("backup_s3_access_key"),
             secret: shared.get(S3_SECRET).cloned(),
+            encryption,
+            kms_key,
         })
     }
 

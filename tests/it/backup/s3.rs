@@ -50,6 +50,15 @@ impl Mock {
         assert_eq!(ask(&self.control, "PUT", "/faults", faults.to_string()).await.status, 200);
     }
 
+    async fn set_traits(&self, traits: Value) {
+        assert_eq!(ask(&self.control, "PUT", "/traits", traits.to_string()).await.status, 200);
+    }
+
+    /// Deletes an object without naming a version, as release 0.5.0 did.
+    async fn hide(&self, name: &str) {
+        assert_eq!(ask(&self.control, "DELETE", &format!("/b/{name}"), "").await.status, 204);
+    }
+
     async fn add_backup(&self, cluster: &str, days_ago: u64) -> String {
         let name = format!("ringfort-{cluster}-{}.backup.gz", WallTime::now().as_millis() - days_ago * DAY_MS);
         assert_eq!(ask(&self.control, "PUT", &format!("/b/{name}"), "old").await.status, 200);
@@ -63,6 +72,15 @@ impl Mock {
 
 async fn until_uploads(owner: &Client, count: u64) {
     until("an upload", async || metric(owner, "ringfort_s3_backups_total").await == count).await;
+}
+
+/// A node with values that keeps one backup, and the id of its cluster.
+async fn start_keeping_one() -> (tempfile::TempDir, Node, String) {
+    let (dir, node) = files::start().await;
+    fill(&node.owner()).await;
+    set(&node.owner(), "backup_keep", "1").await;
+    let cluster = node.status().await["cluster"].as_str().unwrap().to_owned();
+    (dir, node, cluster)
 }
 
 #[tokio::test]
@@ -178,8 +196,9 @@ async fn a_truncated_file_that_cannot_be_deleted_is_no_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failure() {
+async fn another_machine_replaces_a_killed_uploader_and_a_refused_deletion_is_no_failure() {
     let mock = Mock::start().await;
+    mock.set_traits(json!({ "server": "minio" })).await;
     let cluster = Cluster::start(3).await;
     let admin = cluster.client(0);
     cluster.bucket("t", json!({})).await;
@@ -204,6 +223,7 @@ async fn another_machine_replaces_a_killed_uploader_and_object_lock_is_no_failur
         };
         eventually_within(2 * TIMEOUT, "the backup", async || is_fresh().await.then_some(())).await;
         until("the refused deletion", async || mock.state().await["faults"] == 0).await;
+        objects::until(&other, "/v1/s3-backups", "check that the key has `s3:DeleteObject`", true).await;
         until_alarm(&other, "backup_failed", false).await;
     }
     let state = mock.state().await;
@@ -223,4 +243,122 @@ async fn a_restore_leaves_the_storage_of_the_new_cluster_as_it_is() {
         ask(&new.owner(), "POST", "/v1/restore", file).await.json()["kept"],
         json!(["setting backup_s3_folder"])
     );
+}
+
+#[tokio::test]
+async fn pruning_frees_the_versions_and_delete_markers_of_old_backups() {
+    let mock = Mock::start().await;
+    let (_dir, node, cluster) = start_keeping_one().await;
+    let _from_before_versioning = mock.add_backup(&cluster, 5).await;
+    mock.set_traits(json!({ "versioned": true })).await;
+    mock.add_backup(&cluster, 4).await;
+    mock.hide(&mock.add_backup(&cluster, 3).await).await;
+    mock.add_backup(&cluster, 2).await;
+
+    mock.configure(&node.owner()).await;
+    until_uploads(&node.owner(), 1).await;
+    let new = mock.state().await["completed"].take();
+    until("the pruning", async || mock.state().await["stored"] == new).await;
+
+    assert!(!shell(&node, "ringfort config test s3", 0).contains("But"));
+    let state = mock.state().await;
+    assert_eq!((&state["stored"], &state["uploads"]), (&new, &json!(0)), "the test leaves nothing behind");
+}
+
+#[tokio::test]
+async fn locked_backups_stay_listed_and_a_hidden_one_restores() {
+    let mock = Mock::start().await;
+    mock.set_traits(json!({ "versioned": true, "locked": true })).await;
+    let (_dir, node, cluster) = start_keeping_one().await;
+    let owner = node.owner();
+    let visible = mock.add_backup(&cluster, 2).await;
+    let hidden = format!("ringfort-{cluster}-{}.backup.gz", WallTime::now().as_millis() - 3 * DAY_MS);
+    ask(&mock.control, "PUT", &format!("/b/{hidden}"), ask(&owner, "GET", "/v1/backup", "").await.body).await;
+    mock.hide(&hidden).await;
+
+    mock.configure(&owner).await;
+    until("the pruning", async || node.log().contains("old backups stay in S3")).await;
+    let state = mock.state().await;
+    assert_eq!(state["objects"], json!([visible, state["completed"][0]]));
+
+    let lock = format!("Object Lock retains {hidden} until");
+    let listed = shell(&node, "ringfort backups 2>&1", 0);
+    assert!(listed.contains("2 backups") && listed.contains(&lock) && listed.contains(&visible), "{listed}");
+    assert!(files::get(&owner, "/settings/backups").await.text().contains(&lock));
+    assert!(shell(&node, "ringfort config test s3", 0).contains("old backups stay until their lock ends"));
+
+    shell(&node, &format!("ringfort restore --s3 {hidden} --bucket l --as again"), 0);
+    assert_eq!(values(&owner, "again").await, values(&owner, "l").await);
+}
+
+#[tokio::test]
+async fn a_backup_whose_version_cannot_be_deleted_stays_visible_and_the_list_says_why() {
+    let denied = |operation| json!({ "on": operation, "times": 1000, "status": 403, "code": "AccessDenied" });
+    let unsupported = json!({ "on": "versions", "times": 1000, "status": 501, "code": "NotImplemented" });
+    let check = async |faults: Value, cause: &str| {
+        let mock = Mock::start().await;
+        mock.set_traits(json!({ "versioned": true })).await;
+        let (_dir, node, cluster) = start_keeping_one().await;
+        let old = mock.add_backup(&cluster, 2).await;
+        mock.plant(faults).await;
+
+        mock.configure(&node.owner()).await;
+        until("the pruning", async || node.log().contains("old backups stay in S3")).await;
+        objects::until(&node.owner(), "/v1/s3-backups", cause, true).await;
+        let state = mock.state().await;
+        assert_eq!(state["objects"], json!([old, state["completed"][0]]), "{cause}");
+        assert!(shell(&node, "ringfort config test s3", 0).contains(cause));
+    };
+
+    tokio::join!(
+        Box::pin(check(json!([denied("versions"), denied("delete_version")]), "`s3:DeleteObjectVersion`")),
+        Box::pin(check(json!([denied("versions"), denied("head")]), "`s3:ListBucketVersions`")),
+        Box::pin(check(json!([unsupported]), "a deletion frees nothing")),
+    );
+}
+
+#[tokio::test]
+async fn a_server_without_versions_prunes_and_passes_the_test() {
+    let mock = Mock::start().await;
+    mock.set_traits(json!({ "server": "rclone" })).await;
+    let (_dir, node, cluster) = start_keeping_one().await;
+    mock.add_backup(&cluster, 2).await;
+
+    mock.configure(&node.owner()).await;
+    until_uploads(&node.owner(), 1).await;
+    let new = mock.state().await["completed"].take();
+    until("the pruning", async || mock.state().await["stored"] == new).await;
+    assert!(!shell(&node, "ringfort config test s3", 0).contains("But"));
+
+    mock.plant(json!([{ "on": "get", "times": 1, "status": 403, "code": "InvalidObjectState" }])).await;
+    let path = format!("/v1/s3-backups/{}/restore", new[0].as_str().unwrap());
+    let refused = ask(&node.owner(), "POST", &path, r#"{"bucket":"l","as":"again"}"#).await;
+    assert!(refused.text().contains("archive storage"), "{refused:?}");
+}
+
+#[tokio::test]
+async fn the_test_names_a_size_limit_and_a_demand_for_encryption() {
+    let mock = Mock::start().await;
+    let (_dir, node) = files::start().await;
+    let owner = node.owner();
+    mock.configure(&owner).await;
+    let test = async || ask(&owner, "POST", "/v1/settings/s3/test", "").await.text().to_owned();
+
+    mock.set_traits(json!({ "body_max": MIB })).await;
+    let result = test().await;
+    assert!(
+        result.contains("not a backup's part of 8") && result.contains("413: the request is too large"),
+        "{result}"
+    );
+
+    mock.set_traits(json!({ "encryption": "aws:kms" })).await;
+    assert!(test().await.contains("set `backup_s3_encryption` to aws:kms"));
+    assert_eq!(mock.state().await["uploads"], 0);
+
+    set(&owner, "backup_s3_encryption", "aws:kms").await;
+    fill(&owner).await;
+    assert!(test().await.contains("it can upload to S3"));
+    // A changed setting starts the next attempt at once.
+    set(&owner, "backup_s3_access_key", "another").await;
+    until_uploads(&owner, 1).await;
 }

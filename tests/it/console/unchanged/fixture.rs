@@ -160,6 +160,8 @@ impl Fixture {
             ("backup_s3_region", "north-9"),
             ("backup_s3_access_key", "access"),
             ("backup_s3_secret", "s3 secret"),
+            ("backup_s3_encryption", "aws:kms"),
+            ("backup_s3_kms_key", "alias/site-7"),
             ("mail_server", &format!("smtp://{silent}")),
             ("mail_to", "b@site.example,  a@site.example"),
             ("mail_alarms", "leak=plumber@site.example"),

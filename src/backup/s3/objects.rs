@@ -1,0 +1,273 @@
+//! Lists and deletes the objects of the backup folder, in buckets with and without versioning.
+//!
+//! With versioning, which Object Lock implies, a `DELETE` without a version id always succeeds. It frees nothing, and
+//! only hides the object behind a delete marker. So the listing includes hidden objects, and a deletion names each
+//! version. An object whose versions cannot be deleted stays visible.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join;
+use hyper::HeaderMap;
+use rusty_s3::Method;
+use serde::Deserialize;
+
+use super::client::{Client, NAME_PREFIX, Request, XmlResponse, header_text};
+use super::error::S3Error;
+use ringfort_base::time;
+
+const LIST_PAGES_MAX: usize = 100;
+/// An empty object with this suffix marks a truncated backup that could not be deleted.
+pub(super) const DAMAGED_SUFFIX: &str = ".damaged";
+/// The version id of an object that was written while versioning was off.
+const NULL_VERSION: &str = "null";
+const VERSION_HEADER: &str = "x-amz-version-id";
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(super) struct Object {
+    /// The object's key, relative to the backup folder.
+    #[serde(rename = "Key")]
+    pub name: String,
+    #[serde(rename = "Size")]
+    pub bytes: u64,
+    /// Whether a delete marker hides it from ordinary requests.
+    #[serde(skip)]
+    pub is_hidden: bool,
+    /// The ids of its versions, the newest first. Empty if they are not listed.
+    #[serde(skip)]
+    versions: Vec<String>,
+    #[serde(skip)]
+    delete_markers: Vec<String>,
+}
+
+impl Object {
+    /// The query that addresses its content. It names a version only if it must, because that needs more permissions.
+    pub fn query(&self) -> Option<(&str, &str)> {
+        self.versions.first().filter(|_| self.is_hidden).map(|id| ("versionId", id.as_str()))
+    }
+}
+
+/// A child of `ListVersionsResult`. Versions and delete markers alternate there, so they cannot be two fields.
+#[derive(Deserialize)]
+#[serde(rename_all_fields = "PascalCase")]
+pub(super) enum VersionsEntry {
+    Version {
+        key: String,
+        version_id: String,
+        size: u64,
+    },
+    DeleteMarker {
+        key: String,
+        version_id: String,
+    },
+    IsTruncated(bool),
+    NextKeyMarker(String),
+    NextVersionIdMarker(String),
+    #[serde(other)]
+    Other,
+}
+
+/// The objects in the folder that may be ours, without backups that are marked as damaged.
+pub(super) struct Listing {
+    pub objects: Vec<Object>,
+    versions: Versions,
+    /// Whether a response has shown that the bucket has versioning.
+    is_versioned: bool,
+}
+
+/// The outcome of listing the versions.
+enum Versions {
+    Listed,
+    /// The server does not implement the request.
+    Unsupported,
+    Failed(S3Error),
+}
+
+impl Listing {
+    pub fn find(&self, name: &str) -> Option<&Object> {
+        self.objects.iter().find(|object| object.name == name)
+    }
+
+    /// Takes account of the headers of a response about one of the objects.
+    pub fn detect_versioning(&mut self, headers: &HeaderMap) {
+        // Some servers without versioning send a version id too.
+        self.is_versioned |= !matches!(self.versions, Versions::Unsupported) && has_version(headers);
+    }
+
+    pub fn lacks_versions(&self) -> bool {
+        matches!(self.versions, Versions::Failed(_))
+    }
+
+    /// A warning if the bucket has versioning, and the listing may lack hidden objects.
+    pub fn warning(&self) -> Option<String> {
+        let Versions::Failed(error) = &self.versions else { return None };
+        let cause = error.or_missing_permission("s3:ListBucketVersions").text;
+        self.is_versioned.then(|| format!("backups behind a delete marker are not listed: {cause}"))
+    }
+}
+
+fn has_version(headers: &HeaderMap) -> bool {
+    header_text(headers, VERSION_HEADER).is_some_and(|id| id != NULL_VERSION)
+}
+
+fn endless_listing() -> S3Error {
+    S3Error::permanent("the list of the folder in S3 has no end; choose another `backup_s3_folder`")
+}
+
+impl Client {
+    /// Lists the folder. If only the versions cannot be listed, the result has the visible objects.
+    pub async fn list(&self) -> Result<Listing, S3Error> {
+        let (visible, versioned) = Box::pin(join(self.list_visible(), self.list_versions())).await;
+        let visible = visible?;
+        let (mut by_name, versions) = match versioned {
+            Ok(by_name) => (by_name, Versions::Listed),
+            Err(error) if error.is_denied || error.is_transient => (BTreeMap::new(), Versions::Failed(error)),
+            Err(_) => (BTreeMap::new(), Versions::Unsupported),
+        };
+
+        let is_versioned = by_name
+            .values()
+            .any(|object| !object.delete_markers.is_empty() || object.versions.iter().any(|id| id != NULL_VERSION));
+        by_name.retain(|_, object| !object.versions.is_empty());
+        for Object { name, bytes, .. } in visible {
+            let object = by_name.entry(name.clone()).or_default();
+            (object.name, object.bytes, object.is_hidden) = (name, bytes, false);
+        }
+
+        let is_damaged = |object: &&Object| by_name.contains_key(&format!("{}{DAMAGED_SUFFIX}", object.name));
+        let objects = by_name.values().filter(|object| !is_damaged(object)).cloned().collect();
+        Ok(Listing { objects, versions, is_versioned })
+    }
+
+    async fn list_visible(&self) -> Result<Vec<Object>, S3Error> {
+        let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
+        let mut all = Vec::new();
+        let mut token = None::<String>;
+
+        for _ in 0..LIST_PAGES_MAX {
+            let mut query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
+            query.extend([("list-type", "2"), ("prefix", &prefix)]);
+            let (_, Some(XmlResponse::ListBucketResult { contents, is_truncated, next_continuation_token })) =
+                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
+            else {
+                return Err(S3Error::unexpected());
+            };
+
+            all.extend(
+                contents.into_iter().filter_map(|it| Some(Object { name: self.relative_name(&it.name)?, ..it })),
+            );
+            if !is_truncated {
+                return Ok(all);
+            }
+            token = Some(next_continuation_token.ok_or_else(S3Error::unexpected)?);
+        }
+        Err(endless_listing())
+    }
+
+    /// Each name that has a version or a delete marker. S3 lists the versions of a name from the newest to the oldest.
+    async fn list_versions(&self) -> Result<BTreeMap<String, Object>, S3Error> {
+        let prefix = format!("{}{NAME_PREFIX}", self.folder.prefix);
+        let mut by_name = BTreeMap::<String, Object>::new();
+        let (mut key_marker, mut version_marker) = (String::new(), String::new());
+
+        for _ in 0..LIST_PAGES_MAX {
+            let query = [("key-marker", &*key_marker), ("prefix", &prefix), ("version-id-marker", &version_marker)];
+            let query: Vec<_> =
+                query.into_iter().filter(|(_, value)| !value.is_empty()).chain([("versions", "")]).collect();
+            let (_, Some(XmlResponse::ListVersionsResult { entries })) =
+                self.send_with_retries(&Request::new(Method::Get, None, &query)).await?
+            else {
+                return Err(S3Error::unexpected());
+            };
+
+            let mut is_truncated = false;
+            for entry in entries {
+                match entry {
+                    VersionsEntry::Version { key, version_id, size } => {
+                        let Some(name) = self.relative_name(&key) else { continue };
+                        let object = by_name.entry(name.clone()).or_default();
+                        if object.versions.is_empty() {
+                            (object.name, object.bytes) = (name, size);
+                        }
+                        object.versions.push(version_id);
+                    }
+                    VersionsEntry::DeleteMarker { key, version_id } => {
+                        let Some(name) = self.relative_name(&key) else { continue };
+                        let object = by_name.entry(name).or_default();
+                        object.is_hidden = true;
+                        object.delete_markers.push(version_id);
+                    }
+                    VersionsEntry::IsTruncated(value) => is_truncated = value,
+                    VersionsEntry::NextKeyMarker(marker) => key_marker = marker,
+                    VersionsEntry::NextVersionIdMarker(marker) => version_marker = marker,
+                    VersionsEntry::Other => {}
+                }
+            }
+            if !is_truncated {
+                return Ok(by_name);
+            }
+        }
+        Err(endless_listing())
+    }
+
+    /// The object's headers. This needs the permission to read it.
+    pub async fn head(&self, object: &Object) -> Result<HeaderMap, S3Error> {
+        let query = Vec::from_iter(object.query());
+        Ok(self.send_with_retries(&Request::new(Method::Head, Some(&object.name), &query)).await?.0)
+    }
+
+    /// Describes the Object Lock that protects an object now. `None` if there is none, or the key may not see it.
+    pub async fn describe_lock(&self, object: &Object) -> Option<String> {
+        let headers = self.head(object).await.ok()?;
+        if header_text(&headers, "x-amz-object-lock-legal-hold") == Some("ON") {
+            return Some(format!("Object Lock has a legal hold on {}", object.name));
+        }
+
+        let until_ms = time::parse_rfc3339(header_text(&headers, "x-amz-object-lock-retain-until-date")?)?;
+        (until_ms > self.cluster.time_ms())
+            .then(|| format!("Object Lock retains {} until {}", object.name, time::rfc3339(until_ms)))
+    }
+
+    /// Deletes an object of `listing` for good, so that its bytes are freed.
+    pub async fn delete(&self, listing: &Listing, object: &Object) -> Result<(), S3Error> {
+        let mut versions = object.versions.clone();
+        let mut is_versioned = listing.is_versioned;
+        if listing.lacks_versions()
+            && let Ok(headers) = self.head(object).await
+        {
+            is_versioned |= has_version(&headers);
+            versions.push(header_text(&headers, VERSION_HEADER).unwrap_or(NULL_VERSION).to_owned());
+        }
+
+        if !is_versioned {
+            return self.delete_unversioned(&object.name).await;
+        }
+        if versions.is_empty() {
+            return Err(S3Error::permanent(
+                "the bucket has versioning, and the versions are not listed; the key needs `s3:ListBucketVersions`",
+            ));
+        }
+
+        // The markers go last. Without them, a version that the server refuses to delete would reappear.
+        for id in versions.iter().chain(&object.delete_markers) {
+            self.send_delete(&object.name, &[("versionId", id)]).await.map_err(S3Error::explain_version_deletion)?;
+        }
+        Ok(())
+    }
+
+    async fn delete_unversioned(&self, name: &str) -> Result<(), S3Error> {
+        let headers = self.send_delete(name, &[]).await.map_err(|it| it.or_missing_permission("s3:DeleteObject"))?;
+        if header_text(&headers, "x-amz-delete-marker") != Some("true") {
+            return Ok(());
+        }
+
+        // The bucket has versioning after all, so make the object visible again.
+        let is_visible = match header_text(&headers, VERSION_HEADER) {
+            Some(marker) => self.send_delete(name, &[("versionId", marker)]).await.is_ok(),
+            None => false,
+        };
+        let effect = if is_visible { "a deletion frees nothing".to_owned() } else { format!("{name} is only hidden") };
+        Err(S3Error::permanent(format!(
+            "the bucket has versioning but lists no versions, so {effect}; delete old versions at the server"
+        )))
+    }
+}

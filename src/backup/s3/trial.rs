@@ -1,0 +1,102 @@
+//! Tests the S3 settings with the requests that a backup sends.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::client::Client;
+use super::error::S3Error;
+use super::scheduler::part_bytes;
+use super::{S3Backups, SHORT_RETRY_PERIOD, read_first_bytes};
+use ringfort_base::time::WallTime;
+use ringfort_base::units;
+
+/// The timeout for the whole part. The test of a machine must end within 25 s.
+const PART_TIMEOUT: Duration = Duration::from_secs(15);
+/// Ends the name of the upload with the whole part.
+const PART_SUFFIX: &str = ".part.test";
+
+/// When a test began the upload with this name. `None` for any other upload.
+pub(super) fn time_of_part_upload(name: &str) -> Option<u64> {
+    name.strip_suffix(PART_SUFFIX)?.rsplit('-').next()?.parse().ok()
+}
+
+fn cannot(what: &str) -> impl Fn(S3Error) -> String {
+    move |error| format!("it cannot {what}: {}", error.text)
+}
+
+impl S3Backups {
+    /// Uploads, reads and deletes a small object, and sends one part of a backup's size.
+    pub async fn test(&self) -> Result<String, String> {
+        let client = self.client(self.folder().ok_or("`backup_s3_url` is not set")?, SHORT_RETRY_PERIOD);
+        let who = &self.backups.cluster.who;
+        let stem = format!("ringfort-{}-{}", who.cluster, who.node);
+
+        // The warnings do not fail the test, because backups arrive in spite of them.
+        client.list().await.map_err(cannot("list the bucket"))?;
+        let mut warnings = Box::pin(test_small_object(&client, &format!("{stem}.test"))).await?;
+
+        let name = format!("{stem}-{}{PART_SUFFIX}", self.backups.cluster.time_ms());
+        let bytes = part_bytes(self.backups.estimated_backup_bytes());
+        warnings.extend(Box::pin(test_whole_part(&client, &name, bytes)).await?);
+        warnings.extend(client.list_unfinished_uploads().await.err().map(cannot("find abandoned uploads")));
+
+        let warnings: String = warnings.iter().map(|warning| format!(". But {warning}")).collect();
+        Ok(format!("it can upload to S3; {}{warnings}", self.backups.describe_contents()))
+    }
+}
+
+/// Takes an object through the life of a backup, and returns the warnings.
+async fn test_small_object(client: &Client, name: &str) -> Result<Vec<String>, String> {
+    let body = Bytes::from(format!("A test at {}\n", WallTime::now().rfc3339()));
+    let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
+    let send = async {
+        let etag = client.upload_part(&upload, 1, body.clone()).await?;
+        client.complete(&upload, &[etag], body.len() as u64).await
+    };
+    let (listing, object) = match Box::pin(send).await {
+        Ok(stored) => stored,
+        Err(error) => {
+            let _reported_below = client.abort(&upload).await;
+            return Err(cannot("upload")(error));
+        }
+    };
+
+    let mut warnings = Vec::from_iter(listing.warning());
+    match read_first_bytes(client, object.clone()).await {
+        Ok(read) if read == body => {}
+        Ok(_) => return Err("S3 returns other bytes than were uploaded".to_owned()),
+        Err(error) => warnings.push(cannot("read or restore")(error)),
+    }
+
+    if let Err(error) = client.delete(&listing, &object).await {
+        warnings.push(match client.describe_lock(&object).await {
+            Some(lock) => format!("old backups stay until their lock ends: {lock}"),
+            None => cannot("prune old backups")(error),
+        });
+    }
+    Ok(warnings)
+}
+
+/// Sends one part of `bytes`, and returns the warnings. The upload is aborted, because Object Lock would retain a
+/// completed one.
+async fn test_whole_part(client: &Client, name: &str, bytes: usize) -> Result<Vec<String>, String> {
+    let size = units::size(bytes as u64);
+    let upload = client.create_upload(name).await.map_err(cannot("upload"))?;
+    let sent = timeout(PART_TIMEOUT, client.upload_part(&upload, 1, vec![0; bytes].into())).await;
+    let mut warnings = Vec::from_iter(client.abort(&upload).await.err().map(cannot("abort a failed upload")));
+
+    match sent {
+        Ok(Ok(_etag)) => {}
+        Ok(Err(error)) => {
+            return Err(format!("it can upload a small file, but not a backup's part of {size}: {}", error.text));
+        }
+        // A backup tolerates a much slower line than a person who waits for the test.
+        Err(_elapsed) => warnings.push(format!(
+            "a part of {size} did not arrive within {} s, so it is unknown whether S3 accepts that size",
+            PART_TIMEOUT.as_secs()
+        )),
+    }
+    Ok(warnings)
+}
