@@ -15,6 +15,7 @@ use crate::describe::{Content, OperationSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_backup::BackupFile;
+use ringfort_backup::coverage::CoverageView;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::view::MachineBackups;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
@@ -70,6 +71,9 @@ pub struct Backups {
     pub machines: Vec<MachineBackups>,
     #[serde(default)]
     pub unanswered: Vec<Unanswered>,
+    /// Null before release 0.6.0.
+    #[serde(default)]
+    pub coverage: Option<CoverageView>,
 }
 
 fn download_response(name: &str, chunks: Pieces) -> Response {
@@ -94,7 +98,12 @@ pub async fn create_and_download(
 
 pub async fn list(State(node): State<Node>) -> Result<Json<Backups>, Problem> {
     let (machines, unanswered) = node.backups.cluster_status().await;
-    Ok(Json(Backups { backups: node.backups.list().await?, machines, unanswered }))
+    Ok(Json(Backups {
+        backups: node.backups.list().await?,
+        machines,
+        unanswered,
+        coverage: Some(node.backups.coverage()),
+    }))
 }
 
 pub async fn download_stored(

@@ -16,6 +16,9 @@ use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::{Saved, Schedule};
 use ringfort_runtime::cluster::Who;
 
+/// The extension of a backup that is being written.
+pub(super) const PARTIAL: &str = "part";
+
 /// The metadata that pruning needs about an encrypted backup. It is stored in `NAME.json`, because the node has no
 /// private key to read the backup itself.
 #[derive(Serialize, Deserialize)]
@@ -35,8 +38,8 @@ impl Sidecar {
     }
 }
 
-/// All backups in a directory with their times, the newest first.
-pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
+/// The names and sizes of the files in a directory whose names pass `filter`. A missing directory has none.
+fn sizes(dir: &Path, filter: impl Fn(&str) -> bool) -> io::Result<Vec<(String, u64)>> {
     let mut files = Vec::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(files),
@@ -46,18 +49,49 @@ pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if let Some(at_ms) = backup::time_of(&name) {
-            let bytes = match entry.metadata() {
-                // Another node has just pruned it.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                metadata => metadata?.len(),
-            };
-            files.push((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }));
+        if filter(&name) {
+            match entry.metadata() {
+                // It has just been pruned.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                metadata => files.push((name, metadata?.len())),
+            }
         }
     }
+    Ok(files)
+}
+
+/// All backups in a directory with their times, the newest first.
+pub(super) fn list(dir: &Path) -> io::Result<Vec<(u64, BackupFile)>> {
+    let dated = |(name, bytes): (String, u64)| {
+        let at_ms = backup::time_of(&name)?;
+        Some((at_ms, BackupFile { name, bytes, at: time::rfc3339(at_ms) }))
+    };
+    let mut files: Vec<_> = sizes(dir, |name| backup::time_of(name).is_some())?.into_iter().filter_map(dated).collect();
 
     sort::by(&mut files, |(a, _), (b, _)| b.cmp(a));
     Ok(files)
+}
+
+/// The size of the backups in a directory, with their sidecars and partial files.
+pub(super) fn total_bytes(dir: &Path) -> io::Result<u64> {
+    Ok(sizes(dir, |name| name.starts_with("ringfort-"))?.iter().map(|(_, bytes)| bytes).sum())
+}
+
+/// Deletes what interrupted backups have left. No other node may use the directory.
+pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
+    let is_partial =
+        |name: &str| name.starts_with("ringfort-") && Path::new(name).extension().is_some_and(|it| it == PARTIAL);
+    sizes(dir, is_partial)?.iter().try_for_each(|(name, _)| remove(&dir.join(name)))
+}
+
+/// Deletes a backup and its sidecar. Either may be gone already.
+pub(super) fn remove(path: &Path) -> io::Result<()> {
+    let remove_file = |path: &Path| match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    remove_file(path)?;
+    Sidecar::path(path).map_or(Ok(()), |sidecar| remove_file(&sidecar))
 }
 
 /// The times of the backups that this node made of this cluster.
@@ -135,11 +169,7 @@ fn prune_superseded(schedule: &Schedule, who: &Who, new: Saved) -> io::Result<()
     let own = own_files(&schedule.dir, who)?;
     let pushed_out =
         schedule.pushed_out(own.iter().filter_map(|(at_ms, path)| read_summary(*at_ms, path)).collect(), new);
-    for (_, path) in own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)) {
-        fs::remove_file(path)?;
-        Sidecar::path(path).map_or(Ok(()), fs::remove_file)?;
-    }
-    Ok(())
+    own.iter().filter(|(at_ms, _)| pushed_out.contains(at_ms)).try_for_each(|(_, path)| remove(path))
 }
 
 fn cluster_of(path: &Path) -> Option<String> {
@@ -153,7 +183,7 @@ fn cluster_of(path: &Path) -> Option<String> {
 }
 
 /// Whether the backup contains any value or file content. `None` if it cannot be read.
-fn has_values(path: &Path) -> Option<bool> {
+pub(super) fn has_values(path: &Path) -> Option<bool> {
     if let Some(sidecar) = Sidecar::read(path) {
         return Some(sidecar.has_values);
     }

@@ -1,19 +1,66 @@
-//! The alarms of backups and restores.
+//! The alarms and metrics of backups and restores.
 
 use crate::Backups;
+use crate::coverage::Verdict;
+use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::restore;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
+use ringfort_runtime::telemetry::Gauge;
+
+/// After a jump of the clock every backup is overdue. This leaves a small cluster the time to make one.
+const MISSING_DOUBT_MS: u64 = 15_000;
 
 impl Subsystem for Backups {
+    fn gauges(&self) -> Vec<Gauge> {
+        vec![
+            Gauge {
+                name: "ringfort_backups_on",
+                help: "1 if this machine makes automatic backups, into a directory or to S3.",
+                value: self.is_on().into(),
+            },
+            Gauge {
+                name: "ringfort_backup_timestamp_seconds",
+                help: "When the cluster's newest automatic backup began; 0 if this machine knows of none.",
+                value: self.coverage.newest_ms().unwrap_or(0) / 1000,
+            },
+            Gauge {
+                name: "ringfort_default_backup_bytes",
+                help: "The size of the default backups in this machine's data directory.",
+                value: self.disk.reclaimable(),
+            },
+        ]
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        Vec::from_iter(self.missing_backup_finding())
+    }
+
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.missing_backup_finding(me).into_iter().chain(self.interrupted_restore_finding()).collect()
+        self.failed_backup_finding(me).into_iter().chain(self.interrupted_restore_finding()).collect()
     }
 }
 
 impl Backups {
-    fn missing_backup_finding(&self, me: Subject) -> Option<Finding> {
+    fn missing_backup_finding(&self) -> Option<Finding> {
+        if self.coverage.verdict() != Verdict::Missing {
+            return None;
+        }
+
+        let cause = match self.coverage.newest_ms() {
+            Some(at_ms) => format!("The cluster's newest automatic backup is from {}.", time::rfc3339(at_ms)),
+            None => "The cluster has data and no automatic backup.".to_owned(),
+        };
+        let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand. If \
+            the site is backed up in another way, set `backup_dir` to `off`.";
+        Some(Finding {
+            doubt_ms: MISSING_DOUBT_MS,
+            ..Finding::new(Code::BackupMissing, Subject::Cluster, cause, remedy)
+        })
+    }
+
+    fn failed_backup_finding(&self, me: Subject) -> Option<Finding> {
         let (dir, why) = self.scheduled_backup_failure()?;
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::claim::Attempts;
+use crate::coverage::Coverage;
 use crate::format::{BackupHeader, BucketHeader, Part, SavedConfiguration, Writer};
 use crate::pace::Throttle;
 use crate::plan::PlannedBucket;
@@ -53,6 +54,8 @@ use ringfort_transfer::export::retries::PageRetries;
 
 pub mod app;
 mod claim;
+pub mod coverage;
+mod default_dir;
 pub mod encryption;
 pub mod file_buckets;
 mod files;
@@ -107,6 +110,7 @@ pub struct Backups {
     failed: Mutex<Option<String>>,
     /// When this node was last up to date with its backups, by the steady clock.
     good_ms: AtomicU64,
+    coverage: Coverage,
     attempts: Attempts,
     jobs: Jobs,
 }
@@ -153,6 +157,7 @@ impl Backups {
             scheduled_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             failed: Mutex::default(),
             good_ms: AtomicU64::new(SteadyTime::now().as_millis()),
+            coverage: Coverage::new(),
             attempts: Attempts::default(),
             jobs: Jobs::default(),
         }

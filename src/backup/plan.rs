@@ -56,6 +56,12 @@ pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTre
     all
 }
 
+/// Whether the cluster has a document, or a key in one of this node's partitions.
+pub(super) fn has_data(state: &State, store: &DiskStore, me: NodeId) -> bool {
+    !state.sections.documents.all.is_empty()
+        || state.visible_buckets().any(|(_, bucket)| estimate_size(state, store, me, bucket).keys > 0)
+}
+
 /// Estimates the bucket's cluster-wide size from the partitions that this node owns and has counted.
 fn estimate_size(state: &State, store: &DiskStore, me: NodeId, bucket: &Bucket) -> BucketSize {
     let owned = state.layout.assignments().filter(|(_, it)| it.reads(bucket.numbers).owners.contains(&me));

@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use super::Backups;
+use super::default_dir::DefaultDir;
 use ringfort_base::units;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_store::partition::open::DiskStore;
@@ -25,9 +27,11 @@ pub(super) struct SpaceBudget {
 
 impl SpaceBudget {
     pub fn new(dir: &Path, disk: &DataDisk, store: &DiskStore) -> Self {
-        let reserved_bytes =
-            disk.reserve().saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX));
-        Self { dir: dir.to_owned(), data_dir: disk.dir().to_owned(), reserved_bytes }
+        Self { dir: dir.to_owned(), data_dir: disk.dir().to_owned(), reserved_bytes: Self::reserved_bytes(disk, store) }
+    }
+
+    pub fn reserved_bytes(disk: &DataDisk, store: &DiskStore) -> u64 {
+        disk.reserve().saturating_add(JOURNAL_HEADROOM_BYTES + store.index_bytes().min(COMPACTION_BYTES_MAX))
     }
 
     /// Bytes that a backup may still write. Blocks.
@@ -47,16 +51,60 @@ impl SpaceBudget {
     }
 }
 
-pub(super) fn out_of_space(needed: u64, available: u64) -> io::Error {
+/// The space for a new backup in a schedule's directory. All calls block.
+#[derive(Clone)]
+pub(super) enum Room {
+    /// An admin has chosen the directory and `backup_keep`, so no backup is deleted to make room.
+    Configured(SpaceBudget),
+    Default(DefaultDir),
+}
+
+impl Backups {
+    pub(super) fn room(&self, dir: &Path) -> Room {
+        if self.is_default_dir(dir) {
+            Room::Default(self.default_dir())
+        } else {
+            Room::Configured(SpaceBudget::new(dir, &self.disk, &self.store))
+        }
+    }
+}
+
+impl Room {
+    /// The size of the largest backup that fits.
+    pub fn obtainable(&self) -> io::Result<u64> {
+        match self {
+            Self::Configured(budget) => budget.available(),
+            Self::Default(dir) => dir.obtainable(),
+        }
+    }
+
+    /// Whether `bytes` more may be written now. This may delete old default backups.
+    pub fn make_room(&self, bytes: u64) -> io::Result<bool> {
+        match self {
+            Self::Configured(budget) => Ok(budget.available()? >= bytes),
+            Self::Default(dir) => dir.make_room(bytes),
+        }
+    }
+
+    /// The error for a backup of `needed` bytes, when there is room for only `available`.
+    pub fn out_of_space(&self, needed: u64, available: u64) -> io::Error {
+        match self {
+            Self::Configured(_) => {
+                let advice = "lower `backup_keep`, leave buckets out with `backup_without`, or use another disk or S3";
+                no_room(needed, available, "the disk can spare", advice)
+            }
+            Self::Default(dir) => dir.out_of_space(needed, available).unwrap_or_else(|unreadable| unreadable),
+        }
+    }
+}
+
+/// `limit` names what limits the backup, and is followed by `available`.
+pub(super) fn no_room(needed: u64, available: u64, limit: &str, advice: &str) -> io::Error {
     let needs = if needed > available {
         format!("it needs about {} or more, and ", units::size(needed))
     } else {
         String::new()
     };
-    let text = format!(
-        "there is no room: {needs}the disk can spare {}; lower `backup_keep`, leave buckets out with \
-         `backup_without`, or use another disk or S3",
-        units::size(available)
-    );
+    let text = format!("there is no room: {needs}{limit} {}; {advice}", units::size(available));
     io::Error::new(io::ErrorKind::StorageFull, text)
 }

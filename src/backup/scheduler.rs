@@ -9,12 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use ringfort_base::tick;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_config::shared::BACKUPS_INSIDE;
 use tokio::sync::mpsc;
 
 use super::NewBackup;
-use super::room::{self, SpaceBudget};
+use super::coverage::Verdict;
+use super::room::Room;
 use crate::{BackupFile, Backups, files};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::kv::backup;
@@ -27,6 +29,8 @@ use ringfort_runtime::worker;
 
 /// How often a node checks whether a backup is due.
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a node with default backups checks whether writes need their space. The disk is measured as often.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Names the operation in error messages.
 const ACTIVITY: &str = "keeping a backup";
@@ -61,13 +65,13 @@ impl Backups {
     /// Streams one of the listed backups.
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        let schedule = self.schedule().ok_or_else(missing)?;
+        // Default backups stay for a while after an admin has chosen another place.
+        let dirs = self.schedule().map(|schedule| schedule.dir).into_iter().chain([self.default_path()]);
 
         // Accept only backup names, so that no name can reach another file.
         let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
-        let path = schedule.dir.join(name);
-        let opened =
-            worker::block("opening a backup", move || Ok(is_backup_name.then(|| File::open(path).ok()).flatten()));
+        let paths: Vec<_> = dirs.filter(|_| is_backup_name).map(|dir| dir.join(name)).collect();
+        let opened = worker::block("opening a backup", move || Ok(paths.iter().find_map(|path| File::open(path).ok())));
         let mut file = opened.await?.ok_or_else(missing)?;
 
         // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
@@ -103,16 +107,70 @@ impl Backups {
         Ok(chunks)
     }
 
-    /// Makes backups when they are due, until the node stops.
+    /// Makes backups when they are due and watches over them, until the node stops.
     pub async fn run(self: Arc<Self>) {
+        let dir = self.default_dir();
+        self.tidy(move || files::remove_partial_files(&dir.path).and_then(|()| dir.reclaim())).await;
+
+        tokio::select! {
+            () = Box::pin(self.follow_schedule()) => {}
+            () = Box::pin(self.watch_coverage()) => {}
+            () = Box::pin(self.watch_default_dir()) => {}
+        }
+    }
+
+    /// Deletes default backups that are in the way, or that backups in another place have replaced.
+    async fn watch_default_dir(&self) {
+        let mut tidied = (time::mono(), None);
+        loop {
+            let has_files = self.disk.reclaimable() > 0;
+            tick::next(if has_files { SPACE_CHECK_INTERVAL } else { 10 * SPACE_CHECK_INTERVAL }).await;
+            if !has_files {
+                continue;
+            }
+
+            let settings = self.configuration.now();
+            let dir = self.default_dir();
+            let inputs = Some((settings.backup_space, self.coverage.newest_ms()));
+            if !dir.is_disk_short() && tidied.0.elapsed() < DUE_CHECK_INTERVAL && tidied.1 == inputs {
+                continue;
+            }
+            tidied = (time::mono(), inputs);
+
+            let is_replaced = self.coverage.is_configured() && self.coverage.verdict() == Verdict::Recent;
+            let keep = settings.backups.as_ref().map(|it| it.keep).or(settings.s3_backups.as_ref().map(|it| it.keep));
+            let expiry_ms = self.coverage.newest_ms().zip(keep).filter(|_| is_replaced).map(|(newest_ms, keep)| {
+                newest_ms.saturating_sub(time::millis(settings.backup_every).saturating_mul(keep as u64))
+            });
+            self.tidy(move || {
+                expiry_ms.map_or(Ok(()), |at_ms| dir.remove_older_than(at_ms))?;
+                dir.reclaim()
+            })
+            .await;
+        }
+    }
+
+    /// Runs `delete`, which returns how many default backups it has deleted for lack of space.
+    async fn tidy(&self, delete: impl FnOnce() -> io::Result<usize> + Send + 'static) {
+        match worker::block(ACTIVITY, || delete().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await {
+            Ok(0) => {}
+            Ok(_) => self.coverage.expire_survey(),
+            Err(error) => tracing::warn!(%error, "old default backups could not be deleted"),
+        }
+    }
+
+    async fn follow_schedule(&self) {
         let mut settings = self.configuration.watch();
         let mut without = settings.borrow().backup_without.clone();
         while !self.stopping.has_begun() {
             let current = Arc::clone(&settings.borrow_and_update());
             let schedule = current.backups.clone();
             let exclusions_changed = std::mem::replace(&mut without, current.backup_without.clone()) != without;
-            let differs = |next: &Arc<Settings>| next.backups != schedule || next.backup_without != without;
+            let differs = |next: &Arc<Settings>| {
+                next.backups != schedule || next.backup_without != without || next.backup_space != current.backup_space
+            };
 
+            self.coverage.expire_survey();
             *self.failed.lock() = None;
             [&self.good_ms, &self.scheduled_ms]
                 .iter()
@@ -131,6 +189,7 @@ impl Backups {
                 tokio::select! {
                  () = self.stopping.begun() => return,
                  _changed = async { settings.wait_for(differs).await.is_ok() } => break,
+                 () = self.coverage.backup_needed.notified() => {}
                  () = tokio::time::sleep(DUE_CHECK_INTERVAL), if schedule.is_some() => {}
                 }
             }
@@ -141,16 +200,30 @@ impl Backups {
         self.configuration.now().backups.clone()
     }
 
-    /// When this machine's next backup is due. `own` has the times of its existing backups.
-    pub(super) fn next_backup_at_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> u64 {
+    /// This node's position in the order of turns, and the number of nodes.
+    pub(super) fn turn(&self) -> (u64, u64) {
         let state = self.control.state();
-        // The first node begins at once, and the others wait for their turns.
         let members: Vec<_> = state.members.keys().filter(|node| state.member(**node).is_some()).collect();
-        let place = members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64;
+        (members.iter().take_while(|node| ***node != self.cluster.who.node).count() as u64, members.len() as u64)
+    }
+
+    /// When this machine's next backup is due, or `None` if it needs none. `own` has the times of its existing backups.
+    pub(super) fn next_backup_at_ms(&self, schedule: &Schedule, own: Vec<u64>, now_ms: u64) -> Option<u64> {
+        // The first node begins at once, and the others wait for their turns.
+        let turn @ (place, _) = self.turn();
         let waited_ms = time::millis(SteadyTime::from_millis(self.scheduled_ms.load(Ordering::Relaxed)).elapsed());
         let never_ms = if place == 0 { 0 } else { now_ms.saturating_sub(waited_ms) };
-        let newest_ms = schedule.newest(own.into_iter(), now_ms).unwrap_or(never_ms);
-        schedule.next_ms(newest_ms, now_ms, (place, members.len() as u64))
+        let newest_ms = schedule.newest(own.into_iter(), now_ms);
+        let turn_ms = schedule.next_ms(newest_ms.unwrap_or(never_ms), now_ms, turn);
+
+        if !self.is_default_dir(&schedule.dir) {
+            return Some(turn_ms);
+        }
+        // The survey may not have seen this node's last backup yet.
+        if newest_ms.is_some() && turn_ms > now_ms {
+            return self.coverage.default_backup_ms(place, turn_ms).map(|_| turn_ms);
+        }
+        self.coverage.default_backup_ms(place, turn_ms).map(|at_ms| at_ms.max(now_ms))
     }
 
     /// Makes a backup if one is due, and records any failure for the alarm.
@@ -182,6 +255,11 @@ impl Backups {
 
     async fn back_up_if_due(&self, schedule: &Schedule, history: &mut AttemptHistory) -> Result<(), NodeError> {
         let failed = |source| NodeError::Io { doing: ACTIVITY, source };
+        if self.is_default_dir(&schedule.dir) && self.coverage.default_backup_ms(0, 0).is_none() {
+            self.good_ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed);
+            return Ok(());
+        }
+
         let state = self.control.state();
         let who = self.cluster.who.clone();
         let dir = schedule.dir.clone();
@@ -202,12 +280,12 @@ impl Backups {
             self.good_ms.store(began.as_millis(), Ordering::Relaxed);
             return Ok(());
         }
-        if self.next_backup_at_ms(schedule, own, now_ms) > now_ms {
+        if self.next_backup_at_ms(schedule, own, now_ms).is_none_or(|at_ms| at_ms > now_ms) {
             return Ok(());
         }
 
         // The partial file has a fixed name, so that failed attempts do not fill the disk.
-        let partial_path = schedule.dir.join(format!("ringfort-{}-{}.part", who.name, who.cluster));
+        let partial_path = schedule.dir.join(format!("ringfort-{}-{}.{}", who.name, who.cluster, files::PARTIAL));
         let (file, new_backup) = match self.write_backup(schedule, &partial_path, history).await {
             Ok(written) => written,
             Err(error) => {
@@ -224,13 +302,16 @@ impl Backups {
         })
         .await?;
 
+        let dir = self.default_dir();
+        self.tidy(move || dir.reclaim()).await;
+        self.coverage.expire_survey();
         self.good_ms.store(began.as_millis(), Ordering::Relaxed);
         tracing::info!(name, "a backup was made");
         Ok(())
     }
 
     pub(super) fn is_in_data_dir(&self, dir: &Path) -> bool {
-        dir == self.disk.dir().join(BACKUPS_INSIDE)
+        dir == self.disk.dir().join(BACKUPS_INSIDE) || self.is_default_dir(dir)
     }
 
     /// Writes a backup to `partial_path`. Creates the file first, so that a backup starts only if the directory is
@@ -247,7 +328,7 @@ impl Backups {
         let mut file =
             worker::block(ACTIVITY, move || files::create(&partial_path, is_in_data_dir).map_err(failed)).await?;
 
-        let budget = SpaceBudget::new(&schedule.dir, &self.disk, &self.store);
+        let room = self.room(&schedule.dir);
         let data_bytes = self.estimated_backup_bytes();
         let is_outdated = data_bytes < history.data_bytes / 10 * 9
             || (history.failures > 0 && history.expected_since.elapsed() >= schedule.every);
@@ -255,26 +336,28 @@ impl Backups {
             history.data_bytes = data_bytes;
             history.expected_since = time::mono();
         }
-        self.check_space(schedule, budget.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
+        self.check_space(schedule, room.clone(), if is_outdated { Some(0) } else { history.expected_bytes }).await?;
 
         let mut new_backup = self.start_automatic_backup().await?;
         let mut written = 0;
         while let Some(chunk) = new_backup.pieces.recv().await {
             let chunk = chunk.map_err(failed)?;
             let bytes = chunk.len() as u64;
-            let budget = budget.clone();
+            // Do not extrapolate the full size: buckets compress differently, and an overestimate would block a backup
+            // that fits.
+            let needed = written + written / 10 + bytes;
+            let room = room.clone();
             let write = move || {
-                if budget.available()? < bytes { Ok(None) } else { file.write_all(&chunk).map(|()| Some(file)) }
+                if !room.make_room(bytes)? {
+                    return Ok(Err(room.out_of_space(needed, room.obtainable()?.saturating_add(written))));
+                }
+                file.write_all(&chunk).map(|()| Ok(file))
             };
 
-            let Some(extended_file) = worker::block(ACTIVITY, move || write().map_err(failed)).await? else {
-                // Do not extrapolate the full size: buckets compress differently, and an overestimate would block a
-                // backup that fits.
-                let needed = written + written / 10 + bytes;
+            file = worker::block(ACTIVITY, move || write().map_err(failed)).await?.map_err(|no_room| {
                 history.expected_bytes = Some(needed);
-                return Err(failed(room::out_of_space(needed, written)));
-            };
-            file = extended_file;
+                failed(no_room)
+            })?;
             written += bytes;
         }
 
@@ -284,22 +367,17 @@ impl Backups {
 
     /// Fails unless a backup of `expected_bytes` fits, after pruning if necessary. `None` means the size of the newest
     /// backup.
-    async fn check_space(
-        &self,
-        schedule: &Schedule,
-        budget: SpaceBudget,
-        expected_bytes: Option<u64>,
-    ) -> Result<(), NodeError> {
+    async fn check_space(&self, schedule: &Schedule, room: Room, expected_bytes: Option<u64>) -> Result<(), NodeError> {
         let schedule = schedule.clone();
         let who = self.cluster.who.clone();
         let check = move || {
             let needed = expected_bytes.map_or_else(|| files::newest_bytes(&schedule.dir, &who), Ok)?;
-            if budget.available()? <= needed {
+            if room.obtainable()? <= needed {
                 files::prune(&schedule, &who, WallTime::now().as_millis())?;
             }
 
-            let available = budget.available()?;
-            if available > needed { Ok(()) } else { Err(room::out_of_space(needed, available)) }
+            let available = room.obtainable()?;
+            if available > needed { Ok(()) } else { Err(room.out_of_space(needed, available)) }
         };
         worker::block(ACTIVITY, move || check().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await
     }

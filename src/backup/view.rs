@@ -1,24 +1,31 @@
 //! Lists the scheduled backups of all machines, and tests a backup directory.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::sync::atomic::Ordering;
+use std::{fs, io};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::default_dir::DefaultDir;
 use super::progress::BackupProgress;
-use super::room::SpaceBudget;
 use super::{BackupFile, Backups, files};
-use ringfort_base::sort;
 use ringfort_base::time::{self, WallTime};
+use ringfort_base::{sort, units};
 use ringfort_proto::control::restore::quoted;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{self, Schedule};
+use ringfort_runtime::cluster::Who;
 use ringfort_runtime::cluster::questions::{ASK_WITHIN, Unanswered};
 use ringfort_runtime::worker;
 
 /// The most backups that a machine lists in one response.
 const LISTED_BACKUPS_MAX: usize = 100;
+
+// The values of `MachineBackups::mode`.
+pub(super) const DEFAULT: &str = "default";
+pub(super) const CONFIGURED: &str = "configured";
+pub(super) const OFF: &str = "off";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineBackups {
@@ -37,47 +44,134 @@ pub struct MachineBackups {
     /// The buckets whose values its automatic backups leave out.
     #[serde(default)]
     pub without: BTreeSet<String>,
+    /// `default` (into the data directory), `configured` (to `backup_dir` or S3) or `off`. Null before release 0.6.0.
+    #[serde(default)]
+    pub mode: Option<String>,
+    /// When the cluster's newest backup on this machine or in S3 began.
+    #[serde(default)]
+    pub newest: Option<String>,
+    /// The space of its default backups; null if it neither makes nor has any.
+    #[serde(default)]
+    pub default_space: Option<BackupSpace>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupSpace {
+    pub bytes: u64,
+    /// The limit that `backup_space` sets.
+    pub bytes_max: u64,
+}
+
+impl BackupSpace {
+    #[must_use]
+    pub fn summary(&self) -> String {
+        format!(
+            "default backups take {} of at most {} on the data's disk",
+            units::size(self.bytes),
+            units::size(self.bytes_max)
+        )
+    }
+}
+
+impl MachineBackups {
+    pub(super) fn mode(&self) -> &str {
+        self.mode.as_deref().unwrap_or(if self.dir.is_some() { CONFIGURED } else { OFF })
+    }
+
+    pub(super) fn newest_ms(&self) -> Option<u64> {
+        let newest = if self.mode.is_some() { self.newest.as_ref()? } else { &self.backups.first()?.at };
+        time::parse_rfc3339(newest)
+    }
+}
+
+/// The backups on one machine.
+#[derive(Default)]
+struct LocalFiles {
+    /// The newest first.
+    listed: Vec<(u64, BackupFile)>,
+    /// The times of this cluster's backups in the schedule's directory, and in the default one.
+    scheduled: Vec<u64>,
+    by_default: Vec<u64>,
+    default_space: Option<BackupSpace>,
+}
+
+impl LocalFiles {
+    /// Blocks.
+    fn read(schedule: Option<&Schedule>, default_dir: &DefaultDir, who: &Who) -> io::Result<Self> {
+        let mut local = Self {
+            listed: files::list(&default_dir.path)?,
+            by_default: files::own_backup_times(&default_dir.path, who)?,
+            ..Self::default()
+        };
+
+        let is_default = schedule.is_some_and(|schedule| schedule.dir == default_dir.path);
+        if is_default || !local.listed.is_empty() {
+            let usage = default_dir.usage()?;
+            local.default_space = Some(BackupSpace { bytes: usage.used, bytes_max: usage.limit });
+        }
+
+        match schedule {
+            Some(_) if is_default => local.scheduled.clone_from(&local.by_default),
+            Some(Schedule { dir, .. }) => {
+                // Several machines may share this directory.
+                let is_own = |(at_ms, file): &(u64, BackupFile)| {
+                    backup::plain_name(&file.name) == backup::name_of(&who.name, *at_ms)
+                };
+                local.listed.extend(files::list(dir)?.into_iter().filter(is_own));
+                local.scheduled = files::own_backup_times(dir, who)?;
+            }
+            None => {}
+        }
+        sort::by(&mut local.listed, |(a, _), (b, _)| b.cmp(a));
+        Ok(local)
+    }
 }
 
 impl Backups {
     pub async fn cluster_status(&self) -> (Vec<MachineBackups>, Vec<Unanswered>) {
         let (mut all, unanswered) = self.cluster.ask_all(Question::Backups, ASK_WITHIN, self.local_status()).await;
         sort::by(&mut all, |one, other| one.machine.cmp(&other.machine));
+        self.record_survey(&all, unanswered.is_empty());
         (all, unanswered)
     }
 
     pub async fn local_status(&self) -> MachineBackups {
         let who = self.cluster.who.clone();
         let url = self.control.state().member(who.node).and_then(|member| member.url.clone());
+        let schedule = self.schedule();
+        let mode = match &schedule {
+            Some(schedule) if self.is_default_dir(&schedule.dir) => DEFAULT,
+            _ if self.is_on() => CONFIGURED,
+            _ => OFF,
+        };
         let mut view = MachineBackups {
             machine: who.name.clone(),
             url,
+            dir: schedule.as_ref().map(|schedule| schedule.dir.display().to_string()),
+            failure: self.scheduled_backup_failure().map(|(_, why)| why),
             running: self.jobs.running(),
             without: self.excluded_buckets(),
+            mode: Some(mode.to_owned()),
             ..MachineBackups::default()
         };
-        let Some(schedule) = self.schedule() else { return view };
 
-        let dir = schedule.dir.clone();
-        let list = move || Ok(files::list(&dir).and_then(|all| Ok((files::own_backup_times(&dir, &who)?, all))));
-        view.dir = Some(schedule.dir.display().to_string());
-        view.failure = self.scheduled_backup_failure().map(|(_, why)| why);
+        let (listed_schedule, default_dir) = (schedule.clone(), self.default_dir());
+        let read = move || Ok(LocalFiles::read(listed_schedule.as_ref(), &default_dir, &who));
+        let local = worker::block("listing backups", read).await.map_err(|error| error.to_string());
+        let local = local.and_then(|local| local.map_err(|error| error.to_string()));
 
-        match worker::block("listing backups", list)
-            .await
-            .map_err(|error| error.to_string())
-            .and_then(|it| it.map_err(|error| error.to_string()))
-        {
-            Ok((own, all)) => {
-                // Several machines may share one directory.
-                let own_files = all
-                    .into_iter()
-                    .filter(|(at_ms, file)| backup::plain_name(&file.name) == backup::name_of(&view.machine, *at_ms));
-                view.backups = own_files.map(|(_, file)| file).take(LISTED_BACKUPS_MAX).collect();
-                view.next = Some(time::rfc3339(self.next_backup_at_ms(&schedule, own, WallTime::now().as_millis())));
+        let now_ms = WallTime::now().as_millis();
+        let mut times = vec![self.coverage.uploaded_ms.load(Ordering::Relaxed)];
+        match local {
+            Ok(LocalFiles { listed, scheduled, by_default, default_space }) => {
+                times.extend(scheduled.iter().chain(&by_default));
+                view.backups = listed.into_iter().map(|(_, file)| file).take(LISTED_BACKUPS_MAX).collect();
+                view.default_space = default_space;
+                view.next = schedule.and_then(|it| self.next_backup_at_ms(&it, scheduled, now_ms)).map(time::rfc3339);
             }
             Err(why) => view.failure = Some(why),
         }
+        view.newest = self.newest(times, now_ms).map(time::rfc3339);
         view
     }
 
@@ -86,17 +180,16 @@ impl Backups {
         let is_in_data_dir = self.is_in_data_dir(&dir);
         let path = dir.join(format!("ringfort-{}.test", self.cluster.who.name));
         let dir_text = dir.display().to_string();
-        let room = SpaceBudget::new(&dir, &self.disk, &self.store);
+        let room = self.room(&dir);
         let write = move || {
             let synced = files::create(&path, is_in_data_dir).and_then(|file| file.sync_all());
-            Ok(synced.and_then(|()| fs::remove_file(&path)).and_then(|()| room.available()))
+            let space = synced.and_then(|()| fs::remove_file(&path)).and_then(|()| room.obtainable());
+            Ok(space.map(|bytes| if bytes >> 20 == 0 { Err(room.out_of_space(0, bytes)) } else { Ok(bytes >> 20) }))
         };
 
         let space = worker::block("trying a setting", write).await.map_err(|error| error.to_string())?;
-        let free_mib = space.map_err(|error| format!("it cannot write in {dir_text}: {error}"))? >> 20;
-        if free_mib == 0 {
-            return Err(super::room::out_of_space(0, 0).to_string());
-        }
+        let space = space.map_err(|error| format!("it cannot write in {dir_text}: {error}"))?;
+        let free_mib = space.map_err(|no_room| no_room.to_string())?;
         Ok(format!("it can write in {dir_text}, where {free_mib} MiB are free; {}", self.describe_contents()))
     }
 

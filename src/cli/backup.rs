@@ -115,7 +115,7 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
 }
 
 async fn list(client: &Client, as_json: bool) -> Done {
-    let Backups { machines, unanswered, .. } = client.get("/v1/backups").await?;
+    let Backups { machines, unanswered, coverage, .. } = client.get("/v1/backups").await?;
     let s3 = client.get::<S3Backups>("/v1/s3-backups").await;
     if let Ok(S3Backups { failure, notes, .. }) = &s3 {
         failure.iter().chain(notes).for_each(|note| output::note(format_args!("S3: {note}")));
@@ -123,7 +123,9 @@ async fn list(client: &Client, as_json: bool) -> Done {
 
     let s3 = s3.map(|list| list.backups);
     if as_json {
-        output::json(&serde_json::json!({ "machines": machines, "unanswered": unanswered, "s3": s3? }));
+        output::json(
+            &serde_json::json!({ "machines": machines, "unanswered": unanswered, "s3": s3?, "coverage": coverage }),
+        );
         return Ok(());
     }
 
@@ -136,13 +138,15 @@ async fn list(client: &Client, as_json: bool) -> Done {
             (place, at, units::size(bytes), name)
         });
     } else if s3.is_ok() {
-        output::note("no backups were found; check `backup_dir`, or `backup_s3_url` and `backup_s3_folder`");
+        output::note("no backups were found; to find those of a lost cluster, set `backup_dir` or the S3 settings");
     }
+    coverage.iter().for_each(|coverage| output::note(&coverage.text));
 
     for bucket in machines.iter().flat_map(|it| &it.without).collect::<std::collections::BTreeSet<_>>() {
         output::note(format_args!("automatic backups leave out the values of {bucket}"));
     }
     for on in &machines {
+        on.default_space.iter().for_each(|space| output::note(format_args!("{}: {}", on.machine, space.summary())));
         on.failure.iter().for_each(|why| output::note(format_args!("{}: {why}", on.machine)));
         on.running.iter().for_each(|job| output::note(format_args!("{} is {}", on.machine, job.summary())));
     }

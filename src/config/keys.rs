@@ -7,6 +7,7 @@ use crate::check::{
     check_path_or_empty, check_peer_listen, check_record_bytes, check_relay, check_size, check_support_key,
     check_truth, check_url_or_empty, check_volume, check_weight,
 };
+use crate::disk_share::DiskShare;
 use ringfort_proto::access::sign_on;
 
 /// A key of the configuration.
@@ -21,7 +22,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 72] = [
+pub(super) const KEYS: [KeyDefinition; 73] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -193,9 +194,16 @@ pub(super) const KEYS: [KeyDefinition; 72] = [
     KeyDefinition {
         name: "backup_dir",
         default: "",
-        help: "the directory for automatic backups of the whole cluster; default: none are made",
+        help: "the directory for automatic backups of the whole cluster, or `off`; default: within the data directory, unless S3 is set up",
         live: true,
         check: check_path_or_empty,
+    },
+    KeyDefinition {
+        name: "backup_space",
+        default: "20%",
+        help: "the most that backups take of the data's disk while `backup_dir` is not set: a percentage or a size",
+        live: true,
+        check: |text| text.parse::<DiskShare>().map(drop),
     },
     KeyDefinition {
         name: "backup_every",

@@ -18,12 +18,14 @@ use ringfort_proto::kv::backup::Schedule;
 
 pub mod age_key;
 mod check;
+pub mod disk_share;
 mod keys;
 pub mod lenient;
 pub mod shared;
 mod text;
 
 use check::{check_name, check_ports, words};
+use disk_share::DiskShare;
 use keys::KEYS;
 
 use text::{line_and_column, text_of, text_of_file};
@@ -410,10 +412,21 @@ impl Config {
         ringfort_base::size::parse(self.value("log_bytes_max")).ok()
     }
 
-    /// When and where backups are made.
+    /// When and where backups are made, if `backup_dir` names a directory.
     #[must_use]
     pub fn backups(&self) -> Option<Schedule> {
-        self.backup_schedule(self.given("backup_dir").filter(|dir| !dir.is_empty())?.into())
+        self.backup_schedule(self.given("backup_dir").filter(|dir| !["", shared::BACKUPS_OFF].contains(dir))?.into())
+    }
+
+    /// Whether backups go into the data directory, because nobody has chosen a place or turned them off.
+    #[must_use]
+    pub fn has_default_backups(&self) -> bool {
+        self.given("backup_dir").is_none() && self.value("backup_s3_url").is_empty() && !self.backup_space().is_zero()
+    }
+
+    #[must_use]
+    pub fn backup_space(&self) -> DiskShare {
+        self.value("backup_space").parse().unwrap_or_default()
     }
 
     pub fn backup_schedule<Dir>(&self, dir: Dir) -> Option<Schedule<Dir>> {

@@ -14,6 +14,11 @@ use ringfort_proto::control::settings::{MAIL_PASSWORD, S3_SECRET, S3_URL, Settin
 
 /// The value of `backup_dir` that means a directory of this name inside each machine's data directory.
 pub const BACKUPS_INSIDE: &str = "backups";
+/// The value of `backup_dir` that turns the machines' backups off. It needs no format level: release 0.5.0 ignores a
+/// relative path in the cluster's settings, and then makes no backups either.
+pub const BACKUPS_OFF: &str = "off";
+/// The directory inside the data directory that holds the backups while `backup_dir` is not set.
+pub const DEFAULT_BACKUPS: &str = "default-backups";
 /// The values of `backup_s3_encryption`, as the header `x-amz-server-side-encryption` takes them.
 pub const S3_ENCRYPTION_METHODS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 const PEM: &str = "-----BEGIN";
@@ -32,7 +37,10 @@ pub const GUARDS: Group = Group {
 };
 
 pub const GROUPS: [Group; 14] = [
-    Group { name: "backups", keys: &["backup_dir", "backup_every", "backup_keep", "backup_key", "backup_without"] },
+    Group {
+        name: "backups",
+        keys: &["backup_dir", "backup_space", "backup_every", "backup_keep", "backup_key", "backup_without"],
+    },
     Group {
         name: "s3",
         keys: &[
@@ -190,7 +198,9 @@ pub fn change_in_words(key: &str, old: &str, new: &str) -> String {
     }
     let shown = |value: &str| match value {
         "" => "nothing".to_owned(),
-        _ if ["backup_every", "backup_keep", "backup_key", "mail_weekly", "app_unsigned"].contains(&key) => {
+        _ if ["backup_every", "backup_keep", "backup_key", "backup_space", "mail_weekly", "app_unsigned"]
+            .contains(&key) =>
+        {
             value.to_owned()
         }
         _ if ["hub_bundles", "check_in_every"].contains(&key) => value.to_owned(),
@@ -227,9 +237,10 @@ impl Config {
             return Err("percent-encode the signs of its login, such as %2F for a slash".to_owned());
         }
         let is_path = ["backup_dir", "import_dir", "snmp_master"].contains(&key) || key.ends_with("_ca") && !is_text;
-        if is_path && !Path::new(value).is_absolute() && (key, value) != ("backup_dir", BACKUPS_INSIDE) {
+        let is_keyword = key == "backup_dir" && [BACKUPS_INSIDE, BACKUPS_OFF].contains(&value);
+        if is_path && !Path::new(value).is_absolute() && !is_keyword {
             let other = match key {
-                "backup_dir" => ", or `backups` for a directory inside each machine's data directory",
+                "backup_dir" => ", or `backups` for a directory inside each machine's data directory, or `off`",
                 _ if key.ends_with("_ca") => ", or PEM text",
                 _ => "",
             };
@@ -293,6 +304,19 @@ mod tests {
         let merged =
             machine.with_cluster(&set.map(|(key, value)| (key.to_owned(), Secret::new(value.to_owned()))).into());
         assert_eq!(machine.differing(&merged), ["backup_every"]);
+    }
+
+    #[test]
+    fn backups_go_to_the_default_directory_unless_a_setting_says_otherwise() {
+        let has_default = |text| Config::from_text(text).unwrap().has_default_backups();
+        assert!(has_default("") && has_default("backup_keep = 2"));
+
+        let off =
+            ["backup_dir = 'off'", "backup_dir = ''", "backup_space = '0'", "backup_s3_url = 'https://s3.example/b'"];
+        for text in off {
+            assert!(!has_default(text) && Config::from_text(text).unwrap().backups().is_none(), "{text}");
+        }
+        assert!(!has_default("backup_dir = '/mnt'"));
     }
 
     #[test]

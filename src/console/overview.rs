@@ -312,7 +312,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
     let settings = node.configuration.now();
     let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());
     let guards = [
-        ("/settings/backups", "automatic backups", settings.backups.is_some()),
+        ("/settings/backups", "automatic backups", settings.backups.is_some() || settings.s3_backups.is_some()),
         ("/settings/mail", "alarm mail", has_mail),
     ];
     let steps = FirstSteps {

@@ -504,7 +504,8 @@ impl Sampler {
             operations: self.telemetry.counts(),
             records: stats.records.load(Ordering::Relaxed),
             syncs: stats.groups.load(Ordering::Relaxed),
-            disk_free: self.disk.space().map(|space| space.free),
+            // Otherwise each default backup would look like growth of the data, and distort the forecast.
+            disk_free: self.disk.space().map(|space| space.free + self.disk.reclaimable()),
         }
     }
 }

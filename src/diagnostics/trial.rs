@@ -147,7 +147,11 @@ impl Trials {
             "s3" => self.s3_backups.test().await,
             "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => self.s3_backups.test().await,
             "backups" => {
-                self.backups.test_directory(settings.backups.clone().ok_or_else(|| missing("backup_dir"))?).await
+                self.backups
+                    .test_directory(
+                        settings.backups.clone().ok_or("automatic backups are off; `backup_dir` turns them on")?,
+                    )
+                    .await
             }
             "mail" => {
                 let mail = settings.mail.as_ref().ok_or_else(|| missing("mail_server"))?;

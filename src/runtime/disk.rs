@@ -48,6 +48,7 @@ pub type Pieces = mpsc::Receiver<io::Result<Bytes>>;
 pub struct DataDisk {
     dir: PathBuf,
     reserve: AtomicU64,
+    reclaimable: AtomicU64,
     pub health: RwLock<Health>,
 }
 
@@ -57,7 +58,7 @@ impl DataDisk {
     }
 
     pub fn new(dir: PathBuf, reserve: u64) -> Self {
-        Self { dir, reserve: AtomicU64::new(reserve), health: RwLock::default() }
+        Self { dir, reserve: AtomicU64::new(reserve), reclaimable: AtomicU64::new(0), health: RwLock::default() }
     }
 
     /// Refuses new data while free bytes or inodes are below the reserve, or the node's files are gone.
@@ -89,6 +90,16 @@ impl DataDisk {
     /// Takes effect at the next disk check, within half a second.
     pub fn set_reserve(&self, bytes: u64) {
         self.reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The size of the default backups, which are deleted when writes need their space.
+    #[must_use]
+    pub fn reclaimable(&self) -> u64 {
+        self.reclaimable.load(Ordering::Relaxed)
+    }
+
+    pub fn set_reclaimable(&self, bytes: u64) {
+        self.reclaimable.store(bytes, Ordering::Relaxed);
     }
 
     /// Creates a temporary file, which disappears when it is closed. It blocks.

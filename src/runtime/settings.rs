@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -33,7 +34,8 @@ use crate::worker;
 use ringfort_base::listen;
 use ringfort_config::Config;
 use ringfort_config::age_key::AgeKey;
-use ringfort_config::shared::short;
+use ringfort_config::disk_share::DiskShare;
+use ringfort_config::shared::{DEFAULT_BACKUPS, short};
 use ringfort_proto::control::settings::{self, MAIL_PASSWORD};
 use ringfort_proto::kv::backup::Schedule;
 
@@ -74,7 +76,12 @@ pub struct Settings {
     pub web: web::WebSettings,
     /// Bytes that a token with only `device:` scopes may write in an hour; 0 is no limit.
     pub token_volume: u64,
+    /// The backups into this machine's directory, which may be the default one.
     pub backups: Option<Schedule>,
+    /// The interval of automatic backups, even if this machine makes none.
+    pub backup_every: Duration,
+    /// The limit of the default directory.
+    pub backup_space: DiskShare,
     pub s3_backups: Option<Schedule<s3::S3Folder>>,
     /// If there is one, all backups are encrypted.
     pub backup_keys: Vec<AgeKey>,
@@ -270,6 +277,11 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
     });
     // For compatibility, a relative path in a machine's file starts at the working directory.
     let base = if config.is_of_cluster("backup_dir") { data } else { Path::new("") };
+    let backups = if config.has_default_backups() {
+        config.backup_schedule(data.join(DEFAULT_BACKUPS))
+    } else {
+        config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule })
+    };
     let hub = hub::HubSettings::of(&config, |url| vendor("hub_url", url));
     let support = Support::of(&config, &hub, |url| vendor("support_url", url));
 
@@ -284,7 +296,9 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         cors_origins: config.cors_origins(),
         web: web::WebSettings::of(&config),
         token_volume: config.token_volume(),
-        backups: config.backups().map(|schedule| Schedule { dir: base.join(schedule.dir), ..schedule }),
+        backups,
+        backup_every: config.backup_schedule(()).map(|schedule| schedule.every).unwrap_or_default(),
+        backup_space: config.backup_space(),
         s3_backups: s3::S3Folder::of(&config, shared).and_then(|folder| config.backup_schedule(folder)),
         backup_keys: config.list("backup_key").iter().filter_map(|checked| checked.parse().ok()).collect(),
         backup_without: config.list("backup_without").into_iter().collect(),

@@ -51,6 +51,7 @@ mod apps {
 
 /// Backups and restores.
 mod backup {
+    mod by_default;
     mod encrypted;
     mod merged;
     mod restore;

@@ -93,6 +93,8 @@ impl S3Backups {
         while !self.backups.stopping.has_begun() {
             let current = relevant(&settings.borrow_and_update());
             *self.status.lock() = super::Status::new();
+            self.backups.coverage.record_upload(0);
+            self.backups.coverage.expire_survey();
             let keep_uploading = async {
                 match &current.0 {
                     Some(schedule) => Box::pin(self.keep_uploading(schedule)).await,
@@ -143,6 +145,7 @@ impl S3Backups {
         let mut status = self.status.lock();
         let known = times.into_iter().chain([status.announcement.newest_ms]);
         let newest_ms = schedule.newest(known, now_ms).unwrap_or(0);
+        self.backups.coverage.record_upload(newest_ms);
 
         let is_due = schedule.is_due(newest_ms, now_ms, (0, 1));
         let earlier_ms = std::mem::replace(&mut status.announcement.newest_ms, newest_ms);

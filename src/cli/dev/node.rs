@@ -29,6 +29,9 @@ use ringfort_store::data_dir;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two questions whether it is.
 const READY_POLL: Duration = Duration::from_millis(10);
+/// Setting this to 0 turns the default backups off. Unlike `backup_dir = "off"`, it still lets a developer try out
+/// `backup_dir`.
+const BACKUP_SPACE: &str = "RINGFORT_BACKUP_SPACE";
 
 /// One of the nodes.
 pub(super) struct DevNode {
@@ -113,6 +116,9 @@ impl DevNode {
         let mut command = Command::new(program::own()?);
         if let Some(environment) = &self.environment {
             command.env_clear().envs(environment.iter().cloned());
+        }
+        if self.environment.is_some() || std::env::var_os(BACKUP_SPACE).is_none() {
+            command.env(BACKUP_SPACE, "0");
         }
         let mut child = command
             .args(words)

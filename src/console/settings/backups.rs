@@ -3,6 +3,7 @@
 use askama::Template;
 use axum::extract::{Request, State};
 use axum::http::Uri;
+use ringfort_backup::coverage::CoverageView;
 use ringfort_backup::view::MachineBackups;
 
 use super::shared::{Forms, Outcome};
@@ -33,6 +34,7 @@ pub(super) struct Backups {
     in_s3: Option<Vec<S3Backup>>,
     s3_failure: Option<String>,
     s3_notes: Vec<String>,
+    coverage: CoverageView,
     has_restore_result: bool,
 }
 
@@ -58,6 +60,7 @@ impl Backups {
 
         Self {
             in_s3,
+            coverage: node.backups.coverage(),
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
             has_restore_result: matches!(node.s3_backups.detached_restore(), Some(DetachedRestore::Ended(_))),
@@ -66,6 +69,14 @@ impl Backups {
             machines,
             restored: None,
             wrong: String::new(),
+        }
+    }
+
+    fn coverage_kind(&self) -> &'static str {
+        match self.coverage.state.as_str() {
+            "recent" => "ok",
+            "off" | "missing" => "warn",
+            _ => "info",
         }
     }
 

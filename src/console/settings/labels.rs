@@ -116,12 +116,13 @@ pub static GROUPS: [GroupLabel; 14] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 55] = [
+const FIELDS: [(&str, &str, &str); 56] = [
     (
         "backup_dir",
         "Directory",
-        "A path on another disk, such as /mnt/backup. Type backups for a directory beside the data, which a disk failure takes too. Empty: no backups on the machines.",
+        "A path on another disk, such as /mnt/backup, or off for no backups on the machines. Empty: beside the data, which a disk failure takes too, unless S3 is set up.",
     ),
+    ("backup_space", "Space beside the data", "The limit while no directory is set. Such as 20% or 50GiB."),
     ("backup_every", "Every", "Such as 6h or 1d."),
     ("backup_keep", "Backups to keep", "On each machine, and in S3."),
     ("backup_without", "Buckets to leave out", "Names with commas. A restore brings them back empty. Empty: none."),

@@ -8,6 +8,7 @@ use axum::extract::State;
 use crate::page;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::settings::labels;
+use ringfort_config::shared::BACKUPS_OFF;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::settings::Settings;
@@ -132,7 +133,9 @@ impl Summary {
             return None;
         }
         let entries = self.settings.config.iter().filter(|entry| card.keys.contains(&entry.key.as_str()));
-        entries.map(|entry| entry.value.as_str()).find(|value| !value.is_empty())
+        let value = entries.map(|entry| entry.value.as_str()).find(|value| !["", BACKUPS_OFF].contains(value));
+        let has_default = card.path == super::backups::PATH && self.settings.backups.is_some();
+        value.or(has_default.then_some("In the data directory"))
     }
 
     fn needs_restart(&self) -> bool {

@@ -25,7 +25,9 @@ async fn look(inspector: &mut Inspector, browser: &Browser, name: &str) {
 }
 
 async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, site: &Site) {
-    browser.click("a:text(Set up automatic backups)").await;
+    browser.shows("The cluster has automatic backups").await;
+    browser.click("nav a:text(Settings)").await;
+    browser.click("a.tile[href='/settings/backups']").await;
     browser.open_form("edit-backups").await;
     browser.fill("#backup_dir", "nowhere").await;
     browser.click("#save-backups").await;
@@ -36,7 +38,6 @@ async fn set_up_backups_and_mail(browser: &Browser, inspector: &mut Inspector, s
     look(inspector, browser, "setup-backups").await;
 
     browser.click("nav a:text(Overview)").await;
-    browser.shows("The cluster has automatic backups").await;
     browser.click("a:text(Set up alarm mail)").await;
     for (key, value) in site.mail_settings() {
         browser.fill(&format!("#{key}"), &value).await;

@@ -1,0 +1,58 @@
+//! A limit on disk space, given as a percentage of the disk or as a size.
+
+use std::str::FromStr;
+
+use ringfort_base::size;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskShare {
+    Percent(u8),
+    Bytes(u64),
+}
+
+impl Default for DiskShare {
+    fn default() -> Self {
+        Self::Bytes(0)
+    }
+}
+
+impl DiskShare {
+    /// The limit on a disk of `disk_bytes`.
+    #[must_use]
+    pub fn bytes(self, disk_bytes: u64) -> u64 {
+        match self {
+            Self::Percent(percent) => disk_bytes / 100 * u64::from(percent),
+            Self::Bytes(bytes) => bytes,
+        }
+    }
+
+    #[must_use]
+    pub fn is_zero(self) -> bool {
+        matches!(self, Self::Percent(0) | Self::Bytes(0))
+    }
+}
+
+impl FromStr for DiskShare {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let share = match text.strip_suffix('%') {
+            Some(number) => number.trim().parse().ok().filter(|percent| *percent <= 100).map(Self::Percent),
+            None if text == "0" => Some(Self::Bytes(0)),
+            None => size::parse(text).ok().map(Self::Bytes),
+        };
+        share.ok_or_else(|| "must be a share of the disk such as 20%, or a size such as 50GiB".to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::DiskShare;
+
+    #[test]
+    fn a_share_is_a_percentage_or_a_size() {
+        let bytes = |text: &str| text.parse::<DiskShare>().ok().map(|share| share.bytes(1000));
+        assert_eq!(["20%", "20 %", "2KiB", "0"].map(bytes), [200, 200, 2048, 0].map(Some));
+        assert_eq!(["101%", "-1%", "20", "", "half"].map(bytes), [None; 5]);
+    }
+}
