@@ -133,6 +133,7 @@ impl Updates {
         channel: Channel,
         waits: bool,
     ) -> Result<Option<UpdateView>, NodeError> {
+        self.control.state().check_not_copy()?;
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
         let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;

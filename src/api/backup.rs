@@ -1,5 +1,7 @@
 //! Backups and restores of the whole cluster.
 
+use std::collections::BTreeSet;
+
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
@@ -16,9 +18,11 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, Parameter, ParameterType};
 use ringfort_backup::BackupFile;
 use ringfort_backup::coverage::CoverageView;
+use ringfort_backup::restore::listed::quietly;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_backup::view::MachineBackups;
 use ringfort_base::limits::{BUCKET_NAME_BYTES_MAX, IMPORT_STALL_TIMEOUT};
+use ringfort_base::redact::Redacted;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -59,6 +63,12 @@ pub(crate) fn routes() -> Routes {
             ),
             Route::post("/v1/restore", Need::Admin, "Restore a backup, or one bucket of it", restore)
                 .described(describe_restore),
+            Route::post("/v1/backups/{name}/restore", Need::Admin, "Restore a listed backup of any machine", restore_listed)
+                .described(describe_listed_restore),
+            Route::post("/v1/promote", Need::Admin, "Let a restored copy replace the site", promote).described(|| {
+                describe::mutation()
+                    .with_responses(&[(200, "The cluster is no copy any more", Content::json::<Promotion>())])
+            }).without_body(),
         ],
         in_path: vec![parameter::path("name", "The file name from the list of backups", ParameterType::Text, "backup.gz")],
     }
@@ -74,6 +84,38 @@ pub struct Backups {
     /// Null before release 0.6.0.
     #[serde(default)]
     pub coverage: Option<CoverageView>,
+}
+
+/// The parameters of `POST /v1/restore`, plus a decryption key.
+#[derive(Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct RestoreRequest {
+    pub bucket: Option<String>,
+    #[serde(rename = "as")]
+    pub called: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub promote: bool,
+    pub without: BTreeSet<String>,
+    pub hold_app: bool,
+    pub without_app: bool,
+    /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store the key.
+    pub key: Option<String>,
+}
+
+impl From<RestoreRequest> for RestoreOptions {
+    fn from(request: RestoreRequest) -> Self {
+        let RestoreRequest { bucket, called, replace, promote, without, hold_app, without_app, key } = request;
+        let key = key.map(Redacted::new);
+        Self { bucket, called, replace, promote, without_app, without, hold_app, key, encrypted_to: Vec::new() }
+    }
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+pub struct Promotion {
+    /// False if the cluster was no copy, so that nothing has changed.
+    pub was_copy: bool,
 }
 
 fn download_response(name: &str, chunks: Pieces) -> Response {
@@ -126,17 +168,45 @@ pub async fn restore(
     let options = RestoreOptions {
         bucket: text("bucket")?,
         called: text("as")?,
+        replace: query.flag("replace")?,
+        promote: query.flag("promote")?,
         without_app: query.flag("without_app")?,
         without: RestoreOptions::parse_bucket_names(query.text("without")?.unwrap_or_default()),
         hold_app: query.flag("hold_app")?,
         key: None,
+        encrypted_to: query
+            .text("encrypted_to")?
+            .into_iter()
+            .flat_map(|keys| keys.split(','))
+            .map(str::to_owned)
+            .collect(),
     };
 
     let restore = node.backups.begin_restore(&caller, options, body::stream(body, IMPORT_STALL_TIMEOUT)).await?;
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(move |to| restore.run(to)));
     }
-    Ok(Json(restore.run_quietly().await?).into_response())
+    Ok(Json(quietly(|to| restore.run(to)).await?).into_response())
+}
+
+async fn restore_listed(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    let name = BACKUP_PARAM.extract(&parts.uri)?;
+    let request: RestoreRequest = body::document(&node, &parts.headers, body).await?;
+
+    let restore = move |to| async move { node.backups.restore_listed(&caller, &name, request.into(), to).await };
+    if lines::are_wanted(&parts.headers) {
+        return Ok(lines::tell(restore));
+    }
+    Ok(Json(quietly(restore).await?).into_response())
+}
+
+async fn promote(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<Promotion>, Problem> {
+    Ok(Json(Promotion { was_copy: node.backups.promote(&caller).await? }))
 }
 
 const RESTORE_PARAMETERS: &[Parameter] = &[
@@ -146,6 +216,14 @@ const RESTORE_PARAMETERS: &[Parameter] = &[
         "Restore the bucket under this name",
         ParameterType::TextUpTo(BUCKET_NAME_BYTES_MAX),
         "airports-of-monday",
+    ),
+    parameter::query("replace", "If the bucket exists, replace its content", ParameterType::Flag, "false"),
+    parameter::query("promote", "Replace the site at once, instead of becoming a copy", ParameterType::Flag, "false"),
+    parameter::query(
+        "encrypted_to",
+        "Comma-separated public keys, if the client has decrypted the backup. They become `backup_key` unless that is set",
+        ParameterType::Text,
+        "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p",
     ),
     parameter::query(
         "without",
@@ -169,4 +247,14 @@ fn describe_restore() -> OperationSpec {
         describe::BYTES_SCHEMA,
         json!(""),
     )
+}
+
+pub(crate) fn describe_listed_restore() -> OperationSpec {
+    describe::resource_mutation()
+        .with_responses(&[
+            (200, "The restore report", Content::json::<RestoreReport>()),
+            (404, "There is no such backup", Content::Problem),
+        ])
+        .json_body::<RestoreRequest>(json!({ "hold_app": true }))
+        .optional_body()
 }

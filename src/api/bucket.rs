@@ -222,6 +222,7 @@ pub async fn remove(
     Extension(caller): Extension<Caller>,
     uri: Uri,
 ) -> Result<StatusCode, Problem> {
-    node.keys.remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?).await?;
+    let declared = node.deployments.declared_buckets().await?;
+    node.keys.remove_bucket(&caller, &BUCKET_PARAM.extract(&uri)?, &declared).await?;
     Ok(StatusCode::NO_CONTENT)
 }

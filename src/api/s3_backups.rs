@@ -1,20 +1,17 @@
 //! `/v1/s3-backups` lists the backups in S3 and restores them.
 
-use std::collections::BTreeSet;
-
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
-use crate::describe::{self, Content, OperationSpec, ResponseSpec};
+use crate::backup::{RestoreRequest, describe_listed_restore};
+use crate::describe::{self, Content, ResponseSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
-use ringfort_backup::restore::{RestoreOptions, RestoreReport};
+use ringfort_backup::restore::listed::quietly;
 use ringfort_backup::s3::S3Backup;
-use ringfort_base::redact::Redacted;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
@@ -35,7 +32,7 @@ pub(crate) fn routes() -> Routes {
                     .with_responses(&[S3_ERROR_RESPONSE])
             }),
             Route::post("/v1/s3-backups/{name}/restore", Need::Admin, "Restore a backup from S3", restore)
-                .described(describe_restore),
+                .described(|| describe_listed_restore().with_responses(&[S3_ERROR_RESPONSE])),
         ],
         in_path: vec![parameter::path("name", "The name from the list of backups", ParameterType::Text, "backup.gz")],
     }
@@ -51,20 +48,6 @@ pub struct S3Backups {
     pub notes: Vec<String>,
 }
 
-/// The parameters of `POST /v1/restore`, plus a decryption key.
-#[derive(Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct S3RestoreRequest {
-    pub bucket: Option<String>,
-    #[serde(rename = "as")]
-    pub called: Option<String>,
-    pub without: BTreeSet<String>,
-    pub hold_app: bool,
-    pub without_app: bool,
-    /// The contents of the `age-keygen` key file, to decrypt the backup. The machine does not store the key.
-    pub key: Option<String>,
-}
-
 async fn list(State(node): State<Node>) -> Result<Json<S3Backups>, Problem> {
     let (backups, notes) = node.s3_backups.list().await?.map(|listing| (listing.backups, listing.notes)).unzip();
     Ok(Json(S3Backups { backups, failure: node.s3_backups.failure(), notes: notes.unwrap_or_default() }))
@@ -77,23 +60,11 @@ async fn restore(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let name = BACKUP_PARAM.extract(&parts.uri)?;
-    let S3RestoreRequest { bucket, called, without, hold_app, without_app, key } =
-        body::document(&node, &parts.headers, body).await?;
-    let options = RestoreOptions { bucket, called, without_app, without, hold_app, key: key.map(Redacted::new) };
+    let request: RestoreRequest = body::document(&node, &parts.headers, body).await?;
 
+    let restore = move |to| async move { node.s3_backups.restore(&caller, &name, request.into(), to).await };
     if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(move |to| async move { node.s3_backups.restore(&caller, &name, options, to).await }));
+        return Ok(lines::tell(restore));
     }
-    Ok(Json(node.s3_backups.restore_quietly(&caller, &name, options).await?).into_response())
-}
-
-fn describe_restore() -> OperationSpec {
-    describe::resource_mutation()
-        .with_responses(&[
-            (200, "The restore report", Content::json::<RestoreReport>()),
-            (404, "There is no such backup", Content::Problem),
-            S3_ERROR_RESPONSE,
-        ])
-        .json_body::<S3RestoreRequest>(json!({ "hold_app": true }))
-        .optional_body()
+    Ok(Json(quietly(restore).await?).into_response())
 }

@@ -23,7 +23,7 @@ use ringfort_base::{codec, release};
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppRequest, Rollback, export_of};
+use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, Rollback, export_of};
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
@@ -176,6 +176,7 @@ impl Deployments {
         Box::pin(self.control.require_level(caller, setup::required_level(&package))).await?;
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
+        Box::pin(self.host.packages.declare_buckets(&package)).await?;
 
         let version = package.deployment_record(self.cluster.time_ms());
         let activate = Command::App(AppCommand::Activate {
@@ -222,6 +223,7 @@ impl Deployments {
         }
 
         Box::pin(self.record_outputs(caller, &earlier)).await?;
+        Box::pin(self.host.packages.declare_buckets(&earlier)).await?;
         let opened = current.and_then(|it| opened_path(&it.manifest, &earlier.manifest));
         let opened = opened.map(|path| format!(", which makes `{path}` public again")).unwrap_or_default();
         let why = format!("from {} to {} by hand{opened}", state.current_app()?.version, previous.version);
@@ -229,6 +231,18 @@ impl Deployments {
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
         self.control.submit(caller, Command::App(AppCommand::RollBack { revision, rollback })).await?;
         Ok(self.host.status().await)
+    }
+
+    /// The buckets that the active version declares; none without an app.
+    pub async fn declared_buckets(&self) -> Result<DeclaredBuckets, NodeError> {
+        self.control.group.catch_up().await?;
+        let state = self.control.state();
+        if let Some(recorded) = state.app_buckets() {
+            return Ok(recorded.clone());
+        }
+
+        let package = Box::pin(self.active_package(&state)).await?;
+        Ok(package.map(|package| package.manifest.declared_buckets()).unwrap_or_default())
     }
 
     /// Starts an app that a restore has put on hold.

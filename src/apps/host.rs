@@ -282,6 +282,15 @@ impl Host {
                 self.switch_to(&state.sections.app).await;
                 self.publish_engine_health();
             }
+
+            // A version that was deployed below format level 4 has no record of its buckets.
+            let is_active =
+                |package: &Arc<Package>| state.sections.app.current().is_some_and(|it| it.package == package.id);
+            if let Some(package) = self.package().filter(is_active)
+                && let Err(error) = self.packages.declare_buckets(&package).await
+            {
+                tracing::debug!(%error, "recording the app's buckets failed and will be retried");
+            }
             drop(state);
 
             let has_problem = self.current.borrow().problem.is_some();

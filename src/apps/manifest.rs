@@ -15,7 +15,9 @@ use toml_edit::{Document, Item};
 use ringfort_base::message::without_outcome;
 use ringfort_features::fleets::manage;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::app::{ALARMS_MAX, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name};
+use ringfort_proto::app::{
+    ALARMS_MAX, DeclaredBuckets, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, export_of, is_export_name,
+};
 use ringfort_proto::kv::bucket::{Class, Kind, PartitionBy};
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::key::check_bucket_name;
@@ -196,6 +198,12 @@ impl Manifest {
 
     pub fn object_buckets(&self) -> impl Iterator<Item = &str> {
         self.objects.values().map(|class| class.bucket.as_str())
+    }
+
+    #[must_use]
+    pub fn declared_buckets(&self) -> DeclaredBuckets {
+        let all = self.buckets.keys().cloned().collect();
+        DeclaredBuckets { all, of_objects: self.object_buckets().map(str::to_owned).collect() }
     }
 
     #[must_use]

@@ -244,7 +244,7 @@ impl Objects {
         let view = self.control.view();
         view.check_open(&declared.bucket).map_err(unavailable)?;
         let bucket = view.named(&declared.bucket).ok().filter(|bucket| bucket.definition.kind == Kind::Strong);
-        let gone = || unavailable(format!("the strong bucket `{}` is gone; apply the app again", declared.bucket));
+        let gone = || unavailable(format!("the bucket `{}` is gone; restore it from a backup", declared.bucket));
         let key = IndexKey::new(bucket.ok_or_else(gone)?.id, &Key::new(id.into()).map_err(unavailable)?);
         Ok(ResolvedObject { key, bucket: declared.bucket.clone(), format: declared.format, current, package })
     }

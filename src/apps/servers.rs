@@ -148,6 +148,7 @@ impl Servers {
                     // The refusal's own text may quote the path, which may come from a device.
                     let why = match refused.0 {
                         400 => "the app's request is invalid",
+                        _ if self.control.state().is_restored_copy() => "this cluster is a restored copy",
                         _ if self.control.state().sections.app.servers.contains_key(server) => {
                             "the setting `may_call` does not allow its address"
                         }
@@ -240,6 +241,7 @@ impl Servers {
             return Err((403, "forbidden", "an app reaches only the servers in its app.toml".to_owned()));
         }
 
+        self.configuration.now().calls.check_allowed().map_err(unavailable)?;
         let unset = || unavailable(format!("server `{name}` has no address; see `ringfort app server --help`"));
         let Server { url, header, secret } =
             self.control.state().sections.app.servers.get(name).cloned().ok_or_else(unset)?;

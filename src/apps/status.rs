@@ -229,6 +229,11 @@ impl Host {
             paused.chain(package.manifest.sinks.keys().filter(|name| state.sink(name).is_ok_and(|sink| sink.paused)));
         let mut differences: Vec<_> = paused.map(|name| format!("`{name}` is paused")).collect();
 
+        let lost = package.manifest.buckets.keys().filter(|name| !state.buckets.contains_key(*name));
+        differences.extend(lost.map(|name| {
+            format!("bucket `{name}` is missing; restore it from a backup: `ringfort restore FILE --bucket {name}`")
+        }));
+
         match Setup::plan(&package, state, self.cluster.time_ms()) {
             Ok(Setup { steps, notes, .. }) => {
                 differences

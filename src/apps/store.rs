@@ -16,10 +16,12 @@ use ringfort_backup::app::AppPackages;
 use ringfort_base::message::without_outcome;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec};
+use ringfort_control::consensus::Consensus as _;
 use ringfort_features::files::{FileBucket, FileRef, Files, UploadOptions};
 use ringfort_kv::list::Range;
 use ringfort_proto::app::{AppCommand, BUCKET, PackageId};
 use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::files::Precondition;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::rows::Way;
@@ -49,6 +51,17 @@ impl PackageStore {
             files,
             cache: runtime.disk.dir().join("app"),
         }
+    }
+
+    /// Records a package's buckets in the control state, which then refuses their removal. It raises no format level.
+    pub(crate) async fn declare_buckets(&self, package: &Package) -> Result<(), NodeError> {
+        let state = self.control.state();
+        if state.level() < Level::FOUR || state.sections.app_buckets.contains_key(&package.id) {
+            return Ok(());
+        }
+
+        let declare = AppCommand::Declare { package: package.id, buckets: package.manifest.declared_buckets() };
+        Ok(self.control.group.propose(Command::App(declare)).await.map(drop)?)
     }
 
     /// Opens a package if this machine's owner trusts it.
@@ -207,6 +220,7 @@ impl AppPackages for PackageStore {
 
             self.control.require_level(caller, crate::setup::required_level(&package)).await?;
             self.put(caller, &package).await?;
+            self.declare_buckets(&package).await?;
             let activate = AppCommand::Activate {
                 revision: app.revision,
                 version: package.deployment_record(WallTime::now().as_millis()),

@@ -14,7 +14,8 @@ use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::restore::{Attempt, Obstacle, Start, Unfinished};
+use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::restore::{Attempt, Obstacle, RestoreCommand, Start, Unfinished};
 use ringfort_proto::control::{Applied, Bucket, Command};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::bucket::Definition;
@@ -59,6 +60,8 @@ pub(super) struct Claim {
     marker: Option<String>,
     /// Buckets that an earlier attempt may have filled in part.
     leftovers: BTreeSet<String>,
+    /// The existing bucket whose place the target takes at the end. It is closed too, but never written.
+    pub(super) replaced: Option<String>,
     /// Whether an earlier attempt has restored the definitions, and all buckets except `leftovers`.
     pub(super) is_resumed: bool,
 }
@@ -77,6 +80,7 @@ impl Claim {
         backup_time: &str,
         marker: String,
         mut targets: BTreeSet<String>,
+        replaced: Option<String>,
     ) -> Result<Self, NodeError> {
         let audit_text = format!("restores a backup of {backup_time}");
         let start = plan(backups, &marker, backup_time, &targets).await?;
@@ -90,10 +94,12 @@ impl Claim {
             attempt,
             marker: None,
             leftovers: BTreeSet::new(),
+            replaced,
             is_resumed: false,
         };
 
         let earlier = match start {
+            Start::Unrecorded if claim.replaced.is_some() => return Err(refusal_error(Obstacle::TooManyBuckets)),
             Start::Unrecorded => {
                 return backups.control.record_audit(caller, AuditAction::Restore, audit_text).await.map(|_| claim);
             }
@@ -111,11 +117,11 @@ impl Claim {
                 Unfinished { marker: marker.clone(), attempt: None, closed: BTreeSet::new(), opened_from: None }
             }
         };
-        claim.leftovers.clone_from(&earlier.closed);
+        claim.leftovers.extend(earlier.closed.iter().filter(|name| Some(*name) != earlier.replaced()).cloned());
         claim.is_resumed = earlier.opened_from.is_some();
 
         targets.retain(|name| claim.must_fill(name));
-        targets.extend(claim.leftovers.iter().cloned());
+        targets.extend(claim.leftovers.iter().chain(&claim.replaced).cloned());
         let level = backups.control.state().level();
         let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
         backups
@@ -126,7 +132,8 @@ impl Claim {
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
         backups.control.group.catch_up().await?;
         let state = backups.control.state();
-        if let Some(name) = record.closed.difference(&claim.leftovers).find(|name| state.buckets.contains_key(*name)) {
+        let is_taken = |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
+        if let Some(name) = record.closed.difference(&claim.leftovers).find(is_taken) {
             let undo = record.retaining(|name| claim.leftovers.contains(name), level);
             backups
                 .control
@@ -193,8 +200,7 @@ impl Claim {
         self.check_current(None).await?;
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
 
-        let old = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
-        let old = old.filter(|old| old.attempt == Some(self.attempt)).ok_or_else(superseded)?;
+        let old = self.record()?;
         let mut new = Unfinished { opened_from: Some(backup_time.to_owned()), ..old.clone() };
         new.closed.retain(|name| !filled.contains_key(name));
         // No closed bucket is left if an admin has removed the remaining ones.
@@ -216,12 +222,34 @@ impl Claim {
         filled.values().try_for_each(|bucket| self.check_writable(bucket))?;
         let Some(name) = self.marker.clone() else { return Ok(()) };
 
+        if self.replaced.is_some() {
+            let replace = RestoreCommand::ReplaceBucket(Box::new(self.record()?));
+            return self.backups.control.submit(&self.caller, Command::Restore(replace)).await.map(drop);
+        }
+
         let audit_text = "finishes the restore".to_owned();
         self.backups
             .control
             .submit_with_record(&self.caller, AuditAction::Internal, audit_text, Command::RemoveBucket { name })
             .await
             .map(drop)
+    }
+
+    /// Gives up a restore in place, so that the replaced bucket opens with its old content. Returns whether it did.
+    pub(super) async fn reopen_replaced(&self) -> bool {
+        let Some(replaced) = &self.replaced else { return false };
+        let give_up = async {
+            self.backups.control.group.catch_up().await?;
+            self.record()?;
+            self.backups.keys.remove_bucket(&self.caller, &staging_bucket(replaced), &Default::default()).await
+        };
+        give_up.await.is_ok()
+    }
+
+    /// The record of this restore in the control state. Fails unless this is still the latest attempt.
+    fn record(&self) -> Result<Unfinished, NodeError> {
+        let record = self.marker.as_ref().and_then(|marker| self.backups.control.state().unfinished_restore(marker));
+        record.filter(|record| record.attempt == Some(self.attempt)).ok_or_else(superseded)
     }
 
     /// Fails when the bucket is gone, or the caller has lost its access.

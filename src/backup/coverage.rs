@@ -238,6 +238,9 @@ impl Backups {
 
         let is_on = self.is_on() || survey.is_on;
         let (state, text) = match (knowledge.judge(is_on, self.configuration.now().backup_every, now_ms), age) {
+            (Verdict::Off, _) if self.control.state().is_restored_copy() => {
+                ("off", "a restored copy writes no backup outside its data directory until it is promoted".to_owned())
+            }
             (Verdict::Off, _) => ("off", "automatic backups are off; `backup_dir` turns them on".to_owned()),
             (Verdict::Empty, _) => ("empty", "the cluster has no data to back up yet".to_owned()),
             (Verdict::Recent, age) => {

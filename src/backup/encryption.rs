@@ -47,12 +47,19 @@ pub(super) fn encrypt_stream(keys: &[AgeKey], mut plain: Pieces) -> io::Result<P
     Ok(chunks)
 }
 
+/// A backup that is being decrypted.
+pub struct Decrypted<'r> {
+    pub reader: Box<dyn Read + Send + 'r>,
+    /// The public keys of the key file that opened it. Empty if the backup is not encrypted.
+    pub public_keys: Vec<String>,
+}
+
 /// Returns a reader of the decrypted backup. A file that is not encrypted is passed through, and `key_file` is ignored.
 /// Does blocking I/O.
 pub fn decrypting_reader<'r>(
     mut file: impl Read + Send + 'r,
     key_file: Option<&[u8]>,
-) -> Result<Box<dyn Read + Send + 'r>, String> {
+) -> Result<Decrypted<'r>, String> {
     let mut head = Vec::new();
     file.by_ref().take(age_key::MAGIC.len() as u64).read_to_end(&mut head).map_err(|error| error.to_string())?;
     if head.starts_with(b"-----BEGIN AGE") {
@@ -62,8 +69,11 @@ pub fn decrypting_reader<'r>(
     let is_encrypted = head == age_key::MAGIC;
     let whole = Cursor::new(head).chain(file);
     match key_file {
-        _ if !is_encrypted => Ok(Box::new(whole)),
-        Some(key_file) => Ok(Box::new(age_key::decrypt(key_file, whole)?)),
+        _ if !is_encrypted => Ok(Decrypted { reader: Box::new(whole), public_keys: Vec::new() }),
+        Some(key_file) => Ok(Decrypted {
+            reader: Box::new(age_key::decrypt(key_file, whole)?),
+            public_keys: age_key::public_keys(key_file),
+        }),
         None => Err("this backup is encrypted; give the file with its private key (`--key`)".to_owned()),
     }
 }

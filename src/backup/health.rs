@@ -4,7 +4,6 @@ use crate::Backups;
 use crate::coverage::Verdict;
 use ringfort_base::time;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::control::restore;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::subsystem::Subsystem;
 use ringfort_runtime::telemetry::Gauge;
@@ -34,7 +33,7 @@ impl Subsystem for Backups {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        Vec::from_iter(self.missing_backup_finding())
+        self.missing_backup_finding().into_iter().chain(self.restored_copy_finding()).collect()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
@@ -65,23 +64,5 @@ impl Backups {
         let cause = format!("It could not make its backup in {}: {why}.", dir.display());
         let remedy = "`ringfort backups` names the cause. Until it is fixed, `ringfort backup FILE` makes one by hand.";
         Some(Finding::new(Code::BackupFailed, me, cause, remedy))
-    }
-
-    fn interrupted_restore_finding(&self) -> Option<Finding> {
-        let state = self.control.state();
-        let me = self.cluster.who.node;
-        let (node, closed, backup_time) = state
-            .unfinished_restores()
-            .filter(|restore| self.is_interrupted(restore))
-            .filter_map(|restore| Some((restore.attempt?.node, restore.closed, restore.opened_from)))
-            // Prefer this node's restore, because other nodes learn of its interruption only from this alarm.
-            .min_by_key(|(node, ..)| *node != me)?;
-
-        let of_backup = backup_time.map(|backup_time| format!(" of the backup of {backup_time}")).unwrap_or_default();
-        let cause =
-            format!("A restore{of_backup} was interrupted. These buckets answer 503: {}.", restore::quoted(&closed));
-        let remedy = "Run the same `ringfort restore` command again, on any machine. To give up, remove the closed \
-            buckets, which `ringfort status -v` names.";
-        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, remedy))
     }
 }

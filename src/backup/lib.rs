@@ -112,6 +112,7 @@ pub struct Backups {
     good_ms: AtomicU64,
     coverage: Coverage,
     attempts: Attempts,
+    detached: Mutex<Option<restore::listed::DetachedRestore>>,
     jobs: Jobs,
 }
 
@@ -159,6 +160,7 @@ impl Backups {
             good_ms: AtomicU64::new(SteadyTime::now().as_millis()),
             coverage: Coverage::new(),
             attempts: Attempts::default(),
+            detached: Mutex::default(),
             jobs: Jobs::default(),
         }
     }

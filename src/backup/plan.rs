@@ -41,8 +41,9 @@ impl PlannedBucket {
 pub(super) fn buckets(view: &View, store: &DiskStore, me: NodeId, without: &BTreeSet<String>) -> Vec<PlannedBucket> {
     let mut all = Vec::new();
 
-    // Skip a bucket that is being restored, because a partial one would later look complete.
-    for (name, bucket) in view.state.visible_buckets().filter(|(name, _)| view.check_open(name).is_ok()) {
+    // Skip a bucket that is being filled, because a partial one would later look complete.
+    let is_complete = |name| view.check_open(name).is_ok() || view.state.is_being_replaced(name);
+    for (name, bucket) in view.state.visible_buckets().filter(|&(name, _)| is_complete(name)) {
         let head = bucket_header(&view.state, name, bucket, without.contains(name));
         let stored = view.state.chunks_of(bucket.id).unwrap_or(bucket);
         let size = if head.left_out { BucketSize::default() } else { estimate_size(&view.state, store, me, stored) };

@@ -1,12 +1,18 @@
 //! Restores a backup into a new cluster, or one of its buckets into a running one. The whole file is checked before
-//! anything changes, and existing data is never replaced. Clients get 503 for each bucket until its values are back.
-//! Such a bucket is called closed, and the restore opens it once it is complete.
+//! anything changes, and existing data is replaced only on request. Clients get 503 for each bucket until its values are
+//! back. Such a bucket is called closed, and the restore opens it once it is complete.
 
 mod contents;
+mod copy;
 mod definitions;
+mod health;
+mod in_place;
+pub mod listed;
+mod report;
 mod stages;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::sync::Arc;
 
 use schemars::JsonSchema;
@@ -17,14 +23,15 @@ use crate::claim::Claim;
 use crate::format::SavedConfiguration;
 use crate::progress::{Job, Step};
 use crate::{Backups, refusal_error};
-use contents::{BucketSection, Contents, Upload};
+use contents::{Contents, Upload};
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::redact::Redacted;
 use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::{Command, Refused, State, restore};
+use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::{Command, Refused, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
@@ -35,15 +42,16 @@ use ringfort_transfer::import::storing::{ImportWriter, Progress};
 use ringfort_transfer::import::{ImportProgress, ImportReport, RowError};
 use stages::{Cursor, Target};
 
-const OLD_OBJECTS_WARNING: &str = "the app's objects are as old as the backup; if they number their puts, they will \
-    overwrite the newer values of a bucket that you fill from elsewhere, so advance their counters first";
-
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestoreOptions {
     /// Restore only this bucket. `None` restores everything into a new cluster.
     pub bucket: Option<String>,
     /// The bucket's new name. `None` keeps the saved one.
     pub called: Option<String>,
+    /// If the bucket exists, replace its content.
+    pub replace: bool,
+    /// The restored cluster replaces the site at once, and is never a copy.
+    pub promote: bool,
     pub without_app: bool,
     /// The buckets to restore empty, without their values.
     pub without: BTreeSet<String>,
@@ -51,6 +59,8 @@ pub struct RestoreOptions {
     pub hold_app: bool,
     /// The text of a key file, for an encrypted backup.
     pub key: Option<Redacted<String>>,
+    /// The public keys of that file, if the client has decrypted the backup.
+    pub encrypted_to: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -69,6 +79,9 @@ pub struct RestoreReport {
     /// What the operator still has to do after the restore, such as setting secrets.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The cluster is a copy, which contacts no server until `POST /v1/promote`.
+    #[serde(default)]
+    pub is_copy: bool,
 }
 
 impl RestoreReport {
@@ -86,7 +99,7 @@ impl RestoreReport {
 pub struct Restore {
     backups: Arc<Backups>,
     caller: Caller,
-    file: Upload,
+    file: Arc<Upload>,
     options: RestoreOptions,
     contents: Contents,
     _permit: Permit,
@@ -99,30 +112,6 @@ struct SavedApp {
     /// The app's jobs that were paused because the deployed version no longer defined them.
     paused: BTreeSet<String>,
     outputs: BTreeSet<String>,
-}
-
-/// A note that lists the secrets to set again. A backup does not record which secrets it omitted, so they are inferred
-/// from related settings.
-fn missing_secrets_note(settings: &BTreeMap<String, String>, state: &State) -> Option<String> {
-    let of_hub = ["hub_bundles", "check_in_every"].into_iter().find(|key| settings.contains_key(*key));
-    let secret_by_setting = [
-        (of_hub.unwrap_or("support_key"), "`hub_url` (and `update_window`)"),
-        ("mail_user", "`mail_password`"),
-        ("oidc_client", "`oidc_secret`"),
-        ("backup_s3_access_key", "`backup_s3_secret`"),
-        (if settings.contains_key("may_call") { "may_call" } else { "backup_s3_url" }, "a `call_proxy` with a login"),
-        ("may_call", "and the secrets of sinks and sources"),
-    ];
-
-    let is_set = |secret: &str| state.sections.settings.contains_key(secret.trim_matches('`'));
-    let likely: Vec<_> = secret_by_setting
-        .into_iter()
-        .filter(|(key, secret)| settings.contains_key(*key) && !is_set(secret))
-        .map(|(_, it)| it)
-        .collect();
-    (!likely.is_empty()).then(|| {
-        format!("a backup has no secrets for other servers; set those that you use again: {}", likely.join(", "))
-    })
 }
 
 impl RestoreOptions {
@@ -142,6 +131,14 @@ impl RestoreOptions {
             return Err(refusal_error("only the restore of a whole backup can leave buckets out or hold the app"));
         }
 
+        if self.bucket.is_some() && self.promote {
+            return Err(refusal_error("only the restore of a whole backup makes a copy that can be promoted"));
+        }
+        if self.bucket.is_none() && self.replace {
+            return Err(refusal_error("only one bucket (`--bucket`) can be replaced"));
+        }
+        self.check_encrypted_to()?;
+
         let Some(called) = &self.called else { return Ok(()) };
         if self.bucket.is_none() {
             return Err(refusal_error("a new name (`--as`) needs the bucket that gets it (`--bucket`)"));
@@ -150,6 +147,10 @@ impl RestoreOptions {
             return Err(refusal_error("this name is reserved for restores"));
         }
         check_bucket_name(called).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
+    }
+
+    fn makes_copy(&self) -> bool {
+        self.bucket.is_none() && !self.promote
     }
 
     fn includes_bucket(&self, bucket: &str) -> bool {
@@ -189,12 +190,45 @@ impl Backups {
         drop(self.permits.long_job()?);
         let file = self.disk.take_in(body).await;
         self.control.recheck_access(caller)?;
-        let file = Upload { file: file?, key: options.key.clone() };
+        self.check_and_claim(job, caller, options, file?).await
+    }
 
+    /// Refuses at once what would otherwise fail only after the backup has been fetched.
+    pub(super) async fn check_restorable(&self, options: &RestoreOptions) -> Result<(), NodeError> {
+        options.check()?;
+        self.check_clock().await?;
+        self.control.group.catch_up().await?;
+
+        let state = self.control.state();
+        let (options, _) = options.clone().staged(&state);
+        let targets = options.target().map(str::to_owned).into_iter().collect();
+        match state.plan_restore(&restore::marker_of(options.target()), "", &targets) {
+            // Whether this is the backup of an unfinished restore is known only once the file is read.
+            Ok(_) | Err(restore::Obstacle::OtherBackup(_)) => Ok(()),
+            Err(obstacle) => Err(refusal_error(obstacle)),
+        }
+    }
+
+    async fn check_and_claim(
+        self: &Arc<Self>,
+        job: Arc<Job>,
+        caller: &Caller,
+        options: RestoreOptions,
+        file: File,
+    ) -> Result<Restore, NodeError> {
+        let file = Upload { file, key: options.key.clone() };
         let permit = self.permits.long_job()?;
         let read_options = options.clone();
         let read = move || Contents::read_and_verify(&file, &read_options, &job).map(|contents| (file, contents, job));
-        let (file, contents, job) = worker::block("reading a backup", read).await?;
+        let (file, mut contents, job) = worker::block("reading a backup", read).await?;
+
+        self.control.group.catch_up().await?;
+        let (options, replaced) = options.staged(&self.control.state());
+        if let Some(name) = &replaced {
+            for section in contents.buckets.iter_mut().filter(|it| options.includes_bucket(&it.head.name)) {
+                in_place::adopt_definition(&self.control.state(), name, &mut section.head)?;
+            }
+        }
 
         let wanted: Vec<_> = contents.selected_buckets(&options).into_iter().map(|section| section.head).collect();
         let unknown = options.without.iter().find(|name| wanted.iter().all(|head| head.name != **name));
@@ -230,12 +264,17 @@ impl Backups {
         }
 
         let names = wanted.into_iter().map(|head| head.name).collect();
-        let claim =
-            Claim::acquire(self, caller, &contents.created_at(), restore::marker_of(options.target()), names).await?;
+        let marker = restore::marker_of(options.target());
+        if replaced.is_some() || (options.makes_copy() && !has_definitions) {
+            // The level cannot be lowered, so a restore that is refused anyway must not raise it.
+            self.check_restorable(&options).await?;
+            self.control.require_level(caller, Level::FOUR).await?;
+        }
+        let claim = Claim::acquire(self, caller, &contents.created_at(), marker, names, replaced).await?;
         Ok(Restore {
             backups: Arc::clone(self),
             caller: caller.clone(),
-            file,
+            file: Arc::new(file),
             options,
             contents,
             _permit: permit,
@@ -258,54 +297,70 @@ impl Backups {
 impl Restore {
     /// Restores everything and waits until it is durable. Stops if the receiver of `to` is dropped. After
     /// `RestoreStopped` some buckets stay closed. After `RestoreIncomplete` they are open but lack rows.
-    pub async fn run(self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
-        let (report, rows) = self.restore_contents(to).await.map_err(|error| {
-            // A line number would not help the user of a restore.
-            let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
-            NodeError::RestoreStopped(error)
-        })?;
-        if rows.rejected == 0 {
-            return Ok(report);
-        }
-
-        let named = rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}"));
-        Err(NodeError::RestoreIncomplete { count: rows.rejected, named: named.collect() })
-    }
-
-    async fn restore_contents(
-        mut self,
-        to: mpsc::Sender<ImportProgress>,
-    ) -> Result<(RestoreReport, ImportReport), NodeError> {
-        let now_ms = self.backups.cluster.time_ms();
-        self.contents.advance_fences(now_ms, self.options.bucket.is_none());
+    pub async fn run(mut self, to: mpsc::Sender<ImportProgress>) -> Result<RestoreReport, NodeError> {
         let mut report = RestoreReport { made: self.contents.created_at(), ..RestoreReport::default() };
-
-        if self.restores_definitions() {
-            self.backups.control.submit(&self.caller, Command::RaiseFloors { at_ms: now_ms }).await?;
-
-            // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
-            // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
-            if self.claim.is_exclusive() {
-                self.backups.restore_access(&self.caller, &self.contents, &mut report).await?;
-            }
-            self.file = self.backups.restore_documents(&self.caller, self.file, &mut report).await?;
-        } else if self.claim.is_resumed && self.backups.control.state().sections.app.current().is_some() {
-            if self.options.hold_app {
-                self.backups.hold_app(&self.caller, &mut report).await?;
-            }
-            report.kept.push("the app".to_owned());
-        }
-        let targets = self.create_buckets().await?;
+        let targets = match Box::pin(self.prepare(&mut report)).await {
+            Ok(targets) => targets,
+            Err(error) => return Err(self.stop(error).await),
+        };
 
         // The thread owns `self`, so the restore keeps its claim on the buckets even if the request is dropped.
         worker::block("restoring a backup", move || {
-            let rows = self.store_and_open(targets, to, &mut report)?;
+            let stored = self.store_and_open(targets, to, &mut report);
+            let rows = stored.map_err(|error| tokio::runtime::Handle::current().block_on(self.stop(error)))?;
+            if rows.rejected > 0 {
+                return Err(NodeError::RestoreIncomplete { count: rows.rejected, named: rejected_rows(&rows) });
+            }
+
             report.stored += rows.stored + rows.unchanged;
             report.expired = rows.expired;
-            self.report_buckets(&mut report);
-            Ok((report, rows))
+            self.complete_report(&mut report);
+            Ok(report)
         })
         .await
+    }
+
+    /// Ends a failed attempt, and returns the error for its caller.
+    async fn stop(&self, error: NodeError) -> NodeError {
+        // A line number would not help the user of a restore.
+        let error = if let NodeError::Interrupted { source, .. } = error { source } else { Box::new(error) };
+        if self.claim.reopen_replaced().await {
+            NodeError::ReplaceStopped(error)
+        } else {
+            NodeError::RestoreStopped(error)
+        }
+    }
+
+    /// Restores all that precedes the values, and creates the empty buckets.
+    async fn prepare(&mut self, report: &mut RestoreReport) -> Result<Vec<Target>, NodeError> {
+        let now_ms = self.backups.cluster.time_ms();
+        self.contents.advance_fences(now_ms, self.options.bucket.is_none());
+        let Self { backups, caller, options, contents, claim, file, .. } = &*self;
+
+        // These two come before any restored setting, task or value.
+        if options.promote {
+            backups.promote(caller).await?;
+        } else if self.restores_definitions() {
+            backups.mark_copy(caller, contents).await?;
+        }
+        backups.keep_encrypted(caller, contents, options, report).await?;
+
+        if self.restores_definitions() {
+            backups.control.submit(caller, Command::RaiseFloors { at_ms: now_ms }).await?;
+
+            // Restore tokens early, because devices retry after a 503 but give up after a 401. If the buckets are not
+            // closed, tokens come after the values instead, so that devices cannot read half-filled buckets.
+            if claim.is_exclusive() {
+                backups.restore_access(caller, contents, report).await?;
+            }
+            backups.restore_documents(caller, Arc::clone(file), report).await?;
+        } else if claim.is_resumed && backups.control.state().sections.app.current().is_some() {
+            if options.hold_app {
+                backups.hold_app(caller, report).await?;
+            }
+            report.kept.push("the app".to_owned());
+        }
+        self.create_buckets().await
     }
 
     /// Whether this attempt restores users, tasks and other definitions. A resumed attempt does not: the cluster is
@@ -320,7 +375,11 @@ impl Restore {
         sections.retain(|section| claim.must_fill(&section.head.name));
         let buckets = claim.create_buckets(sections.iter().map(|section| section.head.clone()).collect()).await?;
 
-        for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()) {
+        let inherited = claim.replaced.as_ref().and_then(|name| {
+            Some((staging_bucket(name), in_place::inherited_stamp_floor_ms(&backups.control.state(), name)?))
+        });
+        for (bucket, floor_ms) in contents.stamp_floors(options, backups.cluster.time_ms()).into_iter().chain(inherited)
+        {
             if claim.must_fill(&bucket) {
                 backups.control.submit(caller, Command::RaiseStamps { bucket, floor_ms }).await?;
             }
@@ -356,6 +415,7 @@ impl Restore {
         let opens_early = is_full_restore && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
         let stages = if opens_early { stages::group_into_stages(targets) } else { vec![targets] };
 
+        let mut last_filled = Default::default();
         for (number, stage) in stages.iter().enumerate() {
             for target in stage {
                 report.stored +=
@@ -378,10 +438,20 @@ impl Restore {
                 runtime.block_on(claim.open_buckets(&report.made, &filled))?;
                 job.record_opened(filled.into_keys());
             } else {
-                runtime.block_on(claim.finish(&filled))?;
+                last_filled = filled;
             }
         }
-        storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)
+
+        let rows = storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
+        match (&claim.replaced, rejected_rows(&rows).first()) {
+            (None, _) => runtime.block_on(claim.finish(&last_filled))?,
+            (Some(name), None) => runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?,
+            (Some(_), Some(first)) => {
+                let why = format!("{} keys cannot be stored, the first in {first}", rows.rejected);
+                return Err(NodeError::Unsuitable(why));
+            }
+        }
+        Ok(rows)
     }
 
     /// Restores the tasks, sources, settings and app, and the users and tokens if they were not restored earlier.
@@ -414,63 +484,8 @@ impl Restore {
         let app = SavedApp { package: contents.app.clone(), paused, outputs: app_outputs.clone() };
         backups.restore_app(caller, app, options, report).await
     }
+}
 
-    /// Adds each bucket's outcome to the report, with notes on what the operator still has to do.
-    fn report_buckets(&self, report: &mut RestoreReport) {
-        let Self { options, contents, claim, .. } = self;
-        if options.bucket.is_none() {
-            report.notes.extend(missing_secrets_note(&contents.access.settings, &self.backups.control.state()));
-        }
-        let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
-        if !contents.app.is_empty() && lacks_values {
-            report.notes.push(OLD_OBJECTS_WARNING.to_owned());
-        }
-
-        for BucketSection { head, .. } in contents.selected_buckets(options) {
-            let name = head.name;
-            report.notes.extend(self.missing_sink_notes(&name));
-            if head.left_out {
-                report.notes.push(format!("the backup has no values of bucket `{name}`, because of `backup_without`"));
-            } else if !claim.must_fill(&name) {
-                if self.backups.control.local_bucket(&name).is_ok() {
-                    report.kept.push(format!("bucket {name}"));
-                }
-            } else if options.without.contains(&name) {
-                report.notes.push(format!("bucket `{name}` was left out, and is empty"));
-            } else {
-                report.buckets.push(name);
-            }
-        }
-
-        if claim.is_resumed {
-            report.users = contents.access.users.len() as u64;
-            report.tokens = contents.access.tokens.len() as u64;
-            let note =
-                "an earlier attempt has restored the definitions; sinks and sources are paused until you resume them";
-            report.notes.push(note.to_owned());
-        }
-    }
-
-    /// A note for each saved sink that `bucket` no longer feeds. Only a full restore reattaches sinks, and not to a
-    /// bucket that was removed during the restore.
-    fn missing_sink_notes(&self, bucket: &String) -> Vec<String> {
-        let state = self.backups.control.state();
-        let saved = self.contents.access.sinks.iter().filter(|(_, sink)| sink.buckets.contains(bucket));
-        saved
-            .filter(|(name, _)| !state.sink(name).is_ok_and(|sink| sink.feeds.contains_key(bucket)))
-            .map(|(name, _)| {
-                format!(
-                    "bucket `{bucket}` no longer feeds sink `{name}`, and its undelivered changes were not restored; \
-                     add it to that sink if you still need it"
-                )
-            })
-            .collect()
-    }
-
-    /// Like [`Restore::run`], without progress events.
-    pub async fn run_quietly(self) -> Result<RestoreReport, NodeError> {
-        let (to, mut events) = mpsc::channel(1);
-        let discard = async { while events.recv().await.is_some() {} };
-        tokio::join!(self.run(to), discard).0
-    }
+fn rejected_rows(rows: &ImportReport) -> Vec<String> {
+    rows.errors.iter().map(|RowError { line, reason, .. }| format!("line {line}, {reason}")).collect()
 }

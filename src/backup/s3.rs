@@ -29,6 +29,7 @@ use self::error::S3Error;
 use self::objects::Object;
 use self::scheduler::Announcement;
 use super::progress::Step;
+use super::restore::listed::fetch_and_run;
 use super::restore::{RestoreOptions, RestoreReport};
 use super::room::SpaceBudget;
 use super::{Backups, encryption, refusal_error};
@@ -36,7 +37,6 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_base::{sort, units};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::control::restore::{self, Obstacle};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::backup::{self, ENCRYPTED, Saved};
 use ringfort_runtime::caller::Caller;
@@ -55,8 +55,6 @@ const SHORT_RETRY_PERIOD: Duration = Duration::from_secs(2);
 const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Enough for the header of an encrypted file.
 const HEADER_BYTES: usize = 64 * 1024;
-/// How often a progress event is sent during the download, because proxies close an idle response.
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
 const BUFFERED_CHUNKS_MAX: usize = 16;
 /// Marks the name of a backup that has no values.
 const EMPTY_SUFFIX: &str = ".empty";
@@ -66,7 +64,6 @@ pub struct S3Backups {
     status: Mutex<Status>,
     /// The upload that this node has begun and not completed.
     unfinished: Mutex<Option<(S3Folder, Upload)>>,
-    detached: Mutex<Option<DetachedRestore>>,
     uploads: AtomicU64,
     failures: AtomicU64,
 }
@@ -87,13 +84,6 @@ impl Status {
     fn record_success(&mut self) {
         *self = Self { announcement: std::mem::take(&mut self.announcement), ..Self::new() };
     }
-}
-
-/// The state of the last restore that this node ran in the background, with no client waiting for it.
-#[derive(Clone)]
-pub enum DetachedRestore {
-    Running,
-    Ended(Result<RestoreReport, String>),
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -146,7 +136,6 @@ impl S3Backups {
             backups,
             status: Mutex::new(Status::new()),
             unfinished: Mutex::default(),
-            detached: Mutex::default(),
             uploads: AtomicU64::default(),
             failures: AtomicU64::default(),
         }
@@ -158,12 +147,12 @@ impl S3Backups {
     }
 
     fn folder(&self) -> Option<S3Folder> {
-        self.backups.configuration.now().s3_backups.clone().map(|schedule| schedule.dir)
+        self.backups.configuration.now().configured().s3_backups.clone().map(|schedule| schedule.dir)
     }
 
     /// Lists the folder. `None` if S3 is not set up.
     pub async fn list(&self) -> Result<Option<S3Listing>, NodeError> {
-        let Some(schedule) = self.backups.configuration.now().s3_backups.clone() else { return Ok(None) };
+        let Some(schedule) = self.backups.configuration.now().configured().s3_backups.clone() else { return Ok(None) };
         let client = self.client(schedule.dir.clone(), SHORT_RETRY_PERIOD);
         let mut listing = with_timeout(LIST_TIMEOUT, client.list()).await?;
         sort::by_key(&mut listing.objects, |object| Reverse(backup::time_of(&object.name)));
@@ -212,68 +201,15 @@ impl S3Backups {
                 Ok(())
             };
             let receive = Box::pin(self.backups.begin_restore_with_job(Arc::clone(&job), caller, options, body));
-            tokio::try_join!(biased; feed, receive)
+            tokio::try_join!(biased; feed, receive).map(|((), restore)| restore)
         };
-        let keep_alive = async {
-            while to.send(ImportProgress::Progress { done: 0, rows: 0 }).await.is_ok() {
-                tokio::time::sleep(KEEP_ALIVE_EVERY).await;
-            }
-        };
-
-        let ((), restore) = tokio::select! {
-            begun = Box::pin(begin) => begun?,
-            () = keep_alive => return Err(NodeError::Unknown),
-        };
-        Box::pin(restore.run(to)).await
-    }
-
-    /// Like [`Self::restore`], without progress events.
-    pub async fn restore_quietly(
-        &self,
-        caller: &Caller,
-        name: &str,
-        options: RestoreOptions,
-    ) -> Result<RestoreReport, NodeError> {
-        let (to, mut events) = mpsc::channel(1);
-        let discard = async { while events.recv().await.is_some() {} };
-        tokio::join!(self.restore(caller, name, options, to), discard).0
-    }
-
-    /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
-    pub fn restore_detached(
-        self: &Arc<Self>,
-        caller: Caller,
-        name: String,
-        options: RestoreOptions,
-    ) -> Result<(), NodeError> {
-        if matches!(self.detached.lock().replace(DetachedRestore::Running), Some(DetachedRestore::Running)) {
-            return Err(refusal_error("this machine is restoring another backup; wait for it to finish"));
-        }
-
-        let this = Arc::clone(self);
-        let restore = worker::spawn("restore", async move { this.restore_quietly(&caller, &name, options).await });
-        let this = Arc::clone(self);
-        worker::spawn("restore", async move {
-            let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
-            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(|error| error.to_string())));
-        });
-        Ok(())
-    }
-
-    pub fn detached_restore(&self) -> Option<DetachedRestore> {
-        self.detached.lock().clone()
+        fetch_and_run(begin, to).await
     }
 
     /// Finds the object, and refuses at once what would otherwise fail after the download.
     async fn check_restore(&self, client: &Client, name: &str, options: &RestoreOptions) -> Result<Object, NodeError> {
-        let Backups { control, disk, store, .. } = &*self.backups;
-        let targets = options.target().map(str::to_owned).into_iter().collect();
-        control.group.catch_up().await?;
-        match control.state().plan_restore(&restore::marker_of(options.target()), "", &targets) {
-            // Whether this is the backup of an unfinished restore is known only once the file is read.
-            Ok(_) | Err(Obstacle::OtherBackup(_)) => {}
-            Err(obstacle) => return Err(refusal_error(obstacle)),
-        }
+        let Backups { disk, store, .. } = &*self.backups;
+        self.backups.check_restorable(options).await?;
 
         let object = client.list().await?.find(name).cloned();
         let object = object.ok_or_else(|| {

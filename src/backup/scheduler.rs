@@ -19,7 +19,6 @@ use super::coverage::Verdict;
 use super::room::Room;
 use crate::{BackupFile, Backups, files};
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::kv::backup;
 use ringfort_proto::kv::backup::Schedule;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::disk::Pieces;
@@ -65,14 +64,7 @@ impl Backups {
     /// Streams one of the listed backups.
     pub async fn read(&self, caller: &Caller, name: &str) -> Result<Pieces, NodeError> {
         let missing = || NodeError::Unsuitable(format!("there is no backup `{name}` on this node"));
-        // Default backups stay for a while after an admin has chosen another place.
-        let dirs = self.schedule().map(|schedule| schedule.dir).into_iter().chain([self.default_path()]);
-
-        // Accept only backup names, so that no name can reach another file.
-        let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
-        let paths: Vec<_> = dirs.filter(|_| is_backup_name).map(|dir| dir.join(name)).collect();
-        let opened = worker::block("opening a backup", move || Ok(paths.iter().find_map(|path| File::open(path).ok())));
-        let mut file = opened.await?.ok_or_else(missing)?;
+        let mut file = self.open_listed(name).await?.ok_or_else(missing)?;
 
         // Without a majority the audit log cannot be written. Allow the download anyway, because that is when a backup
         // is needed most.
@@ -196,8 +188,9 @@ impl Backups {
         }
     }
 
+    /// The schedule as configured. A restored copy reads its directory even if it writes nothing there.
     pub(super) fn schedule(&self) -> Option<Schedule> {
-        self.configuration.now().backups.clone()
+        self.configuration.now().configured().backups.clone()
     }
 
     /// This node's position in the order of turns, and the number of nodes.
@@ -243,7 +236,7 @@ impl Backups {
     /// The directory and the reason, if this node's backup has failed or is overdue.
     pub(crate) fn scheduled_backup_failure(&self) -> Option<(PathBuf, String)> {
         let Backups { failed, good_ms, .. } = self;
-        let schedule = self.schedule()?;
+        let schedule = self.configuration.now().backups.clone()?;
         let failed = failed.lock().clone();
         let good_at = SteadyTime::from_millis(good_ms.load(Ordering::Relaxed));
         let now = SteadyTime::now();

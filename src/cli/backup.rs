@@ -6,16 +6,17 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use hyper::Method;
 
 use crate::client::{Client, escape};
 use crate::output::{Done, Failure, read};
 use crate::table::print_fields;
 use crate::transfer::source::Source;
 use crate::transfer::{Receiving, Sending};
-use crate::{output, secret, transfer};
-use ringfort_api::backup::Backups;
+use crate::{output, prompt, secret, transfer};
+use ringfort_api::backup::{Backups, Promotion, RestoreRequest};
 use ringfort_api::config::Configuration;
-use ringfort_api::s3_backups::{S3Backups, S3RestoreRequest};
+use ringfort_api::s3_backups::S3Backups;
 use ringfort_backup::encryption;
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
 use ringfort_base::exit::Exit;
@@ -51,9 +52,18 @@ pub struct RestoreArguments {
     /// FILE is the name of a backup in S3, as `ringfort backups` lists it. The machine downloads it
     #[arg(long)]
     pub s3: bool,
-    /// Only this bucket, which must not be there yet [default: everything, into a new cluster]
+    /// FILE is the name of a backup on any of the machines, as `ringfort backups` lists it
+    #[arg(long, conflicts_with = "s3")]
+    pub listed: bool,
+    /// Only this bucket [default: everything, into a new cluster]
     #[arg(long, value_name = "NAME")]
     pub bucket: Option<String>,
+    /// If the bucket exists, replace its content with that of the backup
+    #[arg(long, requires = "bucket")]
+    pub replace: bool,
+    /// The new cluster replaces the site at once. Otherwise it is a copy that contacts no server, until `ringfort promote`
+    #[arg(long, conflicts_with = "bucket")]
+    pub promote: bool,
     /// What the bucket is called here
     #[arg(long = "as", value_name = "NAME", requires = "bucket")]
     pub called: Option<String>,
@@ -66,7 +76,7 @@ pub struct RestoreArguments {
     /// Leave the app out, as when its signature is refused
     #[arg(long)]
     pub without_app: bool,
-    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only with --s3
+    /// The file of age-keygen that opens an encrypted backup; the key is sent to the machine only with --s3 or --listed
     #[arg(long, value_name = "FILE")]
     pub key: Option<PathBuf>,
 }
@@ -100,7 +110,8 @@ pub async fn make(client: &Client, arguments: &BackupArguments) -> Done {
     transfer::receive(client, receiving).await
 }
 
-fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source, Failure> {
+/// The decrypted backup, and the public keys of the key file if it was encrypted.
+fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<(Source, Vec<String>), Failure> {
     let key = key.as_deref().map(|key| secret::read_whole(key, PEM_BYTES_MAX)).transpose()?;
     let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}; nothing was sent", file.display()));
     let opened = |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
@@ -108,10 +119,11 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<Source,
     let mut len = source.len;
     if key.is_some() && len.is_some() {
         // A first pass finds damage before anything is sent, and the length.
-        let copied = io::copy(&mut opened(Source::open(file)?)?, &mut io::sink());
+        let copied = io::copy(&mut opened(Source::open(file)?)?.reader, &mut io::sink());
         len = Some(copied.map_err(|error| bad(error.to_string()))?);
     }
-    Ok(Source { reader: opened(source)?, len })
+    let encryption::Decrypted { reader, public_keys } = opened(source)?;
+    Ok((Source { reader, len }, public_keys))
 }
 
 async fn list(client: &Client, as_json: bool) -> Done {
@@ -155,8 +167,10 @@ async fn list(client: &Client, as_json: bool) -> Done {
 }
 
 /// The path and the body of the request.
-fn from_s3(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
-    let request = S3RestoreRequest {
+fn from_list(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
+    let request = RestoreRequest {
+        replace: arguments.replace,
+        promote: arguments.promote,
         bucket: arguments.bucket.clone(),
         called: arguments.called.clone(),
         without: RestoreOptions::parse_bucket_names(&arguments.without.join(",")),
@@ -166,25 +180,36 @@ fn from_s3(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     };
 
     let json = serde_json::json!(request).to_string();
-    let path = format!("/v1/s3-backups/{}/restore", escape(arguments.file.as_os_str().as_encoded_bytes()));
+    let list = if arguments.s3 { "s3-backups" } else { "backups" };
+    let path = format!("/v1/{list}/{}/restore", escape(arguments.file.as_os_str().as_encoded_bytes()));
     Ok((path, Source { len: Some(json.len() as u64), reader: Box::new(io::Cursor::new(json)) }))
 }
 
 fn from_file(arguments: &RestoreArguments) -> Result<(String, Source), Failure> {
     let without = arguments.without.join(",");
+    let (source, public_keys) = open(arguments)?;
+    let encrypted_to = public_keys.join(",");
     let query = [
+        ("replace", arguments.replace.then_some("true")),
+        ("promote", arguments.promote.then_some("true")),
+        ("encrypted_to", (!encrypted_to.is_empty()).then_some(encrypted_to.as_str())),
         ("without", (!without.is_empty()).then_some(without.as_str())),
         ("hold_app", arguments.hold_app.then_some("true")),
         ("bucket", arguments.bucket.as_deref()),
         ("as", arguments.called.as_deref()),
         ("without_app", arguments.without_app.then_some("true")),
     ];
-    Ok((transfer::with_query("/v1/restore", &query), open(arguments)?))
+    Ok((transfer::with_query("/v1/restore", &query), source))
 }
 
 pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: bool) -> Done {
-    let (path, source) = if arguments.s3 { from_s3(arguments)? } else { from_file(arguments)? };
-    let job = Some(arguments.called.as_ref().or(arguments.bucket.as_ref()).cloned().unwrap_or_default());
+    let (path, source) = if arguments.s3 || arguments.listed { from_list(arguments)? } else { from_file(arguments)? };
+    let target = arguments.called.as_ref().or(arguments.bucket.as_ref());
+    if let Some(name) = target.filter(|_| arguments.replace) {
+        prompt::confirm(&format!("This discards all changes of bucket `{name}` since the backup."), name)?;
+    }
+
+    let job = Some(target.cloned().unwrap_or_default());
     let sending = Sending { path, source, what: "the backup", plain: false, rejected: None, job };
     let report = transfer::send(client, sending).await.map_err(|mut failure| {
         if failure.exit == Exit::Io {
@@ -196,16 +221,33 @@ pub async fn restore(client: &Client, arguments: &RestoreArguments, as_json: boo
     if as_json {
         output::json(&report);
     }
-    let RestoreReport { made, buckets, stored, expired, users, tokens, kept, notes } = read(&report)?;
+    let RestoreReport { made, buckets, stored, expired, users, tokens, kept, notes, .. } = read(&report)?;
     output::note(format_args!("restored the backup of {made}: {stored} values in {}", buckets.join(", ")));
     if arguments.bucket.is_none() {
         let many = |count, one| format!("{count} {one}{}", if count == 1 { "" } else { "s" });
         output::note(format_args!("{} and {} are back", many(users, "user"), many(tokens, "token")));
     }
     kept.iter().for_each(|name| output::note(format_args!("{name} was there already and stays as it is")));
-    notes.iter().for_each(output::note);
     if expired > 0 {
         output::note(format_args!("{expired} values were left out, as their time is over"));
     }
+    notes.iter().for_each(output::note);
     Ok(())
+}
+
+/// `ringfort promote`.
+pub async fn promote(client: &Client, as_json: bool) -> Done {
+    if prompt::can_ask() && client.get::<Status>("/v1/status").await?.restored_copy {
+        let what = "This cluster will run the site's tasks, call its servers and upload backups. The site that made the \
+            backup must no longer run.";
+        prompt::confirm(what, "promote")?;
+    }
+
+    output::answer(&client.ask(Method::POST, "/v1/promote").await?, as_json, |Promotion { was_copy }| {
+        output::note(if was_copy {
+            "this cluster replaces the site; restored sinks and sources stay paused until you resume them"
+        } else {
+            "this cluster is no copy; nothing was changed"
+        });
+    })
 }

@@ -7,9 +7,9 @@ use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, choice, escape};
-use crate::output;
 use crate::output::{Done, Failure};
 use crate::table::print_fields;
+use crate::{output, prompt};
 use ringfort_api::bucket::{BucketView, Buckets, PutBucketRequest};
 use ringfort_base::units;
 
@@ -28,7 +28,7 @@ pub enum BucketCommand {
     },
     /// Change a bucket
     Set(DefinitionArguments),
-    /// Remove a bucket and all its data
+    /// Remove a bucket and all its data. At a terminal it asks first, unless the bucket is empty
     #[command(visible_alias = "remove")]
     Rm {
         /// Its name
@@ -109,12 +109,31 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
         BucketCommand::Show { name } => vec![client.ask(Method::GET, &path(name)).await?],
         BucketCommand::Ls => client.get::<Buckets<Value>>("/v1/buckets").await?.buckets,
         BucketCommand::Rm { name } => {
+            if prompt::can_ask() && may_have_values(client, name).await? {
+                prompt::confirm(&format!("This deletes bucket `{name}` with all its values."), name)?;
+            }
             client.ask(Method::DELETE, &path(name)).await?;
             output::note(format_args!("bucket {name} and all its data are removed"));
             return Ok(());
         }
     };
     output::answer(&buckets.into(), as_json, show)
+}
+
+/// False only for a bucket that is known to be empty or missing.
+async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
+    let kind = match client.get::<BucketView>(&path(name)).await {
+        Err(failure) if failure.has_code("no_such_bucket") => return Ok(false),
+        Err(failure) if failure.has_code("restoring") => return Ok(false),
+        bucket => bucket?.kind,
+    };
+
+    let (route, rows) = if kind == "file" { ("files", "files") } else { ("kv", "keys") };
+    let page = client.ask(Method::GET, &format!("/v1/{route}/{}?limit=1", escape(name.as_bytes()))).await;
+    let is_empty = |page: Value| {
+        page.get(rows).and_then(Value::as_array).is_some_and(Vec::is_empty) && page.get("next") == Some(&Value::Null)
+    };
+    Ok(!page.is_ok_and(is_empty))
 }
 
 fn show(buckets: Vec<BucketView>) {

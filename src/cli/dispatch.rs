@@ -75,6 +75,7 @@ async fn run_client(arguments: &Arguments, command: &Command) -> Done {
         Command::Backup(options) => backup::make(&client()?, options).await,
         Command::Backups { command } => backup::run(&client()?, command.as_ref(), as_json).await,
         Command::Restore(options) => backup::restore(&client()?, options, as_json).await,
+        Command::Promote => backup::promote(&client()?, as_json).await,
         Command::Update { command } => update::update(&client()?, command.as_ref(), as_json).await,
         Command::Document(command) => documents::document(&client()?, command, as_json).await,
         Command::Route(command) => documents::route(&client()?, command, as_json).await,

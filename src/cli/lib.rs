@@ -168,7 +168,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         "Data",
         &[
             "bucket", "kv", "file", "index", "watch", "import", "source", "sink", "export", "backup", "backups",
-            "restore", "load",
+            "restore", "promote", "load",
         ],
     ),
     ("Configuration for devices", &["document", "route"]),
@@ -335,6 +335,8 @@ pub enum Command {
     },
     /// Restore a backup, or one of its buckets
     Restore(backup::RestoreArguments),
+    /// Let a restored copy replace the site, so that it calls servers
+    Promote,
     /// Update all machines to another release, one after the other
     Update {
         /// status, if nothing else is said

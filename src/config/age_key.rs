@@ -41,8 +41,7 @@ pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>
     if key_file.starts_with(MAGIC) || key_file.starts_with(b"-----BEGIN AGE") {
         return Err("the key file has a passphrase; give `--key <(age --decrypt FILE)`".to_owned());
     }
-    // PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else can go.
-    let text: String = key_file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect();
+    let text = ascii_text(key_file);
     let classic = text
         .split_whitespace()
         .filter_map(|word| Some(Box::new(word.parse::<x25519::Identity>().ok()?) as Box<dyn Identity>));
@@ -58,6 +57,22 @@ pub fn decrypt<R: Read>(key_file: &[u8], sealed: R) -> Result<impl Read + use<R>
         let is_other = matches!(error, age::DecryptError::NoMatchingKeys);
         if is_other { "it is encrypted to another key".to_owned() } else { format!("it cannot be decrypted: {error}") }
     })
+}
+
+/// The public keys of a file of `age-keygen`. They are of one kind, because `age` does not encrypt to both at once.
+#[must_use]
+pub fn public_keys(key_file: &[u8]) -> Vec<String> {
+    let text = ascii_text(key_file);
+    let post_quantum = |word: &str| Some(word.parse::<pq::Identity>().ok()?.to_public().to_string());
+    let classic = |word: &str| Some(word.parse::<x25519::Identity>().ok()?.to_public().to_string());
+
+    let keys: Vec<_> = text.split_whitespace().filter_map(post_quantum).collect();
+    if keys.is_empty() { text.split_whitespace().filter_map(classic).collect() } else { keys }
+}
+
+/// PowerShell redirects into UTF-16, and editors add a byte order mark. A key is ASCII, so all else can go.
+fn ascii_text(key_file: &[u8]) -> String {
+    key_file.iter().filter(|byte| (1..0x80).contains(*byte)).map(|byte| char::from(*byte)).collect()
 }
 
 /// Names the likely cause in its errors.

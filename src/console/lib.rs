@@ -222,6 +222,7 @@ fn routes() -> Vec<Route> {
         Route::get("/settings/backups", Need::Admin, "Backups and the restore form", backups::show),
         Route::get(backups::PROGRESS, Need::Admin, "Backups and restores in progress", backups::progress),
         Route::post("/settings/backups/restore", Need::Admin, "Restore a backup", backups::restore),
+        Route::post("/settings/backups/promote", Need::Admin, "Let a restored copy replace the site", backups::promote),
         Route::get(updates::PATH, Need::Observe, "Each machine's release and the update status", updates::show),
         Route::post(updates::PATH, Need::Admin, "Upload a release", updates::upload),
         Route::post(updates::ORDER, Need::Admin, "Start, pause or roll back the update", updates::order),

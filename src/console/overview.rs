@@ -310,6 +310,7 @@ async fn first_steps(node: &Node) -> Option<FirstSteps> {
     let has_token = !node.access.tokens().is_empty() || !node.control.state().sections.fleets.is_empty();
     let has_data = node.activities.recent(Range::Fine).await.sizes.values().any(|size| size.keys > 0);
     let settings = node.configuration.now();
+    let settings = settings.configured();
     let has_mail = settings.mail.as_ref().is_some_and(|mail| !mail.to.is_empty());
     let guards = [
         ("/settings/backups", "automatic backups", settings.backups.is_some() || settings.s3_backups.is_some()),

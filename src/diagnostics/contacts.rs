@@ -130,8 +130,8 @@ impl Contacts {
     pub async fn here(&self) -> Vec<Contact> {
         let settings = self.configuration.now();
         let state = self.control.state();
-        let mut all = of_settings(&settings);
-        all.extend(self.guarded(&settings).into_iter().map(|(contact, _)| contact));
+        let mut all = of_settings(settings.configured());
+        all.extend(self.guarded(settings.configured()).into_iter().map(|(contact, _)| contact));
         for (_, member) in state.members.iter().filter(|(node, _)| **node != self.cluster.who.node) {
             all.extend(
                 member.addresses.iter().map(|it| Contact::direct(it.clone(), &format!("machine `{}`", member.name))),

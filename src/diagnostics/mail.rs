@@ -106,6 +106,7 @@ impl Mailer {
 
     /// Sends a test mail at once. An error contains the relay's reply.
     pub async fn test(&self) -> Result<(), NodeError> {
+        self.control.state().check_not_copy()?;
         let settings = self.configuration.now();
         let missing = || NodeError::Unsuitable("`mail_server` is not set; nothing was sent".to_owned());
         self.outbox

@@ -45,6 +45,9 @@ pub struct Status {
     /// It listens on loopback only: devices on other machines cannot reach it.
     #[serde(default)]
     pub loopback_only: bool,
+    /// The cluster is a restored copy, which contacts no server until `POST /v1/promote`.
+    #[serde(default)]
+    pub restored_copy: bool,
     pub uptime_s: u64,
     pub partitions: usize,
     pub buckets: usize,
@@ -195,6 +198,7 @@ impl StatusReporter {
             },
             addresses: self.addresses.to_open(),
             loopback_only: self.addresses.is_loopback_only(),
+            restored_copy: self.control.state().is_restored_copy(),
             uptime_s: time::mono().saturating_duration_since(self.cluster.started).as_secs(),
             partitions: self.owned_partitions(),
             buckets: self.control.state().visible_buckets().count(),

@@ -33,6 +33,7 @@ impl Mailer {
 
     /// Sends a bundle to `support_url`, or else by mail. With `part`, it sends only that mail.
     pub async fn send_bundle(&self, caller: &Caller, id: &str, part: Option<usize>) -> Result<(), NodeError> {
+        self.control.state().check_not_copy()?;
         let bundle = self.bundles.get(id)?;
         let Some(vendor) = self.configuration.now().support.upload.clone() else {
             return self.mail_bundle(caller, id, part).await;

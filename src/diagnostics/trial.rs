@@ -143,6 +143,11 @@ impl Trials {
     async fn try_group(&self, settings: &Settings, group: &str) -> Result<String, String> {
         let missing = |key: &str| format!("`{key}` is not set");
         let listed = |items: &[String]| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
+        let contacts_server = ["s3", "mail", "support", "hub", "updates", "snmp", "syslog", "calls"].contains(&group);
+        if contacts_server || (group == "backups" && settings.backups.is_none()) {
+            settings.calls.check_allowed()?;
+        }
+
         match group {
             "s3" => self.s3_backups.test().await,
             "backups" if settings.backups.is_none() && settings.s3_backups.is_some() => self.s3_backups.test().await,

@@ -11,6 +11,7 @@ mod outboxes;
 mod pull;
 mod push;
 mod records;
+mod replaced;
 pub mod saved;
 mod tracker;
 pub mod verdict;
@@ -214,16 +215,30 @@ impl SinkService {
         self.control.submit(caller, Command::Sink(command)).await.map(drop)
     }
 
-    async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
-        let mut open = 0;
-        // Outboxes come first, because their versions move to the log. A delivered version stays in its outbox for a moment.
+    /// Fails unless all changes of a bucket are in its log, so that the bucket's rows can go without a loss to its sinks.
+    pub async fn wait_for_outboxes(&self, bucket: &str) -> Result<(), NodeError> {
+        if self.control.state().log_id(bucket).is_none() || self.count_outboxes(bucket).await? == 0 {
+            return Ok(());
+        }
+        Err(Reason::Conflict.because(format!("changes of bucket `{bucket}` wait for room in its sink's log")).into())
+    }
+
+    /// The keys with an outbox. A logged version stays in its outbox for a moment, so this waits for that.
+    async fn count_outboxes(&self, bucket: &str) -> Result<u64, NodeError> {
+        let mut count = 0;
         for pause_ms in [0, 100, 1000] {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            open = self.keys_with_outboxes(&fed.bucket).await?.len() as u64;
-            if open == 0 {
+            count = self.keys_with_outboxes(bucket).await?.len() as u64;
+            if count == 0 {
                 break;
             }
         }
+        Ok(count)
+    }
+
+    async fn check_delivered(&self, name: &str, fed: &Fed) -> Result<(), NodeError> {
+        // Outboxes come first, because their versions move to the log.
+        let mut open = self.count_outboxes(&fed.bucket).await?;
         for (node, answer) in self.ask_all(SinkRequest::Open { feed: fed.id, log: fed.log }).await {
             let SinkResponse::Open(count, up) = answer else { return Err(not_told(node)) };
             if up != self.members_up() {

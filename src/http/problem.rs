@@ -269,6 +269,7 @@ impl Problem {
             // The outcome of the failed write does not apply to the rows before it.
             NodeError::Interrupted { source, .. }
             | NodeError::RestoreStopped(source)
+            | NodeError::ReplaceStopped(source)
             | NodeError::DeploymentStopped(source) => Self { detail, outcome: None, ..Self::from(*source) },
             NodeError::RestoreIncomplete { .. } => new(StatusCode::UNPROCESSABLE_ENTITY, "restore_incomplete"),
             NodeError::Object(error) => of_object(&error, detail),

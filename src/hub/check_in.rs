@@ -92,6 +92,7 @@ impl Hub {
     /// Checks in from this machine, whether or not it is the sender. [`Self::view`] has the result.
     pub async fn check_in_now(&self) -> Result<(), NodeError> {
         self.control.catch_up_if_possible().await;
+        self.control.state().check_not_copy()?;
         self.configuration.change_machine(|_| {});
         let settings = self.configuration.now();
         if !is_used(&settings) {

@@ -3,15 +3,23 @@
 use crate::Keys;
 use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::record::AuditAction;
+use ringfort_proto::app::DeclaredBuckets;
 use ringfort_proto::control::Command;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Keys {
-    /// Removes a bucket and all its data, and cancels an unfinished restore of it.
-    pub async fn remove_bucket(&self, caller: &Caller, name: &str) -> Result<(), NodeError> {
+    /// Removes a bucket and all its data, and cancels an unfinished restore of it. Refuses one of the app's
+    /// `declared` buckets, which the control state knows only from format level 4 on.
+    pub async fn remove_bucket(
+        &self,
+        caller: &Caller,
+        name: &str,
+        declared: &DeclaredBuckets,
+    ) -> Result<(), NodeError> {
         match self.0.control.find_bucket(name).await {
             Ok(_) => {
+                self.0.control.state().check_not_declared(declared, name)?;
                 self.0.control.submit(caller, Command::RemoveBucket { name: name.to_owned() }).await?;
             }
             // The restore has not created it yet.

@@ -232,6 +232,7 @@ impl Node {
             Question::Refusals => answer(&self.refusals.local_refusal_rows()),
             Question::Availability => answer(&self.availability.record()),
             Question::Backups => answer(&self.backups.local_status().await),
+            Question::BackupChunk { name, offset } => self.backups.handle_chunk_request(&name, offset).await,
             Question::KeyCounts(bucket) => answer(&self.skew.local_key_counts(bucket)),
             Question::S3Upload => answer(&self.s3_backups.announcement()),
             Question::Locks => answer(&self.configuration.locks()),

@@ -222,7 +222,9 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         stamp_floors,
         app_secrets,
         user_groups,
+        app_buckets,
         // Counted as settings.
+        restored_copy: _,
         format: _,
         settings: _,
         hub: _,
@@ -234,7 +236,10 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         (Id::Buckets, bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors)),
         (Id::Tokens, bytes_if_used(removed_tokens)),
         (Id::Members, bytes_if_used(trust)),
-        (Id::App, bytes_if_used(app) + bytes_if_used(app_site) + bytes_if_used(app_secrets)),
+        (
+            Id::App,
+            bytes_if_used(app) + bytes_if_used(app_site) + bytes_if_used(app_secrets) + bytes_if_used(app_buckets),
+        ),
         (Id::Users, bytes_if_used(user_groups)),
         (Id::Documents, bytes_if_used(documents)),
         (Id::Sources, bytes_if_used(sources)),

@@ -65,6 +65,15 @@ pub struct AppStateV3 {
     pub outputs: BTreeSet<String>,
 }
 
+/// The buckets that a package's manifest declares. The control state has them only to refuse their removal, and grants
+/// no permission by them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclaredBuckets {
+    pub all: BTreeSet<String>,
+    /// Those that hold the objects of a class.
+    pub of_objects: BTreeSet<String>,
+}
+
 /// The address and credentials of an external server that the app calls by name with `ctx.fetch`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Server {
@@ -157,6 +166,11 @@ pub enum AppCommand {
         name: String,
         value: Option<Secret>,
     },
+    /// Records the buckets of a package that is active, or about to be. Needs format level 4.
+    Declare {
+        package: PackageId,
+        buckets: DeclaredBuckets,
+    },
 }
 
 /// Requests about the app between nodes. Variants are appended, never reordered.
@@ -218,6 +232,7 @@ impl AppCommand {
             Self::Hold(true) => "holds the app".to_owned(),
             Self::Hold(false) => "starts the app".to_owned(),
             Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),
+            Self::Declare { .. } => "records the buckets that the app declares".to_owned(),
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }
     }

@@ -42,6 +42,7 @@ mod audit_record;
 mod audit_text;
 mod buckets;
 pub mod bytes;
+pub mod copy;
 pub mod difference;
 mod documents;
 pub mod election;
@@ -55,6 +56,7 @@ pub mod part;
 pub mod recovery;
 mod registers;
 pub mod rejection;
+pub mod replace;
 pub mod restore;
 pub mod schemas;
 pub mod secret;
@@ -361,6 +363,7 @@ pub enum Command {
         made_ms: u64,
     },
     Hub(HubCommand),
+    Restore(restore::RestoreCommand),
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
@@ -545,6 +548,7 @@ impl State {
             Command::StopPresence { bucket } => Ok(self.stop_presence(&bucket)),
             Command::StartCacheDrops => Ok(self.start_cache_drops()),
             Command::App(command) => self.apply_to_app(command),
+            Command::Restore(command) => self.apply_to_restores(command),
             Command::Hub(command) => Ok(self.apply_to_hub(command)),
             Command::Trust(command) => self.apply_to_trust(command),
             Command::Ordered { by, what, command } => self.apply_audited(by, what, None, *command),

@@ -47,6 +47,8 @@ pub enum NodeError {
         message::cause(.0)
     )]
     RestoreStopped(Box<NodeError>),
+    #[error("the restore stopped ({}); the bucket keeps its present content", message::cause(.0))]
+    ReplaceStopped(Box<NodeError>),
     #[error("the deployment stopped halfway ({}); apply the same package again to finish it", message::cause(.0))]
     DeploymentStopped(Box<NodeError>),
     #[error(transparent)]

@@ -104,6 +104,35 @@ pub struct Settings {
     pub certificate: Option<CertificateView>,
     /// Why the last configuration was rejected.
     pub refused: Option<String>,
+    /// On a restored copy, the settings that its promotion will put in force.
+    pub after_promotion: Option<Arc<Settings>>,
+}
+
+impl Settings {
+    /// The settings as configured, including the servers that a restored copy withholds. Use them only to display them,
+    /// or for what an admin needs on a copy: signing in, and reading backups.
+    #[must_use]
+    pub fn configured(&self) -> &Self {
+        self.after_promotion.as_deref().unwrap_or(self)
+    }
+
+    /// These settings without any way to another server. Subsystems then wait as if none were set up.
+    fn isolated(self, data: &Path) -> Self {
+        Self {
+            // The site may share any other directory.
+            backups: self.backups.clone().filter(|schedule| schedule.dir.starts_with(data)),
+            s3_backups: None,
+            calls: Arc::new(calls::Calls::refusing()),
+            mail: None,
+            support: Support { key: self.support.key.clone(), ..Support::default() },
+            vendor: None,
+            hub: hub::HubSettings { client: None, mail_to: None, window: None, ..self.hub.clone() },
+            snmp: None,
+            syslog: None,
+            after_promotion: Some(Arc::new(self.clone())),
+            ..self
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -186,12 +215,12 @@ impl Configuration {
         let mut machine = self.machine.lock();
         change(&mut machine);
         let state = self.control.state();
-        self.in_force.send_replace(Arc::new(combine(
-            &machine,
-            &state.sections.settings,
-            &self.data,
-            &self.cluster.who.name,
-        )));
+        let settings = combine(&machine, &state.sections.settings, &self.data, &self.cluster.who.name);
+        self.in_force.send_replace(Arc::new(if state.is_restored_copy() {
+            settings.isolated(&self.data)
+        } else {
+            settings
+        }));
     }
 
     /// Follows the settings of the cluster.
@@ -199,18 +228,21 @@ impl Configuration {
         let mut moved = self.control.watch_index();
         let mut known = None;
         loop {
-            let settings = self.control.state().sections.settings.clone();
-            if known.as_ref() != Some(&settings) {
+            let state = self.control.state();
+            let inputs = (state.sections.settings.clone(), state.is_restored_copy());
+            if known.as_ref() != Some(&inputs) {
                 self.change_machine(|_| {});
                 let data = self.data.clone();
-                let key = settings.get("support_key").map(|key| key.reveal().to_owned());
+                let key = state.sections.settings.get("support_key").map(|key| key.reveal().to_owned());
                 if let Err(error) =
                     worker::block("noting the vendor's key", move || support::keep_key(&data, key.as_deref())).await
                 {
                     tracing::warn!(%error, "a rescue console would not know the vendor's key");
                 }
-                known = Some(settings);
+                known = Some(inputs);
             }
+            drop(state);
+
             if moved.changed().await.is_err() {
                 return;
             }
@@ -319,5 +351,6 @@ fn combine(machine: &Machine, shared: &settings::Settings, data: &Path, name: &s
         config: entries.collect(),
         certificate: machine.certificate.clone(),
         refused: machine.refused.clone(),
+        after_promotion: None,
     }
 }

@@ -192,6 +192,7 @@ impl Imports {
         check_bucket_name(name).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))?;
         self.control.view().check_writable(name)?;
         self.control.state().check_no_files(name)?;
+        self.control.state().check_no_objects(name)?;
 
         // Refuse early if busy, but do not hold a permit during a slow upload.
         drop(self.permits.long_job()?);
@@ -264,6 +265,7 @@ impl Imports {
         };
 
         self.control.view().check_takes_values(name)?;
+        self.control.state().check_no_objects(name)?;
         let bucket = self.control.view_with_bucket(name).await?.named(name)?.clone();
         let report = ImportReport {
             bucket: name.to_owned(),

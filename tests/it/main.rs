@@ -52,7 +52,9 @@ mod apps {
 /// Backups and restores.
 mod backup {
     mod by_default;
+    mod copy;
     mod encrypted;
+    mod in_place;
     mod merged;
     mod restore;
     mod round_trip;

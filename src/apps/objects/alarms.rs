@@ -109,15 +109,24 @@ impl Objects {
     }
 
     fn missing_index_findings(&self, manifest: &Manifest) -> Vec<Finding> {
-        let finding = |class: &String| {
-            let cause = format!("Class `{class}` has lost its bucket or an index that finds its timers and alarms.");
-            Finding::new(Code::AppBehind, alarm_subject(class), cause, "Apply the app's package again.")
+        let view = self.control.view();
+        let finding = |class: &String, bucket: &String| {
+            let (lost, to_do) = if view.defined(bucket).is_ok() {
+                ("an index that finds its timers and alarms".to_owned(), "Apply the app's package again.".to_owned())
+            } else {
+                let to_do = format!(
+                    "Restore it from a backup: `ringfort restore FILE --bucket {bucket}`. Only if there is none, apply the \
+                     app's package again, which starts every object from its initial state."
+                );
+                (format!("its bucket `{bucket}`"), to_do)
+            };
+            Finding::new(Code::AppBehind, alarm_subject(class), format!("Class `{class}` has lost {lost}."), to_do)
         };
-        manifest
-            .objects
-            .iter()
-            .filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
-            .map(|(name, _)| finding(name))
+
+        // A restore creates its buckets and their indexes step by step.
+        let open = manifest.objects.iter().filter(|(_, class)| view.check_open(&class.bucket).is_ok());
+        open.filter(|(_, class)| !self.has_class_indexes(manifest, &class.bucket))
+            .map(|(name, class)| finding(name, &class.bucket))
             .collect()
     }
 }

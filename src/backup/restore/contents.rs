@@ -45,9 +45,13 @@ pub(super) struct Upload {
 impl Upload {
     /// Starts a pass over the file. Blocks.
     pub(super) fn open_reader(&self) -> Result<Reader<'_>, NodeError> {
+        Reader::open(self.decrypt()?.reader).map_err(refusal_error)
+    }
+
+    fn decrypt(&self) -> Result<encryption::Decrypted<'_>, NodeError> {
         (&self.file).rewind().map_err(refusal_error)?;
         let key_file = self.key.as_ref().map(|key| key.reveal().as_bytes());
-        encryption::decrypting_reader(&self.file, key_file).and_then(Reader::open).map_err(refusal_error)
+        encryption::decrypting_reader(&self.file, key_file).map_err(refusal_error)
     }
 }
 
@@ -66,6 +70,8 @@ pub(super) struct Contents {
     pub(super) fleets: Vec<SavedFleet>,
     /// The app's package; empty if none is to be restored.
     pub(super) app: Vec<u8>,
+    /// The public keys of the key file, if this node has decrypted the backup.
+    pub(super) encrypted_to: Vec<String>,
 }
 
 impl Contents {
@@ -123,8 +129,8 @@ impl Contents {
     /// The first pass: reads and verifies the whole file.
     pub(super) fn read_and_verify(file: &Upload, options: &RestoreOptions, job: &Job) -> Result<Self, NodeError> {
         job.begin_step(Step::Checking, file.file.metadata().map_err(refusal_error)?.len());
+        let mut contents = Self { encrypted_to: file.decrypt()?.public_keys, ..Self::default() };
         let mut reader = file.open_reader()?;
-        let mut contents = Self::default();
         let mut verifier = Verifier::default();
         let mut file_offset = 0;
 

@@ -53,9 +53,9 @@ impl Backups {
     pub(super) async fn restore_documents(
         self: &Arc<Self>,
         caller: &Caller,
-        file: Upload,
+        file: Arc<Upload>,
         report: &mut RestoreReport,
-    ) -> Result<Upload, NodeError> {
+    ) -> Result<(), NodeError> {
         let backups = Arc::clone(self);
         let caller = caller.clone();
         let runtime = tokio::runtime::Handle::current();
@@ -78,13 +78,11 @@ impl Backups {
                     kept.push(label);
                 }
             }
-            drop(reader);
-            Ok((file, kept))
+            Ok(kept)
         });
 
-        let (file, kept) = read.await?;
-        report.kept.extend(kept);
-        Ok(file)
+        report.kept.extend(read.await?);
+        Ok(())
     }
 
     /// A source comes back paused: its secret is missing, and a restored copy must not start to call servers by itself.

@@ -337,7 +337,14 @@ impl Client {
 
     async fn send(&self, request: &Request<'_>) -> Result<Response, S3Error> {
         let mut endpoint = Endpoint::from_admin_url(self.sign(request)?.as_str()).map_err(S3Error::permanent)?;
-        let stream = self.configuration.now().calls.connect(&mut endpoint).await.map_err(S3Error::connection)?;
+        // A restored copy may list and download backups, but changes nothing in S3.
+        let settings = self.configuration.now();
+        let calls = if matches!(request.method, Method::Get | Method::Head) {
+            &settings.configured().calls
+        } else {
+            &settings.calls
+        };
+        let stream = calls.connect(&mut endpoint).await.map_err(S3Error::connection)?;
 
         let method = request.method.to_str().parse().map_err(|_unknown| S3Error::unexpected())?;
         endpoint.request(stream, method, &request.headers, request.body.clone()).await.map_err(S3Error::connection)

@@ -60,6 +60,8 @@ struct About {
     import_lines: String,
     /// A register takes writes only from the holders of its ids.
     takes_imports: bool,
+    /// The app declares it, so it cannot be removed.
+    is_declared: bool,
     flow: Flow,
     holds_files: bool,
     fields: Fields,
@@ -104,6 +106,7 @@ pub fn draw(node: &Node, visit: &Visit, status: StatusCode, bucket: &str, origin
         said,
         import_lines: snippets::import(origin, bucket),
         takes_imports: !matches!(definition.kind, Kind::Register | Kind::File | Kind::Queue),
+        is_declared: node.app.package().is_some_and(|app| app.manifest.declared_buckets().all.contains(bucket)),
         flow: Flow::of(node, bucket),
         holds_files: definition.kind == Kind::File,
         fields,
@@ -156,7 +159,7 @@ pub async fn remove(State(node): State<Node>, visit: Visit, request: Request) ->
         };
         return draw(&node, &visit, StatusCode::UNPROCESSABLE_ENTITY, &bucket, &origin, said);
     }
-    node.keys.remove_bucket(&visit.caller, &bucket).await?;
+    node.keys.remove_bucket(&visit.caller, &bucket, &node.deployments.declared_buckets().await?).await?;
     Ok(page::see_other(&format!("{}?removed={}", data::BUCKETS, data::escape(bucket.as_bytes()))))
 }
 

@@ -11,13 +11,17 @@ use crate::data::upload::without_flags;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::Upload;
 use crate::{page, show};
+use ringfort_backup::restore::listed::{DetachedRestore, quietly};
 use ringfort_backup::restore::{RestoreOptions, RestoreReport};
-use ringfort_backup::s3::{DetachedRestore, S3Backup};
+use ringfort_backup::s3::S3Backup;
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_base::redact::Redacted;
 use ringfort_http::body;
 use ringfort_http::problem::Problem;
 use ringfort_node::Node;
+use ringfort_proto::control::copy::RestoredCopy;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 pub const PATH: &str = "/settings/backups";
 pub const PROGRESS: &str = "/settings/backups/progress";
@@ -36,6 +40,7 @@ pub(super) struct Backups {
     s3_notes: Vec<String>,
     coverage: CoverageView,
     has_restore_result: bool,
+    copy: Option<RestoredCopy>,
 }
 
 #[derive(Template)]
@@ -63,7 +68,8 @@ impl Backups {
             coverage: node.backups.coverage(),
             s3_failure,
             s3_notes: s3_notes.unwrap_or_default(),
-            has_restore_result: matches!(node.s3_backups.detached_restore(), Some(DetachedRestore::Ended(_))),
+            has_restore_result: matches!(node.backups.detached_restore(), Some(DetachedRestore::Ended(_))),
+            copy: node.control.state().sections.restored_copy.clone(),
             page: Page::new(node, visit, Section::Settings, "Backups"),
             forms,
             machines,
@@ -80,6 +86,10 @@ impl Backups {
         }
     }
 
+    fn has_listed_backups(&self) -> bool {
+        self.in_s3.iter().any(|all| !all.is_empty()) || self.machines.iter().any(|it| !it.backups.is_empty())
+    }
+
     /// A machine hands out only its own files. The browser is signed in only where it is now.
     fn link(&self, machine: &MachineBackups, file: &str) -> Option<String> {
         (machine.machine == self.page.node).then(|| format!("/v1/backups/{file}"))
@@ -92,7 +102,7 @@ pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
 }
 
 pub async fn progress(State(node): State<Node>, visit: Visit) -> Answer {
-    let detached = node.s3_backups.detached_restore();
+    let detached = node.backups.detached_restore();
     let (machines, _) = node.backups.cluster_status().await;
     let is_running =
         matches!(detached, Some(DetachedRestore::Running)) || machines.iter().any(|it| !it.running.is_empty());
@@ -114,19 +124,24 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     let options = RestoreOptions {
         bucket: text("bucket"),
         called: text("as"),
+        replace: text("replace").is_some(),
+        promote: text("promote").is_some(),
         without_app: text("without_app").is_some(),
         without: RestoreOptions::parse_bucket_names(fields.text("without")),
         hold_app: text("hold_app").is_some(),
         key: text("key").map(Redacted::new),
+        encrypted_to: Vec::new(),
     };
 
-    let restored = match text("from_s3") {
-        Some(name) => match node.s3_backups.restore_detached(visit.caller.clone(), name, options) {
-            Ok(()) => return Ok(page::see_other(PROGRESS)),
-            Err(error) => Err(error),
-        },
+    let restored = match text("listed") {
+        Some(name) => {
+            match node.backups.restore_detached(restore_listed(node.clone(), visit.caller.clone(), name, options)) {
+                Ok(()) => return Ok(page::see_other(PROGRESS)),
+                Err(error) => Err(error),
+            }
+        }
         None => match node.backups.begin_restore(&visit.caller, options, upload.file()).await {
-            Ok(restore) => Box::pin(restore.run_quietly()).await,
+            Ok(restore) => Box::pin(quietly(|to| restore.run(to))).await,
             Err(error) => Err(error),
         },
     };
@@ -139,4 +154,22 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
             page::render_refused(&Problem::from(error), &Backups { wrong, ..page })
         }
     }
+}
+
+/// `listed` is the name of a machine's backup, or `s3/NAME`.
+async fn restore_listed(
+    node: Node,
+    caller: Caller,
+    listed: String,
+    options: RestoreOptions,
+) -> Result<RestoreReport, NodeError> {
+    match listed.strip_prefix("s3/") {
+        Some(name) => Box::pin(quietly(|to| node.s3_backups.restore(&caller, name, options, to))).await,
+        None => Box::pin(quietly(|to| node.backups.restore_listed(&caller, &listed, options, to))).await,
+    }
+}
+
+pub async fn promote(State(node): State<Node>, visit: Visit) -> Answer {
+    node.backups.promote(&visit.caller).await?;
+    Ok(page::see_other(PATH))
 }

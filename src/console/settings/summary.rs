@@ -129,7 +129,7 @@ struct Summary {
 impl Summary {
     fn value(&self, card: &Card) -> Option<&str> {
         // Recipients without a relay get nothing.
-        if card.path == labels::MAIL && self.settings.mail.is_none() {
+        if card.path == labels::MAIL && self.settings.configured().mail.is_none() {
             return None;
         }
         let entries = self.settings.config.iter().filter(|entry| card.keys.contains(&entry.key.as_str()));

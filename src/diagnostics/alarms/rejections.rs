@@ -76,11 +76,11 @@ fn to_do(code: &str, fault: Fault) -> &'static str {
              for a name that it has."
         }
         ("no_such_bucket", _) => {
-            "Give these devices the name of a bucket that is there. If it was there, the timeline says who \
-             removed it."
+            "If the bucket was removed by mistake, restore it from a backup: `ringfort restore FILE --bucket NAME`. The \
+             timeline says who removed it. Otherwise give these devices the name of a bucket that exists."
         }
         ("not_found" | "no_route" | "no_app", _) => {
-            "If what they ask for was removed, create it again. Otherwise correct the devices."
+            "If what they ask for was removed, restore it from a backup or create it again. Otherwise correct the devices."
         }
         ("group_full", _) => {
             "A group of the queue is full. Check that its worker runs, and whether its first job keeps failing."

@@ -34,6 +34,7 @@ pub struct Secrets {
 impl Secrets {
     /// Like [`Self::of`], with the secrets that may come from this machine's own configuration. Blocks.
     pub fn of_node(data: &Path, state: &State, settings: &Settings) -> Self {
+        let settings = settings.configured();
         let password = settings.mail.as_ref().and_then(|mail| mail.password().ok().flatten());
         let password = password.as_deref().map(|it| ("the password for the mail relay", it));
         let token = settings.hub.client.as_ref().map(|it| ("the token for the hub", it.token.reveal().as_str()));

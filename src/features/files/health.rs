@@ -109,7 +109,8 @@ impl Subsystem for Files {
         let (cause, remedy) = if let Some((file, version)) = &damaged {
             (
                 format!("A download found that {}.", damage_message(file, version)),
-                "Upload that file again, or delete it. Until then backups fail.",
+                "Restore its bucket from a backup under another name, and upload that file again from there or from its \
+                 original. Otherwise delete it. Until then backups fail.",
             )
         } else if failures.into_iter().any(|count| count.load(Ordering::Relaxed) >= FAILED_SWEEPS_MAX) {
             ("It cannot free the space of old uploads.".to_owned(), "Its log names the cause. It keeps trying.")

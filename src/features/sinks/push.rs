@@ -167,7 +167,11 @@ impl SinkService {
             let wanted = state.sections.sinks.by_name.iter().filter_map(|(name, sink)| {
                 Some((name.clone(), Target::of(sink, state.sections.sink_authorizations.get(name))?))
             });
-            let wanted: BTreeMap<String, Target> = wanted.collect();
+            let mut wanted: BTreeMap<String, Target> = wanted.collect();
+            // On a restored copy the changes wait in their log. The app's consumers may call a server too.
+            if state.is_restored_copy() {
+                wanted.clear();
+            }
             senders.retain(|name, Running(target, task)| wanted.get(name) == Some(target) && !task.is_finished());
             self.errors.lock().retain(|name, _| senders.contains_key(name));
             for (name, target) in wanted {

@@ -184,6 +184,7 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
 /// Connects to a machine of the other site.
 pub async fn connect(calls: &Calls, dial: &Dial, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
     let Some(authority) = &dial.authority else { return calls.connect(endpoint).await };
+    calls.check_allowed()?;
     calls.route(endpoint);
     let only = roots::store(vec![CertificateDer::from(authority.0.to_vec())]);
     Box::pin(endpoint.connect_with_tls_name(OWN_NAME, only)).await.map_err(|why| {

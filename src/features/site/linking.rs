@@ -92,6 +92,7 @@ impl SiteService {
         dial.addresses = line::checked(addresses).map_err(|why| invalid("addresses", why))?;
         self.control.group.catch_up().await?;
         let state = self.control.state();
+        state.check_not_copy()?;
         state.check_other_site(other)?;
         self.control.require_level(caller, Level::ONE).await?;
         // Derived, so that a second try can get in after the first has used the invite up.

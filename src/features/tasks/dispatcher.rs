@@ -116,10 +116,12 @@ impl Dispatcher {
         Some(run(scheduler.get_or_insert_with(|| Scheduler::new(leader, self.on(), &tasks)), &tasks, now))
     }
 
-    /// Commits what is due. A command that fails is due again at the next poll.
-    pub(super) async fn poll(&self, wall_ms: u64) {
+    /// Commits what is due. A command that fails is due again at the next poll. The ticks of a held task stay due, as
+    /// while the cluster is down.
+    pub(super) async fn poll(&self, wall_ms: u64, is_held: impl Fn(&str) -> bool) {
         if self.tasks().is_used() {
-            let commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();
+            let mut commands = self.schedule(wall_ms, Scheduler::poll).unwrap_or_default();
+            commands.retain(|command| !matches!(command, TaskCommand::Change { name, .. } if is_held(name)));
             join_all(commands.into_iter().map(|command| self.commit(command))).await;
         }
     }

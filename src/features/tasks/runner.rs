@@ -45,7 +45,7 @@ impl TaskService {
             }
             let poll = async {
                 loop {
-                    cluster.poll(self.cluster.time_ms()).await;
+                    cluster.poll(self.cluster.time_ms(), |name| self.is_held(name)).await;
                     sleep(TASK_POLL).await;
                 }
             };
@@ -68,7 +68,7 @@ impl TaskService {
         let mut runners: BTreeMap<String, JoinHandle<()>> = BTreeMap::new();
         loop {
             self.follow_definitions().await;
-            self.local.poll(self.cluster.time_ms()).await;
+            self.local.poll(self.cluster.time_ms(), |name| self.is_held(name)).await;
             runners.retain(|_, runner| !runner.is_finished());
             for tasks in [self.shared.tasks(), self.local.tasks()] {
                 for (name, _) in tasks.all.iter().filter(|(_, task)| task.definition.call.is_some()) {
@@ -81,6 +81,12 @@ impl TaskService {
         }
     }
 
+    /// Whether the task waits for the promotion of a restored copy.
+    fn is_held(&self, name: &str) -> bool {
+        let state = self.control.state();
+        state.tasks.all.get(name).is_some_and(|task| state.holds_task(&task.definition))
+    }
+
     fn called_definition(&self, name: &str) -> Option<Definition> {
         let tasks = self.dispatcher_of(name).tasks();
         Some(tasks.all.get(name)?.definition.clone()).filter(|definition| definition.call.is_some())
@@ -91,6 +97,11 @@ impl TaskService {
         let mut pause = Duration::ZERO;
         let mut holder = self.holder(None);
         while !self.is_stopping() && self.called_definition(&name).is_some() {
+            if self.is_held(&name) {
+                sleep(BEAT).await;
+                continue;
+            }
+
             let calls_app = self.called_definition(&name).is_some_and(|it| it.export().is_some() && it.on == On::One);
             if calls_app && self.cluster.yields_work() {
                 sleep(BEAT).await;

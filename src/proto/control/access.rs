@@ -63,6 +63,7 @@ impl State {
             | Command::StopPresence { .. }
             | Command::App(_)
             | Command::Hub(_)
+            | Command::Restore(_)
             | Command::Trust(_)
             | Command::Document(_)
             | Command::Source(_)

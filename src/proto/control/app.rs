@@ -1,12 +1,13 @@
 //! Applies the commands that deploy an app and roll it back.
 
+use crate::app::row::ALARMS_INDEX;
 use crate::app::{
-    App, AppCommand, BUCKET, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX, SINK_JOB_PREFIX, Server,
-    VERSIONS_MAX,
+    App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX,
+    SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
 use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
-use crate::control::{Applied, Refused, State};
+use crate::control::{Applied, Bucket, Refused, State};
 use crate::hub::OfferKind;
 use crate::kv::bucket::{Definition, Kind};
 use crate::log::sink::SinkCommand;
@@ -50,6 +51,7 @@ impl State {
                 let rest = App { paused: app.paused, fleet_keys: app.fleet_keys, ..App::default() };
                 self.switch_app(rest, revision, 0)?;
                 self.sections.app_site = Default::default();
+                self.sections.app_buckets = Default::default();
                 Ok(Applied::Removed)
             }
             AppCommand::Hold(is_held) => {
@@ -60,6 +62,15 @@ impl State {
                 let outputs = &mut self.sections.app_site.outputs;
                 outputs.retain(|name| self.buckets.contains_key(name));
                 outputs.extend(buckets);
+                Ok(Applied::Changed)
+            }
+            AppCommand::Declare { package, buckets } => {
+                let all = &mut self.sections.app_buckets;
+                if all.get(&package) == Some(&buckets) {
+                    return Ok(Applied::Unchanged);
+                }
+                all.retain(|known, _| app.versions.iter().any(|version| version.package == *known));
+                all.insert(package, buckets);
                 Ok(Applied::Changed)
             }
             AppCommand::SetServer { name, server } => self.set_server(name, server),
@@ -76,6 +87,51 @@ impl State {
     #[must_use]
     pub fn is_app_held(&self) -> bool {
         self.sections.app_site.is_held || self.awaits_first_buckets()
+    }
+
+    /// The buckets that the active version declares. `None` without an app, and until they are recorded.
+    #[must_use]
+    pub fn app_buckets(&self) -> Option<&DeclaredBuckets> {
+        self.sections.app_buckets.get(&self.sections.app.current()?.package)
+    }
+
+    /// Refuses to remove a bucket that the app declares.
+    pub fn check_not_declared(&self, declared: &DeclaredBuckets, bucket: &str) -> Result<(), Refused> {
+        // The next attempt of an interrupted restore empties its buckets by removing them.
+        let is_closed = || self.unfinished_restores().any(|restore| restore.closed.contains(bucket));
+        if !declared.all.contains(bucket) || !self.buckets.contains_key(bucket) || is_closed() {
+            return Ok(());
+        }
+        Err(Reason::Conflict.because(format!(
+            "the app declares bucket `{bucket}`; to remove it, first apply a version without it or run `ringfort app \
+             remove`; to return to earlier content, run `ringfort restore FILE --bucket {bucket} --replace`"
+        )))
+    }
+
+    /// Whether the app keeps the objects of a class in this bucket.
+    #[must_use]
+    pub fn holds_objects(&self, name: &str) -> bool {
+        if let Some(declared) = self.app_buckets() {
+            return declared.of_objects.contains(name);
+        }
+
+        // Below format level 4, only the index that a class creates shows it.
+        let is_of_class = |bucket: &Bucket| {
+            bucket.definition.kind == Kind::Strong && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
+        };
+        self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(is_of_class)
+    }
+
+    /// Refuses to fill a bucket of the app's objects from a file.
+    pub fn check_no_objects(&self, bucket: &str) -> Result<(), Refused> {
+        if !self.holds_objects(bucket) {
+            return Ok(());
+        }
+        Err(Reason::Conflict.because(format!(
+            "bucket `{bucket}` holds the app's objects, which rows of a file would overwrite; choose another bucket, \
+             or run `ringfort restore FILE --bucket {bucket} --replace`; to import here on purpose, first run `ringfort \
+             app remove`"
+        )))
     }
 
     pub fn current_app(&self) -> Result<&DeployedVersion, Refused> {

@@ -12,6 +12,7 @@ use super::{Command, State};
 use crate::access::audit::Attribution;
 use crate::access::audit::record::{AuditAction as Action, AuditRecord};
 use crate::app::AppCommand;
+use crate::control::restore::RestoreCommand;
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::Definition;
 use crate::legacy;
@@ -79,6 +80,12 @@ impl Command {
             | Self::StartCacheDrops
             | Self::Hub(_)
             | Self::UpdateRestore { .. } => Action::Internal.into(),
+
+            Self::Restore(RestoreCommand::MarkCopy(_)) => Action::Internal.into(),
+            Self::Restore(RestoreCommand::Promote) => Action::Restore.into(),
+            Self::Restore(RestoreCommand::ReplaceBucket(restore)) => {
+                AuditRecord::from(Action::Restore).with_resources(restore.replaced().map(|name| Bucket.named(name)))
+            }
 
             Self::Cluster(change) => cluster_record(change),
             Self::Update(command) => update_action(command).into(),
@@ -269,7 +276,9 @@ fn app_action(command: &AppCommand) -> Action {
         AppCommand::SetServer { server: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: None, .. } => Action::Remove,
-        AppCommand::Prepare | AppCommand::AddOutputs(_) | AppCommand::SetAlarms(_) => Action::Internal,
+        AppCommand::Prepare | AppCommand::Declare { .. } | AppCommand::AddOutputs(_) | AppCommand::SetAlarms(_) => {
+            Action::Internal
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use crate::control::difference::private;
 use crate::control::members::{Change, LayoutCommit};
 use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Command, Token};
+use crate::kv::bucket::Definition;
 use ringfort_base::time;
 
 impl Command {
@@ -14,15 +15,7 @@ impl Command {
     pub fn in_words(&self) -> String {
         match self {
             Self::Begin(birth) => format!("begins cluster {}", birth.cluster),
-            Self::PutBucket { name, definition } => format!(
-                "sets bucket `{name}`: kind {}, n {}, r {}, w {}, ttl {}, class {}",
-                format!("{:?}", definition.kind).to_lowercase(),
-                definition.n,
-                definition.r,
-                definition.w,
-                definition.ttl_ms.map_or_else(|| "none".to_owned(), |ttl| format!("{ttl} ms")),
-                format!("{:?}", definition.class).to_lowercase(),
-            ),
+            Self::PutBucket { name, definition } => describe_bucket(name, definition),
             Self::RemoveBucket { name } => format!("removes bucket `{name}` with all its data"),
             Self::SetColumns { bucket, columns } => {
                 format!("sets the {} columns of bucket `{bucket}` for CSV", columns.len())
@@ -66,6 +59,7 @@ impl Command {
             }
             Self::RaiseStamps { bucket, .. } => format!("raises new versions in `{bucket}` above the saved ones"),
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
+            Self::Restore(command) => command.in_words(),
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),
@@ -129,6 +123,7 @@ impl Command {
             | Self::UpdateRestore { .. }
             | Self::StartCacheDrops
             | Self::Hub(_)
+            | Self::Restore(_)
             | Self::StopPresence { .. }
             | Self::Document(_)
             | Self::Source(_)
@@ -216,6 +211,18 @@ impl Change {
             | Self::Lost { .. } => false,
         }
     }
+}
+
+fn describe_bucket(name: &str, definition: &Definition) -> String {
+    format!(
+        "sets bucket `{name}`: kind {}, n {}, r {}, w {}, ttl {}, class {}",
+        format!("{:?}", definition.kind).to_lowercase(),
+        definition.n,
+        definition.r,
+        definition.w,
+        definition.ttl_ms.map_or_else(|| "none".to_owned(), |ttl| format!("{ttl} ms")),
+        format!("{:?}", definition.class).to_lowercase(),
+    )
 }
 
 fn describe_new_token(Token { name, rights, .. }: &Token) -> String {

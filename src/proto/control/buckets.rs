@@ -170,20 +170,27 @@ impl State {
     }
 
     pub(super) fn remove_bucket(&mut self, name: String) -> Result<Applied, Refused> {
+        // Both records exist only from format level 4 on.
+        self.check_not_being_replaced(&name)?;
+        if let Some(declared) = self.app_buckets() {
+            self.check_not_declared(declared, &name)?;
+        }
         self.check_not_linked(&name)?;
         self.check_no_source_fills(&name)?;
         self.release_from_sinks(&name)?;
-        match self.buckets.remove(&name) {
-            Some(removed) => {
-                self.buckets.remove(&presence::rows_bucket(removed.id));
-                self.buckets.remove(&chunks_bucket(removed.id));
-                self.remove_register(removed.id);
-                self.remove_schema(removed.id);
-                self.sections.stamp_floors.remove(&removed.id);
-                self.advance_without_removed_buckets();
-                Ok(Applied::Removed)
-            }
-            None => Err(Refused::NotFound { what: "bucket", name }),
-        }
+
+        let removed = self.buckets.remove(&name).ok_or(Refused::NotFound { what: "bucket", name })?;
+        self.remove_parts_of(removed.id);
+        Ok(Applied::Removed)
+    }
+
+    /// Removes the internal buckets and the records of a bucket that no longer has a name.
+    pub(super) fn remove_parts_of(&mut self, id: BucketId) {
+        self.buckets.remove(&presence::rows_bucket(id));
+        self.buckets.remove(&chunks_bucket(id));
+        self.remove_register(id);
+        self.remove_schema(id);
+        self.sections.stamp_floors.remove(&id);
+        self.advance_without_removed_buckets();
     }
 }

@@ -80,6 +80,7 @@ impl Command {
         match self {
             Self::Ordered { .. } => Level::BASE,
             Self::Audited { .. } | Self::Hub(_) => Level::THREE,
+            Self::Restore(_) | Self::App(AppCommand::Declare { .. }) => Level::FOUR,
             Self::PutBucket { definition, .. } => match definition.kind {
                 Kind::Lww | Kind::Siblings => Level::BASE,
                 Kind::Strong | Kind::Register | Kind::Map => Level::ONE,

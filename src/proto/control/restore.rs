@@ -1,7 +1,7 @@
 //! Records unfinished restores in the control state, and decides whether a restore may start.
 //!
 //! A restore closes its buckets before it creates them, and opens each when its values are on disk. So a closed bucket
-//! holds no acknowledged write, and the next attempt may empty it.
+//! holds no acknowledged write, and the next attempt may empty it. The exception is in [`super::replace`].
 //!
 //! The record is a hidden, empty bucket, because every release can store and replicate one. Its first column names the
 //! attempt (`NODE/NUMBER`), and the others name the closed buckets. Once some are open, a column `=TIME` names the backup.
@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::control::copy::RestoredCopy;
 use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Command, Refused, State};
@@ -42,6 +43,30 @@ pub struct Unfinished {
     pub opened_from: Option<String>,
 }
 
+/// Needs format level 4. Stored in the control journal: variants are appended, never reordered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RestoreCommand {
+    /// Makes the cluster a copy. See [`super::copy`].
+    MarkCopy(RestoredCopy),
+    /// Lets a copy replace the site.
+    Promote,
+    /// Ends this restore in place, unless its record has changed. See [`super::replace`].
+    ReplaceBucket(Box<Unfinished>),
+}
+
+impl RestoreCommand {
+    /// The audit text.
+    pub(super) fn in_words(&self) -> String {
+        match self {
+            Self::MarkCopy(copy) => format!("makes this cluster a copy of cluster {}", copy.cluster.escape_debug()),
+            Self::Promote => "promotes the restored copy, which replaces the site".to_owned(),
+            Self::ReplaceBucket(restore) => {
+                format!("replaces the content of bucket {} with that of a backup", quoted(restore.replaced()))
+            }
+        }
+    }
+}
+
 /// How a restore starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
@@ -56,7 +81,9 @@ pub enum Start {
 pub enum Obstacle {
     #[error("this cluster has buckets already: {0}; restore one bucket (`--bucket`), or all of it into a new cluster")]
     NotEmpty(String),
-    #[error("there is a bucket `{0}` already; restore it under another name (`--as`)")]
+    #[error(
+        "there is a bucket `{0}` already; replace its content (`--replace`), or restore it under another name (`--as`)"
+    )]
     Taken(String),
     #[error("bucket `{0}` belongs to another unfinished restore; finish that one, or remove the bucket")]
     OtherRestore(String),
@@ -130,7 +157,12 @@ impl Unfinished {
     pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool, level: Level) -> Command {
         let mut rest = self.clone();
         rest.closed.retain(stays_closed);
-        if rest.closed.is_empty() { Command::RemoveBucket { name: rest.marker } } else { rest.replacing(self, level) }
+        // A bucket that was to be replaced opens again when its staging bucket is given up.
+        if rest.closed.iter().all(|name| Some(name) == self.replaced()) {
+            Command::RemoveBucket { name: rest.marker }
+        } else {
+            rest.replacing(self, level)
+        }
     }
 }
 
@@ -165,6 +197,14 @@ impl State {
     #[must_use]
     pub fn awaits_first_buckets(&self) -> bool {
         self.unfinished_restore(&marker_of(None)).is_some_and(|it| !it.closed.is_empty() && it.opened_from.is_none())
+    }
+
+    pub(super) fn apply_to_restores(&mut self, command: RestoreCommand) -> Result<Applied, Refused> {
+        match command {
+            RestoreCommand::MarkCopy(copy) => Ok(self.set_restored_copy(Some(copy))),
+            RestoreCommand::Promote => Ok(self.set_restored_copy(None)),
+            RestoreCommand::ReplaceBucket(restore) => self.replace_bucket(&restore),
+        }
     }
 
     pub(super) fn update_restore(&mut self, old: &Unfinished, new: &Unfinished) -> Result<Applied, Refused> {
@@ -202,7 +242,8 @@ impl State {
         if let Some(name) = open.into_iter().find(|name| targets.contains(*name)) {
             return Err(Obstacle::Taken(name.clone()));
         }
-        let total = self.user_buckets().map(|(name, _)| name).filter(is_open).count() + targets.len();
+        let replaced = earlier.iter().filter_map(Unfinished::replaced).count();
+        let total = self.user_buckets().map(|(name, _)| name).filter(is_open).count() + replaced + targets.len();
         match earlier {
             _ if total > BUCKETS_MAX => Err(Obstacle::TooManyBuckets),
             Some(earlier) => Ok(Start::Again(earlier)),

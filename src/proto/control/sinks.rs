@@ -76,9 +76,7 @@ impl State {
             }
             SinkCommand::Copy { name } => {
                 let mut sink = self.sink(&name)?.clone();
-                for feed in sink.feeds.values_mut() {
-                    (feed.copies, feed.copied_to) = (feed.copies.wrapping_add(1), Some(Blob::default()));
-                }
+                sink.feeds.values_mut().for_each(start_copy);
                 Ok(self.store_sink(name, sink))
             }
             SinkCommand::Copied { feed, copies, to } => {
@@ -168,6 +166,15 @@ impl State {
         self.layout.raise_epochs();
     }
 
+    /// Has the sinks of a bucket send all its values, after a restore has replaced it.
+    pub(super) fn copy_to_sinks(&mut self, bucket: &str) {
+        if self.sinks_of(bucket).next().is_none() {
+            return;
+        }
+        self.sections.sinks.by_name.values_mut().filter_map(|sink| sink.feeds.get_mut(bucket)).for_each(start_copy);
+        self.fit_logs();
+    }
+
     /// A log has the owners and quorums of its bucket.
     pub(super) fn let_log_follow(&mut self, name: &str) {
         if let (Some(bucket), Some(id)) = (self.buckets.get(name).cloned(), self.log_id(name)) {
@@ -175,7 +182,7 @@ impl State {
         }
     }
 
-    fn sinks_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = &'s String> {
+    pub fn sinks_of<'s>(&'s self, bucket: &'s str) -> impl Iterator<Item = &'s String> {
         self.sections
             .sinks
             .by_name
@@ -208,6 +215,11 @@ impl State {
         }
         Ok(self.store_sink(name.to_owned(), sink))
     }
+}
+
+fn start_copy(feed: &mut Feed) {
+    feed.copies = feed.copies.wrapping_add(1);
+    feed.copied_to = Some(Blob::default());
 }
 
 fn log_like(id: BucketId, bucket: &Bucket) -> Bucket {

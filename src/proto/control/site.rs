@@ -21,6 +21,7 @@ impl State {
     pub(super) fn apply_to_site(&mut self, command: SiteCommand) -> Result<Applied, Refused> {
         match command {
             SiteCommand::Invite(invite) => {
+                self.check_not_copy()?;
                 self.check_terms(&invite.terms)?;
                 self.sections.site.invite = Some(invite);
                 Ok(Applied::Made)
@@ -109,6 +110,7 @@ impl State {
         mut theirs: BTreeMap<String, Definition>,
         is_new_there: bool,
     ) -> Result<(), Refused> {
+        self.check_not_copy()?;
         self.check_other_site(link.other)?;
         self.check_terms(&link.terms)?;
         if self.level() >= Level::TWO {
@@ -163,7 +165,7 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
+    pub fn check_not_linked(&self, bucket: &str) -> Result<(), Refused> {
         if self.site_link().is_some_and(|link| link.terms.buckets.contains(bucket)) {
             let why = format!("bucket `{bucket}` is linked to the second site; run `ringfort site rm` first");
             return Err(Reason::Conflict.because(why));

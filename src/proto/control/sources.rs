@@ -1,5 +1,6 @@
 //! Applies the commands of sources, and keeps other commands from breaking a source's task or bucket.
 
+use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Refused, State};
 use crate::sources::definition::{Definition, Mode};
@@ -63,6 +64,9 @@ impl State {
         }
         self.check_takes_values(&definition.bucket)?;
         self.check_no_files(&definition.bucket)?;
+        if self.level() >= Level::FOUR {
+            self.check_no_objects(&definition.bucket)?;
+        }
         self.check_target(&name, &definition)?;
         let put_task = TaskCommand::Put { name: name.clone(), definition: Box::new(task), fence_floor: 0, at_ms };
         let applied = self.change_tasks(put_task)?;

@@ -16,8 +16,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
-use crate::app::{App, AppStateV3};
+use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::control::State;
+use crate::control::copy::RestoredCopy;
 use crate::control::format::Format;
 use crate::control::secret::Secret;
 use crate::control::trust::Trust;
@@ -63,6 +64,8 @@ const AUDIT_RECORDS: u32 = 21;
 const APP_SECRETS: u32 = 22;
 const USER_GROUPS: u32 = 23;
 const HUB: u32 = 24;
+const RESTORED_COPY: u32 = 25;
+const APP_BUCKETS: u32 = 26;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -98,6 +101,10 @@ pub struct Sections {
     /// See [`State::groups_of`].
     pub user_groups: Shared<BTreeMap<String, BTreeSet<String>>>,
     pub hub: Shared<HubState>,
+    /// Set from a whole restore until the promotion.
+    pub restored_copy: Option<RestoredCopy>,
+    /// See [`State::app_buckets`].
+    pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
 }
 
 impl Sections {
@@ -125,6 +132,8 @@ impl Sections {
             app_secrets,
             user_groups,
             hub,
+            restored_copy,
+            app_buckets,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let records = [state.audit.records(), state.access_audit.records()];
@@ -154,6 +163,8 @@ impl Sections {
             (!app_secrets.is_empty()).then(|| (APP_SECRETS, postcard::to_stdvec(app_secrets))),
             (!user_groups.is_empty()).then(|| (USER_GROUPS, postcard::to_stdvec(user_groups))),
             (**hub != HubState::default()).then(|| (HUB, postcard::to_stdvec(hub))),
+            restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_stdvec(copy))),
+            (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_stdvec(app_buckets))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -185,6 +196,8 @@ impl Sections {
                 APP_SECRETS => sections.app_secrets = decode_exact(bytes)?,
                 USER_GROUPS => sections.user_groups = decode_exact(bytes)?,
                 HUB => sections.hub = decode_exact(bytes)?,
+                RESTORED_COPY => sections.restored_copy = Some(decode_exact(bytes)?),
+                APP_BUCKETS => sections.app_buckets = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
                     state.audit.attach_records(all);

@@ -110,6 +110,11 @@ pub enum Question {
     Devices(DevicesRequest),
     /// Its last check-in with the vendor. The node must understand format level 3.
     CheckIn,
+    /// The next bytes of a file in its backup directory. The node must understand format level 4.
+    BackupChunk {
+        name: String,
+        offset: u64,
+    },
 }
 
 /// A request for a node's table of device contacts. Variants are appended, never reordered.

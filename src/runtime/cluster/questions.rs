@@ -110,7 +110,9 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        let needed = if matches!(
+        let needed = if matches!(question, Question::BackupChunk { .. }) {
+            Level::FOUR
+        } else if matches!(
             question,
             Question::TrustedTime
                 | Question::TablesIntact { .. }

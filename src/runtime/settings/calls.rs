@@ -14,6 +14,7 @@ use ringfort_config::Config;
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
+use ringfort_proto::control::copy::COPY_IS_ISOLATED;
 
 const AUTHORITIES_KEPT: Duration = Duration::from_secs(60);
 
@@ -24,6 +25,8 @@ pub struct Calls {
     /// PEM text or a file. They count beside those of the system.
     authorities: Option<String>,
     loaded: Mutex<Option<(Instant, Arc<RootCertStore>)>>,
+    /// The cluster is a restored copy.
+    refuses_all: bool,
 }
 
 impl Calls {
@@ -33,7 +36,18 @@ impl Calls {
             direct: config.list("call_direct"),
             authorities: config.named("call_ca"),
             loaded: Mutex::default(),
+            refuses_all: false,
         }
+    }
+
+    /// For a restored copy, which connects to no server.
+    pub(super) fn refusing() -> Self {
+        Self { refuses_all: true, ..Self::default() }
+    }
+
+    /// Fails on a restored copy. [`Self::connect`] checks this by itself.
+    pub fn check_allowed(&self) -> Result<(), String> {
+        if self.refuses_all { Err(COPY_IS_ISOLATED.to_owned()) } else { Ok(()) }
     }
 
     /// Gives an endpoint the proxy, if it is to use one.
@@ -44,6 +58,7 @@ impl Calls {
 
     /// After an error the server has received no request.
     pub async fn connect(&self, endpoint: &mut Endpoint) -> Result<Box<dyn Stream>, String> {
+        self.check_allowed()?;
         self.route(endpoint);
         if !endpoint.is_tls {
             return Ok(Box::new(Box::pin(endpoint.connect_tcp()).await.map_err(|error| error.to_string())?));

@@ -496,6 +496,7 @@ const PAIRS: &[(&str, &str, &str)] = &[
     ("/settings/invites/{id}/remove", "DELETE", "/v1/invites/{id}"),
     ("/settings/configuration/reload", "POST", "/v1/config/reload"),
     ("/settings/backups/restore", "POST", "/v1/restore"),
+    ("/settings/backups/promote", "POST", "/v1/promote"),
     ("/settings/updates", "POST", "/v1/update"),
     ("/settings/updates/order", "POST", "/v1/update/{order}"),
     ("/tasks/{name}/{action}", "POST", "/v1/tasks/{name}/run"),

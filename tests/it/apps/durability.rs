@@ -148,7 +148,7 @@ async fn restored_work_waits_for_the_admin_and_for_its_server() {
     let mistyped = call(&owner, "POST", "/v1/restore?without=bils", &[], file.clone()).await;
     assert!(mistyped.text().contains("no bucket `bils` in this backup"), "{mistyped:?}");
 
-    let node = restored(&vendor.path("new"), "hold_app=true&without=bills", file).await;
+    let node = restored(&vendor.path("new"), "hold_app=true&without=bills&promote=true", file).await;
     let owner = node.owner();
     assert_eq!(ask(&owner, "GET", "kv/bills/1", Value::Null).await.problem().1, "no_such_key");
     assert_eq!(account(&owner, "a", "add", ()).await.status, 503);

@@ -6,7 +6,7 @@ use ringfort::cli::client::Client;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::apps::{self, SETUP, Vendor, apply, ctx, reports, set};
+use crate::support::apps::{self, SETUP, Vendor, apply, ctx, lose_bucket, reports, set};
 use crate::support::cluster::{Cluster, kill};
 use crate::support::http::get;
 use crate::support::manual::run_manual;
@@ -103,7 +103,7 @@ async fn objects_are_created_migrated_and_removed_within_the_callers_rights() {
 async fn a_failing_timer_and_an_undelivered_put_raise_an_alarm_and_survive_a_restore() {
     let (vendor, _node, owner) = start("").await;
     call(&owner, "PUT", "/v1/kv/readings/broken", &[], "1").await;
-    assert_eq!(call(&owner, "DELETE", "/v1/buckets/out", &[], "").await.status, 204);
+    lose_bucket(&vendor, &owner, "out").await;
     run(&owner, "timer", "arm", -5_000_000).await;
     assert_eq!(run(&owner, "put", "emit", 1).await, Value::Null);
     assert_eq!(run(&owner, "put", "emit", 1).await["code"], "object_unavailable");
@@ -188,7 +188,7 @@ async fn a_foreign_value_a_lost_bucket_or_a_lost_wake_harms_nothing_else() {
         vendor.pack_setup("2", &format!("{SETUP}objects.Counter.bucket = 'counters'\nobjects.A.bucket = 'a'")),
     )
     .await;
-    assert_eq!(call(&owner, "DELETE", "/v1/buckets/a", &[], "").await.status, 204);
+    lose_bucket(&vendor, &owner, "a").await;
     assert_eq!(run(&owner, "a", "alarm", true).await, Value::Null);
     until(&owner, "/v1/alarms", "A pipe leaks", true).await;
     assert_eq!(get(&owner, "/v1/app").await.json()["machines"][0]["timers"]["lag_ms"], 0);

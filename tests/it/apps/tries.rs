@@ -4,7 +4,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::json;
 
 use crate::support::api::{ask, get};
-use crate::support::apps::{apply, set_disk_full, start_app};
+use crate::support::apps::{apply, lose_bucket, set_disk_full, start_app};
 use crate::support::objects::until;
 use crate::support::queues::{put, report, take, until_drained};
 use crate::support::{Node, call, eventually};
@@ -185,8 +185,8 @@ async fn a_job_that_waits_for_a_removed_bucket_repeats_no_call_that_its_object_h
           for (let i = 0; i < 20; i++) await ctx.call('A', 'a', 'chatter', null, { once: String(Math.random()) });
           await ctx.put('marks', 'seen', [count, duplicate]);
         }";
-    let (_vendor, _node, owner) = start_app(&format!("{SETUP}\nobjects.A.bucket = 'a'\nqueues.out = {{}}"), code).await;
-    assert_eq!(call(&owner, "DELETE", "/v1/buckets/marks", &[], "").await.status, 204);
+    let (vendor, _node, owner) = start_app(&format!("{SETUP}\nobjects.A.bucket = 'a'\nqueues.out = {{}}"), code).await;
+    lose_bucket(&vendor, &owner, "marks").await;
     put(&owner, "group=g&tries=1", "job").await;
     until(&owner, "/v1/queue/q/jobs?group=g", "no_such_bucket", true).await;
 

@@ -119,13 +119,19 @@ async fn the_manual_uploads_through_faults_and_a_new_cluster_restores_by_command
     let key = std::fs::read_to_string(dir.path().join("backup.key")).unwrap();
     let name = name.as_str().unwrap();
     assert!(files::get(&new.owner(), "/settings/backups").await.text().contains(name));
-    let fields = [("bucket", "l"), ("as", "again"), ("key", &key), ("from_s3", name), ("file", "")]
+    let fields = [("bucket", "l"), ("as", "again"), ("key", &key), ("listed", &format!("s3/{name}")), ("file", "")]
         .map(|(field, value)| format!("--b\r\nContent-Disposition: form-data; name=\"{field}\"\r\n\r\n{value}\r\n"));
     let form = [("content-type", "multipart/form-data; boundary=b")];
     let started = call(&new.owner(), "POST", "/settings/backups/restore", &form, fields.concat() + "--b--\r\n").await;
     assert_eq!(started.status, 303, "{started:?}");
     objects::until(&new.owner(), "/settings/backups/progress", "is restored", true).await;
     assert_eq!(values(&new.owner(), "again").await, values(&old.owner(), "l").await);
+
+    shell(&new, &format!("ringfort restore --s3 {name} --key backup.key --bucket l --replace"), 0);
+    assert!(shell(&new, "! ringfort config test s3", 0).contains("restored copy"));
+    assert_eq!(metric(&new.owner(), "ringfort_s3_backups_total").await, 0);
+    shell(&new, "ringfort promote", 0);
+    until_uploads(&new.owner(), 1).await;
 }
 
 #[tokio::test]

@@ -5,12 +5,12 @@ from pathlib import Path
 from urllib.parse import quote
 
 import objects
+from buckets import APP_BUCKET as BUCKET
 from model import Bucket
 from nodes import eventually, parse, require
 from values import BINARY, put_value
 from world import AFTER_RESTART, AFTER_RESTORE, AT_END, BEFORE_RESTORE, KEYS, brief, require_among, step
 
-BUCKET = "yew"
 VERSIONS_MAX = 5
 TEXT_KEYS = [key for key in KEYS if b"\xff" not in key]
 PARTS = {"objects": (objects.MANIFEST, objects.CODE)}  # what each trait adds to the app

@@ -88,7 +88,13 @@ def restore_all(world, saved):
         prepare(world, node, saved)
     if saved.key_file:
         node.command("restore", saved.file, expect=65)
-    saved.restore(node)
+    if world.number % 2:
+        saved.restore(node, "--promote")
+    else:
+        saved.restore(node)
+        node.token = saved.site.nodes[0].token
+        require(node.get("/v1/status")["restored_copy"], "the restored cluster is no copy")
+        node.command("promote")
     node.token, restored = saved.site.nodes[0].token, Site("spare", [node])
     for bucket in saved.buckets:
         bring_back(world, restored, bucket, bucket.name)
@@ -107,6 +113,15 @@ def restore_bucket(world, saved):
     bucket, site = world.random.choice(saved.buckets), world.random.choice([saved.site, *world.sites])
     name = world.random.choice([bucket.name] * 3 * (bucket.name in free_names(site)) + free_names(site))
     world.say(f"{bucket} as {site}/{name}")
-    saved.restore(world.via(site), "--bucket", bucket.name, "--as", name)
+    node = world.via(site)
+    saved.restore(node, "--bucket", bucket.name, "--as", name)
+    if saved.key_file:
+        site.notes["backup_key"].setdefault("file", saved.key_file)
+    if world.number % 2:
+        # A restore in place removes a later key.
+        if bucket.kind != "register":
+            node.ask("PUT", f"/v1/{'files' if bucket.kind == 'file' else 'kv'}/{name}/stray", {"field": 1})
+        saved.restore(node, "--bucket", bucket.name, "--as", name, "--replace")
+        world.counts["(restores in place)"] += 1
     site.agree()
     bring_back(world, site, bucket, name)

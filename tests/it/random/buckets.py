@@ -3,6 +3,7 @@ from model import LONG, SHORT, Bucket
 from world import AT_END, step
 
 NAMES = ["ash", "birch", "cedar", "elm", "fir", "oak", "pine"]
+APP_BUCKET = "yew"
 BY_PREFIX = NAMES[::2]  # A link or a restore can still give these names the other partitioning.
 SORTS = ["lww", "strong", "register", "file"] + ["siblings", "map", "map with a strong field"] * 2
 
@@ -18,8 +19,9 @@ def define(node, bucket, ttl, is_new=False, **more):
 
 
 def remove(world, bucket):
-    """Returns whether it is gone: a sink or the link keeps it."""
-    is_kept = bucket.name in world.linked or bucket.notes.get("sinks")
+    """Returns whether it is gone: a sink, the link or the app keeps it."""
+    is_declared = bucket.name == APP_BUCKET and bucket.site.notes["app"].get("versions")
+    is_kept = bucket.name in world.linked or bucket.notes.get("sinks") or is_declared
     world.say(f"remove {bucket}" + ", which is in use" * bool(is_kept))
     world.via(bucket.site).ask("DELETE", f"/v1/buckets/{bucket.name}?confirm={bucket.name}",
                                **{"expect": (409,)} if is_kept else {"if_done": (404,)})

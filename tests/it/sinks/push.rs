@@ -268,7 +268,7 @@ async fn a_backup_keeps_undelivered_changes_and_no_secret() {
     let text = std::io::read_to_string(flate2::read::GzDecoder::new(&backup[..])).unwrap();
     assert!(!text.contains(&made["secret"].as_str().unwrap()[6..]), "{text}");
     let other = Node::start(&shop.dir.path().join("e")).await;
-    let restored = call(&other.owner(), "POST", "/v1/restore", &[], backup).await;
+    let restored = call(&other.owner(), "POST", "/v1/restore?promote=true", &[], backup).await;
     assert_eq!(restored.status, 200, "{restored:?}");
     let sink = get(&other.owner(), "sinks/erp").await;
     assert_eq!(

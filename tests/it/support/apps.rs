@@ -110,6 +110,17 @@ pub async fn start_app(setup: &str, code: &str) -> (Vendor, Node, Client) {
     (vendor, node, owner)
 }
 
+/// Removes a bucket that the running version declares, by way of a version without it and a rollback.
+pub async fn lose_bucket(vendor: &Vendor, owner: &Client, bucket: &str) {
+    let code = fs::read(vendor.path("app.js")).unwrap();
+    vendor.write("app.js", "export default { fetch: () => new Response() };");
+    apply(owner, vendor.pack_setup("without", "")).await;
+    vendor.write("app.js", code);
+
+    assert_eq!(call(owner, "DELETE", &format!("/v1/buckets/{bucket}"), &[], "").await.status, 204);
+    assert_eq!(call(owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+}
+
 /// Raises the reserve of a node above any disk, or resets it.
 pub async fn set_disk_full(owner: &Client, data: &Path, is_full: bool) {
     const RESERVE: &str = "disk_reserve = \"900000GiB\"\n";

@@ -340,7 +340,7 @@ async fn the_ledger_outlives_a_crash_in_a_bucket_that_no_request_reaches_and_a_b
     }
     let backup = ask(&client, "GET", "backup", Value::Null).await.body;
     let other = Node::start(&dir.path().join("e")).await;
-    assert_eq!(call(&other.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+    assert_eq!(call(&other.owner(), "POST", "/v1/restore?promote=true", &[], backup).await.status, 200);
     assert!(run(&other.owner(), "one").await > 1 << 32);
 }
 

@@ -326,7 +326,11 @@ impl SignOn {
     pub async fn run(self: Arc<Self>) {
         let mut settings = self.configuration.watch();
         loop {
-            let is_set_up = settings.borrow_and_update().sign_on.is_some();
+            // A restored copy contacts the provider only when somebody signs in.
+            let is_set_up = {
+                let settings = settings.borrow_and_update();
+                settings.sign_on.is_some() && settings.after_promotion.is_none()
+            };
             *self.described.lock() = None;
             if !is_set_up {
                 self.note_provider(None);

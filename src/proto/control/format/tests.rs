@@ -239,3 +239,36 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes_and_need_level_three
     assert!(bytes.ends_with(&[22, 5, 1, 1, b'a', 1, b's', 23, 6, 1, 1, b'u', 1, 1, b'g']), "{bytes:?}");
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
+
+#[test]
+fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_four() {
+    use crate::app::{AppCommand, DeclaredBuckets};
+    use crate::control::copy::RestoredCopy;
+    use crate::control::restore::{RestoreCommand, Unfinished};
+
+    let copy = RestoredCopy { cluster: "c".to_owned(), made: "t".to_owned() };
+    let buckets = DeclaredBuckets { all: ["b".to_owned()].into(), of_objects: ["b".to_owned()].into() };
+    let restore =
+        Unfinished { marker: "m".to_owned(), attempt: None, closed: ["b".to_owned()].into(), opened_from: None };
+    let package = "07".repeat(32);
+
+    for (command, golden) in [
+        (Command::Restore(RestoreCommand::MarkCopy(copy.clone())), "2b0001630174".to_owned()),
+        (Command::Restore(RestoreCommand::Promote), "2b01".to_owned()),
+        (Command::Restore(RestoreCommand::ReplaceBucket(Box::new(restore))), "2b02016d0001016200".to_owned()),
+        (
+            Command::App(AppCommand::Declare { package: [7; 32], buckets: buckets.clone() }),
+            format!("2309{package}010162010162"),
+        ),
+    ] {
+        assert_eq!(command.level(), Level::FOUR);
+        assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), golden);
+    }
+
+    let mut state = State::default();
+    state.sections.restored_copy = Some(copy);
+    state.sections.app_buckets.insert([7; 32], buckets);
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    assert!(codec::hex(&bytes).ends_with(&format!("1904016301741a2701{package}010162010162")));
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+}

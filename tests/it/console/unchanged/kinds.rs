@@ -77,6 +77,7 @@ pub const FORMS: &[(Kind, &str, &[&str])] = &[
     (Kind::GuardedAction, "/settings/users/{name}/password", &["*"]),
     (Kind::GuardedAction, "/settings/users/{name}/remove", &["*"]),
     (Kind::GuardedAction, "/sinks/{name}/{action}", &["Drop *", "Remove *", "Resend *", "Start the copy"]),
+    (Kind::GuardedAction, "/settings/backups/promote", &["*"]),
     (Kind::GuardedAction, "/site/copy", &["*"]),
     (Kind::GuardedAction, "/site/remove", &["*"]),
     (Kind::GuardedAction, "/sources/{name}/{action}", &["Approve *", "Remove *"]),

@@ -22,7 +22,7 @@ class SiteNode(DrillNode):
     def restore(self, file):
         """Without a timeout, because its duration grows with the site."""
         environment = {**self.environment, "RINGFORT_DATA": self.data}
-        subprocess.run([self.binary, "restore", file], env=environment, stdin=subprocess.DEVNULL, check=True)
+        subprocess.run([self.binary, "restore", file, "--promote"], env=environment, stdin=subprocess.DEVNULL, check=True)
 
     def stored_keys(self):
         return float(re.search(r"^ringfort_stored_keys\S* (\S+)", self.ask("GET", "/metrics").body.decode(), re.M)[1])

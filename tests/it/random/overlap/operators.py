@@ -47,7 +47,7 @@ def restore_and_check(run, address_delay):
     spare, office = run.cluster.create("spare", run.round), Office()
     checks = Checks(run.workload, spare, office)
     spare.start()
-    spare.command("restore", run.backup.file)
+    spare.command("restore", run.backup.file, "--promote")
 
     checks.has_issued(run.backup.acknowledged, dict.fromkeys(run.backup.acknowledged, math.inf))
     meters = checks.await_states("Meter")

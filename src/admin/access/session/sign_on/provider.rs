@@ -92,7 +92,7 @@ impl Network {
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, String> {
         let (head, body) = request.into_parts();
         let mut endpoint = self.endpoint(&head.uri.to_string())?;
-        let stream = self.0.calls.connect(&mut endpoint).await?;
+        let stream = self.0.configured().calls.connect(&mut endpoint).await?;
         let headers = Vec::from_iter(
             head.headers.iter().map(|(name, it)| (name.as_str(), String::from_utf8_lossy(it.as_bytes()).into())),
         );

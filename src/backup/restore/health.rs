@@ -1,0 +1,50 @@
+//! The alarms of restores.
+
+use crate::Backups;
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::control::copy::RestoredCopy;
+use ringfort_proto::control::replace::staging_bucket;
+use ringfort_proto::control::restore;
+use ringfort_proto::diagnostics::alarm_code::Code;
+
+impl Backups {
+    pub(crate) fn interrupted_restore_finding(&self) -> Option<Finding> {
+        let state = self.control.state();
+        let me = self.cluster.who.node;
+        let (node, restore) = state
+            .unfinished_restores()
+            .filter(|restore| self.is_interrupted(restore))
+            .filter_map(|restore| Some((restore.attempt?.node, restore)))
+            // Prefer this node's restore, because other nodes learn of its interruption only from this alarm.
+            .min_by_key(|(node, _)| *node != me)?;
+
+        let (closed, give_up) = match restore.replaced() {
+            Some(name) => (
+                restore::quoted([name]),
+                format!(
+                    "To keep the bucket's present content instead, run `ringfort bucket rm {}`.",
+                    staging_bucket(name)
+                ),
+            ),
+            None => (
+                restore::quoted(&restore.closed),
+                "To give up, remove the closed buckets, which `ringfort status -v` names.".to_owned(),
+            ),
+        };
+
+        let of_backup = restore.opened_from.map(|time| format!(" of the backup of {time}")).unwrap_or_default();
+        let cause = format!("A restore{of_backup} was interrupted. These buckets answer 503: {closed}.");
+        let remedy = format!("Run the same `ringfort restore` command again, on any machine. {give_up}");
+        Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, remedy))
+    }
+
+    pub(crate) fn restored_copy_finding(&self) -> Option<Finding> {
+        let RestoredCopy { cluster, made } = self.control.state().sections.restored_copy.clone()?;
+        let cause = format!(
+            "This cluster is a copy of cluster {cluster}, restored from its backup of {made}. Its tasks, sources and \
+             sinks wait, and it sends no mail and uploads no backup."
+        );
+        let remedy = "If it replaces that site, run `ringfort promote`. Never do that while the site still runs.";
+        Some(Finding::new(Code::RestoredCopy, Subject::Cluster, cause, remedy))
+    }
+}

@@ -1,0 +1,175 @@
+//! Restores a backup that the cluster fetches by itself, such as one in the backup directory of any of its machines.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+
+use super::{Restore, RestoreOptions, RestoreReport};
+use crate::progress::{Job, Step};
+use crate::{Backups, refusal_error};
+use ringfort_base::codec;
+use ringfort_base::id::NodeId;
+use ringfort_proto::control::rejection::Reason;
+use ringfort_proto::diagnostics::diagnosis::{DiagnosisResponse, Question};
+use ringfort_proto::kv::backup;
+use ringfort_runtime::caller::Caller;
+use ringfort_runtime::cluster::questions::answer;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_transfer::import::ImportProgress;
+
+/// How often a progress event is sent before the first row, because proxies close an idle response.
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
+/// A chunk and its timeout allow a line of 100 kbit/s between two machines.
+const CHUNK_BYTES: u64 = 256 * 1024;
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const BUFFERED_CHUNKS_MAX: usize = 16;
+
+/// The state of the last restore that this node ran in the background, with no client waiting for it.
+#[derive(Clone)]
+pub enum DetachedRestore {
+    Running,
+    Ended(Result<RestoreReport, String>),
+}
+
+/// Awaits `begin`, which fetches and checks a backup, and runs the restore. Stops if the receiver of `to` is dropped.
+pub(crate) async fn fetch_and_run(
+    begin: impl Future<Output = Result<Restore, NodeError>>,
+    to: mpsc::Sender<ImportProgress>,
+) -> Result<RestoreReport, NodeError> {
+    let keep_alive = async {
+        while to.send(ImportProgress::Progress { done: 0, rows: 0 }).await.is_ok() {
+            tokio::time::sleep(KEEP_ALIVE_EVERY).await;
+        }
+    };
+
+    let restore = tokio::select! {
+        begun = Box::pin(begin) => begun?,
+        () = keep_alive => return Err(NodeError::Unknown),
+    };
+    Box::pin(restore.run(to)).await
+}
+
+/// Runs a restore and discards its progress events.
+pub async fn quietly<F: Future>(restore: impl FnOnce(mpsc::Sender<ImportProgress>) -> F) -> F::Output {
+    let (to, mut events) = mpsc::channel(1);
+    let discard = async { while events.recv().await.is_some() {} };
+    tokio::join!(restore(to), discard).0
+}
+
+impl Backups {
+    /// Restores a file from the backup directory of this machine, or else of another one. Stops if the receiver of `to`
+    /// is dropped.
+    pub async fn restore_listed(
+        self: &Arc<Self>,
+        caller: &Caller,
+        name: &str,
+        options: RestoreOptions,
+        to: mpsc::Sender<ImportProgress>,
+    ) -> Result<RestoreReport, NodeError> {
+        let begin = async {
+            self.check_restorable(&options).await?;
+            let job = self.jobs.start(options.target().unwrap_or_default().to_owned(), Step::Receiving, 0);
+            let file = match self.open_listed(name).await? {
+                Some(file) => file,
+                None => self.fetch_from_peer(name, &job).await?,
+            };
+            self.check_and_claim(job, caller, options, file).await
+        };
+        fetch_and_run(begin, to).await
+    }
+
+    /// Starts a restore that outlasts its request. See [`Self::detached_restore`].
+    pub fn restore_detached(
+        self: &Arc<Self>,
+        restore: impl Future<Output = Result<RestoreReport, NodeError>> + Send + 'static,
+    ) -> Result<(), NodeError> {
+        if matches!(self.detached.lock().replace(DetachedRestore::Running), Some(DetachedRestore::Running)) {
+            return Err(refusal_error("this machine is restoring another backup; wait for it to finish"));
+        }
+
+        let restore = worker::spawn("restore", restore);
+        let this = Arc::clone(self);
+        worker::spawn("restore", async move {
+            let outcome = restore.await.unwrap_or(Err(NodeError::Unknown));
+            *this.detached.lock() = Some(DetachedRestore::Ended(outcome.map_err(|error| error.to_string())));
+        });
+        Ok(())
+    }
+
+    pub fn detached_restore(&self) -> Option<DetachedRestore> {
+        self.detached.lock().clone()
+    }
+
+    /// Responds to [`Question::BackupChunk`] with base64 text, which is empty at the end of the file.
+    pub async fn handle_chunk_request(&self, name: &str, offset: u64) -> DiagnosisResponse {
+        let read = async {
+            let mut file = self.open_listed(name).await?.ok_or_else(|| Reason::NotFound.because("no such backup"))?;
+            worker::block("reading a backup", move || {
+                let mut chunk = Vec::new();
+                let read =
+                    file.seek(SeekFrom::Start(offset)).and_then(|_| file.take(CHUNK_BYTES).read_to_end(&mut chunk));
+                read.map(|_| codec::base64(&chunk))
+                    .map_err(|source| NodeError::Io { doing: "reading a backup", source })
+            })
+            .await
+        };
+        read.await.map_or_else(|error| DiagnosisResponse::Refused(error.to_string()), |chunk| answer(&chunk))
+    }
+
+    /// Opens a file of this machine's backup directory. `None` if there is no such backup.
+    pub(crate) async fn open_listed(&self, name: &str) -> Result<Option<File>, NodeError> {
+        // Accept only backup names, so that no name can reach another file.
+        let is_backup_name = backup::time_of(name).is_some() && !name.contains('/');
+        // Default backups stay for a while after an admin has chosen another place.
+        let dirs = self.schedule().map(|schedule| schedule.dir).into_iter().chain([self.default_path()]);
+        let paths: Vec<_> = dirs.filter(|_| is_backup_name).map(|dir| dir.join(name)).collect();
+
+        let open = move || {
+            let is_missing =
+                |opened: &io::Result<File>| opened.as_ref().is_err_and(|it| it.kind() == io::ErrorKind::NotFound);
+            let opened = paths.iter().map(File::open).find(|opened| !is_missing(opened)).transpose();
+            opened.map_err(|source| NodeError::Io { doing: "opening a backup", source })
+        };
+        worker::block("opening a backup", open).await
+    }
+
+    /// Copies a backup to this node's disk, from the machine that lists it.
+    async fn fetch_from_peer(&self, name: &str, job: &Job) -> Result<File, NodeError> {
+        let (machines, unanswered) = self.cluster_status().await;
+        let listed = machines.iter().find_map(|it| Some((it, it.backups.iter().find(|file| file.name == name)?)));
+        let Some((holder, file)) = listed else {
+            let silent: String = unanswered.iter().map(|it| format!("; {}: {}", it.machine, it.why)).collect();
+            let why = format!("no machine lists this backup{silent}; give a name that `ringfort backups` shows");
+            return Err(Reason::NotFound.because(why).into());
+        };
+        let node = self.control.node_named(&holder.machine)?;
+        job.begin_step(Step::Receiving, file.bytes);
+
+        let (chunks, body) = mpsc::channel::<io::Result<Bytes>>(BUFFERED_CHUNKS_MAX);
+        let feed = async move {
+            let mut offset = 0;
+            loop {
+                let chunk = self.request_chunk(node, name, offset).await;
+                let chunk = chunk.map_err(|why| refusal_error(format!("{} cannot send it: {why}", holder.machine)))?;
+                offset += chunk.len() as u64;
+                job.advance(chunk.len() as u64);
+                if chunk.is_empty() || chunks.send(Ok(chunk.into())).await.is_err() {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::try_join!(biased; feed, self.disk.take_in(body)).map(|((), file)| file)
+    }
+
+    async fn request_chunk(&self, node: NodeId, name: &str, offset: u64) -> Result<Vec<u8>, String> {
+        let question = Question::BackupChunk { name: name.to_owned(), offset };
+        let json = self.cluster.ask_json(node, question, CHUNK_TIMEOUT).await?;
+        let text = serde_json::from_slice::<String>(&json.0).map_err(|error| error.to_string())?;
+        codec::from_base64(&text).ok_or_else(|| "its response is not base64".to_owned())
+    }
+}

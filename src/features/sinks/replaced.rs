@@ -1,0 +1,83 @@
+//! Logs a delete for each key that a restore in place drops. The copy that follows such a restore has only the values
+//! that exist, so a receiver would keep the others.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::{AT_ONCE, SinkService};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_base::time::WallTime;
+use ringfort_kv::list::Range;
+use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::object::{Content, Object, Sibling, Stamp};
+use ringfort_proto::kv::rows::Way;
+use ringfort_proto::log::change::{Cause, Change};
+use ringfort_runtime::error::NodeError;
+
+const PAGE_KEYS: usize = 2000;
+/// The deletes wait in memory until the switch. This allows about a million short keys.
+const DELETES_BYTES_MAX: usize = 192 << 20;
+
+impl SinkService {
+    /// The deletes of the keys that `bucket` has and `staging` lacks. Empty for a bucket without a sink.
+    pub async fn find_dropped_keys(&self, bucket: &str, staging: BucketId) -> Result<Vec<Change>, NodeError> {
+        let view = self.control.view();
+        let present = view.defined(bucket)?;
+        let mut deletes = Vec::new();
+        let mut bytes = 0;
+        let now_ms = WallTime::now().as_millis();
+
+        let mut next = view.log_of(present.id).map(|_| Vec::new());
+        while let Some(after) = next.take() {
+            let range = Range { prefix: Vec::new(), after, way: Way::Forward };
+            let mut page = BTreeMap::new();
+            let collect = |key: &[u8], object: &Object| {
+                page.extend(delete_of(key, object, present.definition.kind, now_ms).map(|it| (key.to_vec(), it)));
+                next = (page.len() >= PAGE_KEYS).then(|| key.to_vec());
+                next.is_none()
+            };
+            self.keys.visit_objects(present.id, range.clone(), PAGE_KEYS, collect).await?;
+
+            let strike_off = |key: &[u8], object: &Object| {
+                if object.live(now_ms).next().is_some() {
+                    page.remove(key);
+                }
+                page.last_key_value().is_some_and(|(last, _)| key < last.as_slice())
+            };
+            self.keys.visit_objects(staging, range, PAGE_KEYS, strike_off).await?;
+
+            bytes += page.keys().map(|key| key.len() + size_of::<Change>()).sum::<usize>();
+            if bytes > DELETES_BYTES_MAX {
+                return Err(NodeError::Unsuitable("they are too many".to_owned()));
+            }
+            deletes.extend(page.into_values());
+        }
+        Ok(deletes)
+    }
+
+    /// Logs these changes for all sinks of a bucket.
+    pub async fn log_changes(&self, bucket: BucketId, changes: Vec<Change>) -> Result<(), NodeError> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        // A view from before the switch knows no log of this bucket.
+        self.control.group.catch_up().await?;
+        let view = &self.control.view();
+        let log = |change| self.keys.log_entry(view, bucket, change);
+        stream::iter(changes).map(log).buffer_unordered(AT_ONCE).try_collect().await
+    }
+}
+
+/// `None` if the key has no value. The version is just above the dropped one, so that any later write wins over it.
+fn delete_of(key: &[u8], object: &Object, kind: Kind, logged_ms: u64) -> Option<Change> {
+    object.live(logged_ms).next()?;
+    let (Stamp(highest), dot) = object.top()?;
+    let version =
+        Sibling { dot, stamp: Stamp(highest.saturating_add(1)), expires_ms: None, content: Content::Tombstone };
+
+    let replaces = object.live(logged_ms).filter(|_| kind == Kind::Siblings).map(|it| (it.stamp, it.dot)).collect();
+    Some(Change { key: Blob(key.to_vec().into()), version, replaces, cause: Cause::Copy, logged_ms })
+}
