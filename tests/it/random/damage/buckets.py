@@ -157,26 +157,30 @@ class Register(Bucket):
     def __init__(self, name, **options):
         super().__init__(name, 5, **options)
         self.fences = {}
-        self.session = None
+        self.sessions = []
 
     def path(self, key):
         return f"/v1/register/{self.name}/{key}"
 
     def take(self, node, key):
-        if not self.session:
-            self.session = parse(node.ask("PUT", f"/v1/programs/gate-{uuid.uuid4()}", {"patience": "1h"}).body)["life"]
-
-        answer = node.ask("POST", f"{self.path(key)}?as={self.session}", expect=(200, 403, 409))
+        answer = self.try_take(node, key)
         if answer.status != 200:
             # A loss can take the session with it, or the end of an earlier hold.
-            self.session = parse(node.ask("PUT", f"/v1/programs/gate-{uuid.uuid4()}", {"patience": "1h"}).body)["life"]
+            self.sessions.pop()
             node.ask("POST", f"{self.path(key)}/free")
-            answer = node.ask("POST", f"{self.path(key)}?as={self.session}")
+            answer = self.try_take(node, key, expect=(200,))
 
         fence, earlier = int(answer.headers["Ringfort-Fence"]), self.fences.get(key, 0)
         ensure("fence", fence > earlier, f"{key} gets the fence {fence} after {earlier}")
         self.fences[key] = fence
         return {"Ringfort-Fence": fence, "If-Match": answer.headers["ETag"]}
+
+    def try_take(self, node, key, expect=(200, 409)):
+        # Several in advance, because a new session can take ten seconds after a restart.
+        if not self.sessions:
+            self.sessions = [parse(node.ask("PUT", f"/v1/programs/gate-{uuid.uuid4()}", {"patience": "1h"}).body)["life"]
+                             for _ in range(4)]
+        return node.ask("POST", f"{self.path(key)}?as={self.sessions[-1]}", expect=expect)
 
     def create(self, node):
         super().create(node)

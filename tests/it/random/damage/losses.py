@@ -16,7 +16,6 @@ class Losses:
         self.plausible_buckets = set()
         self.is_control_plausible = False
 
-        self.lost_buckets = set()
         self.suffered = set()  # the keys whose loss was accepted
 
     def allow_keys(self, keys):
@@ -37,11 +36,10 @@ class Losses:
         return self.is_anything_reported or any(entry["kind"] == "control" for entry in self.entries)
 
     def is_reported(self, bucket, name, key, is_absent):
-        return (self.is_anything_reported or bucket in self.lost_buckets
-                or any(self.covers(entry, bucket, name, key, is_absent) for entry in self.entries))
+        return self.is_anything_reported or any(self.covers(entry, bucket, name, key, is_absent) for entry in self.entries)
 
     def is_plausible(self, bucket, name):
-        return bucket in self.lost_buckets or (bucket, name) in self.plausible_keys
+        return (bucket, name) in self.plausible_keys
 
     def covers(self, entry, bucket, name, key, is_absent):
         if entry["kind"] == "writes":

@@ -52,6 +52,10 @@ class Model:
     def written_since(self, serial):
         return self.select(lambda _, key: key.serial > serial)
 
+    def empty(self, bucket):
+        for key in self.keys[bucket].values():
+            key.set(None)
+
     def restore_bucket(self, saved, name):
         """Keys that are newer than the backup stay in the model, so that the checks find them absent."""
         self.buckets[name] = saved.buckets[name]

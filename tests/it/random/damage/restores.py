@@ -28,8 +28,7 @@ def all_machines_lost(round):
 
     round.model = backup.model.snapshot()
     if variant == "held-restore":
-        for key in round.model.keys["meters"].values():
-            key.set(None)
+        round.model.empty("meters")
         site.command("app", "start")
 
     round.begin("promote")

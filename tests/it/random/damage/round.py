@@ -16,6 +16,7 @@ from overlap.threads import ensure
 
 Backup = collections.namedtuple("Backup", "file model")
 STATES = "stopped", "killed", "running"
+FIRST_SEGMENT_BYTES = 1 << 20
 # It makes a debug build write a control snapshot after 32 KiB of changes.
 SMALL_LIMITS = {"RINGFORT_TEST_SMALL_CACHES": "1"}
 
@@ -23,7 +24,7 @@ SMALL_LIMITS = {"RINGFORT_TEST_SMALL_CACHES": "1"}
 class Round:
     def __init__(self, host, seed, turn, is_verbose):
         """`turn` counts the rounds of this scenario, so that successive seeds go through all kinds of files."""
-        self.host, self.turn, self.is_verbose = host, turn, is_verbose
+        self.host, self.seed, self.turn, self.is_verbose = host, seed, turn, is_verbose
         self.rng = random.Random(seed)
         self.events = []
         self.counts = collections.Counter()
@@ -67,6 +68,7 @@ class Round:
         periods = [planned[:6], planned[6:8], planned[8:], traffic.buckets()]
         # The last orderly stop comes after the older copy, and lets a lone machine notice that a file was put back.
         ends = [self.stop_and_copy, *self.rng.sample([self.stop_all, self.kill_one], 2), lambda: None]
+        new_segment_in = random.Random(f"{self.seed}/segment").choice([None, None, 1, 2, 3])
 
         for number, (new_buckets, end) in enumerate(zip(periods, ends), 1):
             self.log(f"period {number}: {' '.join(bucket.name for bucket in new_buckets)}")
@@ -76,6 +78,8 @@ class Round:
                 self.cause_control_snapshot()
 
             self.workload.write(share=0.5 if number < 3 else 0.3)
+            if number == new_segment_in:
+                self.fill_first_segment()
             if number == 3:
                 self.backup = self.make_backup()
             end()
@@ -106,6 +110,13 @@ class Round:
             self.workload.write(share=0.1)
         self.site.start(machine)
         self.site.await_rest()
+
+    def fill_first_segment(self):
+        """The next checkpoint removes that segment, and the writes so far are then only in tables."""
+        node = self.site.machines[0]
+        node.ask("PUT", "/v1/buckets/ballast", {"kind": "file"})
+        node.ask("PUT", "/v1/files/ballast/file", random.Random(0).randbytes(FIRST_SEGMENT_BYTES))
+        node.ask("DELETE", "/v1/buckets/ballast", if_done=(404,))
 
     def cause_control_snapshot(self):
         def snapshots():
@@ -162,9 +173,11 @@ class Round:
             ensure("implausible", bucket.name in self.losses.plausible_buckets,
                    f"`{bucket.name}` is gone, although its entry was intact")
 
+            # If it gets an id that was used before, it is not empty.
             self.begin("create-again", bucket.name)
             bucket.create(node)
-            self.losses.lost_buckets.add(bucket.name)
+            self.losses.suffered |= {(bucket.name, name) for name in self.model.values(bucket)}
+            self.model.empty(bucket.name)
 
         for bucket in incomplete:
             self.require_control_loss(f"the index or the app of `{bucket.name}`")
