@@ -38,6 +38,9 @@ const PING_AFTER_TICK: Duration = Duration::from_millis(20);
 /// The lane whose round trips are timed. Its messages are small and never wait for a disk.
 pub(super) const TIMED: Lane = Lane::Gossip;
 
+/// The body of a pong that responds to no ping, but to a part of a long frame. Older releases ignore the body.
+pub(super) const STILL_RECEIVING: &[u8] = &[1];
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
     /// The peer has no address, or a malformed one.
@@ -294,6 +297,10 @@ fn take(shared: &Shared, out: &OutLane, frame: Frame) -> Result<(), FrameError> 
             Silence::Busy => CallError::Busy,
             Silence::Failed => CallError::Failed,
         }),
+        Kind::Pong if body == STILL_RECEIVING => {
+            out.heard.note_long_frame();
+            return Ok(());
+        }
         Kind::Pong => {
             out.ponged();
             return Ok(());

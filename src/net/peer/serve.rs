@@ -13,14 +13,16 @@ use tokio_rustls::server::TlsStream;
 
 use crate::peer::arrive::{Arrival, Incoming};
 use crate::peer::count::Count;
+use crate::peer::dial::PEER_PING_EVERY;
 use crate::peer::stream::{Ended, LastReceived, Queue, Reader, Stream};
 use crate::peer::waiting::Waiting;
-use crate::peer::{LaneState, Peer, Shared, stream};
+use crate::peer::{LaneState, Peer, Shared, dial, stream};
 use crate::task;
 use crate::wire::hello::Incarnation;
 use crate::wire::{Frame, FrameError, Kind, Lane, Ready, Silence};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{PEER_CLOSE_TIMEOUT, PEER_SILENCE_MAX};
+use ringfort_base::tick;
 
 /// Limit on running requests per peer and lane: as many as it may have pending, and as many again that it abandoned.
 pub(crate) const PEER_QUESTIONS_MAX: usize = 4096;
@@ -74,6 +76,8 @@ struct Connection {
     wake: Notify,
     running: AtomicUsize,
     is_closing: AtomicBool,
+    /// Whether a frame was queued since the last check of [`watch_silence`].
+    has_responded: AtomicBool,
     /// Notified when a newer connection replaces this one.
     replaced: Notify,
 }
@@ -86,6 +90,7 @@ impl Connection {
             wake: Notify::new(),
             running: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
+            has_responded: AtomicBool::new(false),
             replaced: Notify::new(),
         }
     }
@@ -101,6 +106,7 @@ impl Connection {
         let was_empty = waiting.is_empty();
         let put = waiting.push(&frame).is_ok();
         drop(waiting);
+        self.has_responded.store(true, Ordering::Relaxed);
         if put && was_empty {
             self.wake.notify_one();
         }
@@ -192,7 +198,7 @@ async fn converse(
         let ended = tokio::select! {
             ended = listen(shared, peer, lane, &mut reader, connection) => ended,
             written = &mut writing => return written.err().unwrap_or(Ended::Unneeded),
-            () = fall_silent(&peer.inbound.of(lane).heard) => Ended::Silent,
+            () = watch_silence(&peer.inbound.of(lane).heard, connection, lane) => Ended::Silent,
             () = connection.replaced.notified() => Ended::Unneeded,
             () = shared.is_left_by(peer) => Ended::Unneeded,
         };
@@ -210,14 +216,16 @@ async fn converse(
 }
 
 /// Returns when the peer has been silent for twice as long as it would tolerate itself.
-async fn fall_silent(heard: &LastReceived) {
-    let max = 2 * PEER_SILENCE_MAX;
-    loop {
-        let silent = heard.ago();
-        if silent >= max {
-            return;
+///
+/// On a slow line its pings wait behind a long frame, and it would take this node for dead. So the parts of such a
+/// frame are acknowledged with pongs. On the timed lane that would falsify the round trip.
+async fn watch_silence(heard: &LastReceived, connection: &Connection, lane: Lane) {
+    while heard.ago() < 2 * PEER_SILENCE_MAX {
+        tick::next(PEER_PING_EVERY).await;
+        let has_responded = connection.has_responded.swap(false, Ordering::Relaxed);
+        if lane != dial::TIMED && !has_responded && heard.has_long_frame_within(PEER_PING_EVERY) {
+            let _full = connection.say(Kind::Pong, 0, dial::STILL_RECEIVING);
         }
-        tokio::time::sleep(max - silent).await;
     }
 }
 

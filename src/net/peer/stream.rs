@@ -98,12 +98,16 @@ impl<S: AsyncRead> Reader<S> {
 
     /// Like [`Self::next`], and records in `heard` when bytes arrive.
     pub(super) async fn next_heard(&mut self, heard: &LastReceived) -> Result<Frame, Ended> {
+        let mut has_read = false;
         loop {
             let mut rest = self.chunk.get(self.at..self.end).unwrap_or_default();
             let frame = self.decoder.next(&mut rest)?;
             self.at = self.end - rest.len();
             if let Some(frame) = frame {
                 return Ok(frame);
+            }
+            if std::mem::replace(&mut has_read, true) {
+                heard.note_long_frame();
             }
             (self.at, self.end) = (0, 0);
             self.end = match self.from.read(&mut self.chunk).await {
@@ -130,11 +134,13 @@ pub(super) struct LastReceived {
     began: Instant,
     /// Microseconds since `began`. 0 means never.
     last_us: AtomicU64,
+    /// When a frame was last seen to be only partly transferred, in either direction.
+    long_frame_us: AtomicU64,
 }
 
 impl Default for LastReceived {
     fn default() -> Self {
-        Self { began: time::mono(), last_us: AtomicU64::new(0) }
+        Self { began: time::mono(), last_us: AtomicU64::new(0), long_frame_us: AtomicU64::new(0) }
     }
 }
 
@@ -142,6 +148,18 @@ impl LastReceived {
     pub(super) fn now(&self) {
         let us = u64::try_from(self.began.elapsed().as_micros()).unwrap_or(u64::MAX);
         self.last_us.store(us.max(1), Ordering::Relaxed);
+    }
+
+    /// Notes that the last received bytes show a frame that is still under way.
+    pub(super) fn note_long_frame(&self) {
+        self.long_frame_us.store(self.last_us.load(Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    pub(super) fn has_long_frame_within(&self, time: Duration) -> bool {
+        match self.long_frame_us.load(Ordering::Relaxed) {
+            0 => false,
+            us => (self.began + Duration::from_micros(us)).elapsed() < time,
+        }
     }
 
     pub(super) fn last(&self) -> Option<Instant> {
