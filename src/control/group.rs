@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
@@ -14,7 +14,10 @@ use parking_lot::{Mutex, MutexGuard};
 use ringfort_store::cache_size;
 use tokio::sync::{Semaphore, watch};
 
-use crate::lane::{LaneError, Link, Network, RaftLane};
+use crate::copy;
+use crate::lane::fragments::Incoming;
+use crate::lane::replication::Network;
+use crate::lane::{LaneError, Link, RaftLane};
 use crate::level_mark::LevelMark;
 use crate::log::Log;
 use crate::machine::{Machine, View};
@@ -24,8 +27,8 @@ use crate::snapshot;
 use crate::snapshot::Writer;
 use crate::types::{Ballot, Id, Members, Types};
 use ringfort_base::exit::Exit;
-use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_COMMIT_WAIT, CONTROL_HEARTBEAT, CONTROL_LEASE};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_base::limits::{CONTROL_HEARTBEAT, CONTROL_LEASE};
 use ringfort_base::time::{self, Uptime};
 use ringfort_base::{exit, rng, tasks};
 use ringfort_proto::cluster::durability::VoteGuard;
@@ -46,14 +49,14 @@ mod tests;
 const CONTROL_SNAPSHOT_BYTES: u64 = 512 * 1024;
 /// Log entries kept after a snapshot, so that a briefly absent node catches up without receiving the whole state.
 const CONTROL_LOG_KEEP: u64 = 64;
-/// The size of a snapshot chunk. Sending one takes a few milliseconds, so heartbeats get through in between.
-const CONTROL_PIECE_BYTES: usize = 256 * 1024;
+/// The size of a snapshot chunk. At the lowest throughput it takes a fifth of its timeout.
+const CONTROL_PIECE_BYTES: usize = 64 * 1024;
 /// The limit on pending commands per node. Further ones get 503.
 const CONTROL_PROPOSALS_MAX: usize = 256;
 /// openraft's own lease. It is shorter than ours, so that a voter that reports no leader also grants its vote.
 const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
-/// How long a candidate waits for a vote, which is synced before it is given.
-const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(500);
+/// How long a candidate waits for a vote, which is synced before it is given. openraft requires less than its lease.
+const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(590);
 /// The timeout for a snapshot chunk. The last one is installed before its response.
 const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
 
@@ -78,7 +81,9 @@ struct Inner {
     log: Log,
     matched: Arc<Matched>,
     link: Arc<Link>,
+    transfers: Mutex<Incoming>,
     writer: Arc<Writer>,
+    copy: OnceLock<copy::Keeper>,
     view: watch::Receiver<View>,
     campaign: Mutex<ElectionTimer>,
     contact: Mutex<Contact>,
@@ -116,7 +121,7 @@ type Metrics = RaftMetrics<u64, EmptyNode>;
 type State = RaftState<u64, EmptyNode, TokioInstant>;
 
 /// Spawns a task that must end with its group or by a deadline.
-fn spawn<T: Send + 'static>(
+pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
@@ -137,7 +142,7 @@ fn run<T: Send + 'static>(task: tasks::Metered<T>) -> tokio::task::JoinHandle<T>
     tokio::spawn(task)
 }
 
-fn draw() -> u64 {
+pub(crate) fn draw() -> u64 {
     // Without entropy the clock is enough to make nodes differ.
     rng::nonzero_u64().unwrap_or_else(|_no_entropy| Uptime::now().as_millis())
 }
@@ -187,7 +192,7 @@ impl Group {
         if members.voters != Members::sole(me.0).voters {
             log.resign();
         }
-        let writer = Arc::new(Writer::new(dir));
+        let writer = Arc::new(Writer::new(dir.join(snapshot::NAME)));
         let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched), log.level_mark.clone());
         let view = machine.watch();
         let live = machine.live();
@@ -208,7 +213,9 @@ impl Group {
             log,
             matched,
             link,
+            transfers: Mutex::default(),
             writer,
+            copy: OnceLock::new(),
             view,
             campaign,
             contact: Mutex::default(),
@@ -222,6 +229,11 @@ impl Group {
         run(tasks::vital("campaigns", ticker::keep(Arc::downgrade(&inner)), end));
         inner.settle().await?;
         Ok((Self(inner), report))
+    }
+
+    /// From now on, keeps a [copy](crate::copy) of the state beside the group's directory `dir`.
+    pub fn keep_copy(&self, dir: &Path, cluster: ClusterId) {
+        self.0.copy.get_or_init(|| copy::Keeper::new(dir, cluster)).follow(&self.0.view.borrow());
     }
 
     /// Set this before any peer can reach the group.
@@ -282,6 +294,12 @@ impl Group {
             return Err(LaneError::NoAnswer);
         };
         Ok(*status)
+    }
+
+    /// The bytes per second of the last large request to a node, if that was recent.
+    #[must_use]
+    pub fn throughput(&self, node: NodeId) -> Option<u64> {
+        self.0.link.throughput(node)
     }
 
     /// A hint that the leader is gone, such as a reset connection. It lets an election start a little sooner.
@@ -375,18 +393,24 @@ impl Inner {
     }
 
     /// Waits until this node has applied everything before `next`. Returns false on timeout.
-    async fn shows(&self, next: u64) -> bool {
+    async fn shows(&self, next: u64, within: Duration) -> bool {
         let mut view = self.view.clone();
-        let shown = tokio::time::timeout(CONTROL_COMMIT_WAIT, view.wait_for(|view| view.next >= next));
+        let shown = tokio::time::timeout(within, view.wait_for(|view| view.next >= next));
         shown.await.is_ok_and(|waited| waited.is_ok())
     }
 
-    /// Starts a snapshot if the log has grown enough.
+    /// Starts a snapshot if the log has grown enough, and a write of the copy if that is outdated.
     fn snapshot_if_due(self: &Arc<Self>) {
         if self.log.logged() >= cache_size::scaled(CONTROL_SNAPSHOT_BYTES) {
             self.log.begin_anew();
             let group = Arc::clone(self);
             spawn("control snapshot", async move { group.raft.trigger().snapshot().await });
+            // The log will soon no longer reach back to the old copy.
+            self.copy.get().inspect(|copy| copy.request());
+        }
+
+        if let Some(copy) = self.copy.get() {
+            copy.follow(&self.view.borrow());
         }
     }
 
@@ -397,6 +421,10 @@ impl Inner {
     fn close(&self) {
         self.stop();
         self.writer.close();
+        if let Some(copy) = self.copy.get() {
+            let view = self.view.borrow().clone();
+            copy.close(&view);
+        }
         self.log.close();
     }
 

@@ -1,31 +1,25 @@
-//! Defines the transport that the group needs, and implements openraft's network on it.
+//! Defines the transport that the group needs, and sends requests over it. `replication` implements openraft's network,
+//! and `fragments` splits large requests.
 
-#![expect(clippy::wildcard_enum_match_arm, reason = "an answer to another question is as good as none")]
-
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::error::{
-    InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, SnapshotMismatch, Unreachable,
-};
-use openraft::network::{Backoff, RPCOption};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
-};
-use openraft::{AnyError, EmptyNode, RaftNetwork, RaftNetworkFactory, SnapshotSegmentId};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::lane::fragments::Outgoing;
 use crate::machine::View;
 use crate::match_index::Matched;
-use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
-use crate::types::{Ballot, Id, Line, Types};
-use ringfort_base::codec::Blob;
+use crate::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::CONTROL_HEARTBEAT;
-use ringfort_base::time;
+use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
+use ringfort_proto::control::format::Level;
+
+pub(crate) mod fragments;
+pub(crate) mod replication;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LaneError {
@@ -54,17 +48,30 @@ impl RaftLane for Nobody {
     }
 }
 
+/// The time to allow for sending this many bytes to a peer.
+pub(crate) fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / CONTROL_THROUGHPUT_MIN)
+}
+
 /// Sends requests over the lane, tagged with the cluster's generation.
 pub struct Link {
     lane: Arc<dyn RaftLane>,
     view: watch::Receiver<View>,
     matched: Arc<Matched>,
+    peers: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
+}
+
+#[derive(Default)]
+struct PeerLink {
+    transfers: Outgoing,
+    /// The duration of the last heartbeat that got a response.
+    round_trip: Mutex<Option<Duration>>,
 }
 
 impl Link {
     #[must_use]
     pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, matched: Arc<Matched>) -> Self {
-        Self { lane, view, matched }
+        Self { lane, view, matched, peers: Mutex::default() }
     }
 
     #[must_use]
@@ -72,7 +79,8 @@ impl Link {
         self.view.borrow().state.generation
     }
 
-    /// An invalid response, or one from an older generation, counts as `NoAnswer`.
+    /// The timeout begins when a large request has been transferred. An invalid response, or one from an older
+    /// generation, counts as `NoAnswer`.
     pub async fn ask(&self, to: NodeId, ask: Request, within: Duration) -> Result<Response, LaneError> {
         self.call(to, RequestFrame { generation: self.generation(), ask }, within).await
     }
@@ -82,11 +90,32 @@ impl Link {
         self.call(to, RequestFrame { generation: u64::MAX, ask: Request::Status }, within).await
     }
 
-    async fn call(&self, to: NodeId, request: RequestFrame, within: Duration) -> Result<Response, LaneError> {
-        let body = request.seal();
-        let call = tokio::time::timeout(within, self.lane.call(to, body, within));
-        let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
-        let reply = ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)?;
+    /// The bytes per second of the last large request to a peer, if that was recent.
+    #[must_use]
+    pub fn throughput(&self, to: NodeId) -> Option<u64> {
+        self.peers.lock().get(&to)?.transfers.throughput()
+    }
+
+    fn peer(&self, node: NodeId) -> Arc<PeerLink> {
+        Arc::clone(self.peers.lock().entry(node).or_default())
+    }
+
+    /// Whether a peer knows the requests that release 0.6.0 has added.
+    pub(crate) fn is_up_to_date(&self, node: NodeId) -> bool {
+        self.view.borrow().state.understands(node, Level::FOUR)
+    }
+
+    async fn call(&self, to: NodeId, request: RequestFrame, mut within: Duration) -> Result<Response, LaneError> {
+        let mut body = request.seal();
+        if body.len() > fragments::FRAGMENT_BYTES {
+            if self.is_up_to_date(to) {
+                body = self.peer(to).transfers.send(&*self.lane, to, &body).await?;
+            } else {
+                within += transfer_time(body.len());
+            }
+        }
+
+        let reply = exchange(&*self.lane, to, body, within).await?;
         // Accept replication responses from an older generation, so that such a node can catch up.
         let heeded = reply.generation >= self.generation()
             || matches!(reply.answer, Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart);
@@ -94,115 +123,13 @@ impl Link {
     }
 }
 
-pub struct Network(pub Arc<Link>);
-
-/// openraft's connection to one node.
-pub struct Peer {
-    to: u64,
-    link: Arc<Link>,
-}
-
-impl RaftNetworkFactory<Types> for Network {
-    type Network = Peer;
-
-    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        Peer { to: target, link: Arc::clone(&self.0) }
-    }
-}
-
-type RpcError<E = openraft::error::Infallible> = RPCError<u64, EmptyNode, RaftError<u64, E>>;
-
-fn unreachable<E: std::error::Error>(error: LaneError) -> RpcError<E> {
-    match error {
-        LaneError::NotSent => RPCError::Unreachable(Unreachable::new(&error)),
-        LaneError::NoAnswer => RPCError::Network(NetworkError::new(&error)),
-    }
-}
-
-fn unexpected<E: std::error::Error>(answer: &Response) -> RpcError<E> {
-    let said = AnyError::error(match answer {
-        Response::Unable(reason) => reason.as_str(),
-        Response::Over => "that node is of a later generation",
-        _ => "that node answered something else",
-    });
-    RPCError::Network(NetworkError::new(&said))
-}
-
-impl RaftNetwork<Types> for Peer {
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<Types>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let ballot = Ballot::from(rpc.vote);
-        let lines: Vec<Line> = rpc.entries.iter().map(Into::into).collect();
-        let before = rpc.prev_log_id.map(Into::into);
-        let last = lines.last().map(|line| line.id).or(before).map(|id: Id| id.index);
-        let ask = Request::Append { ballot, before, lines, committed: rpc.leader_commit.map(Into::into) };
-        let asked = time::mono();
-        let answer = self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)?;
-        // Record the match index before openraft sees the response, so that the commit check finds it.
-        match answer {
-            Response::Appended(Appended::All) => {
-                self.link.matched.has(ballot, self.to, last, asked);
-                Ok(AppendEntriesResponse::Success)
-            }
-            Response::Appended(Appended::UpTo(upto)) => {
-                self.link.matched.has(ballot, self.to, upto.map(|id| id.index), asked);
-                Ok(AppendEntriesResponse::PartialSuccess(upto.map(Into::into)))
-            }
-            Response::Appended(Appended::Conflict) => {
-                self.link.matched.has(ballot, self.to, None, asked);
-                Ok(AppendEntriesResponse::Conflict)
-            }
-            Response::Appended(Appended::Higher(vote)) if openraft::Vote::from(vote) > rpc.vote => {
-                Ok(AppendEntriesResponse::HigherVote(vote.into()))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        rpc: InstallSnapshotRequest<Types>,
-        option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<u64>, RpcError<InstallSnapshotError>> {
-        let ballot = Ballot::from(rpc.vote);
-        let last = rpc.meta.last_log_id.map(Id::from);
-        let offset = rpc.offset;
-        let done = rpc.done;
-        let membership = (&rpc.meta.last_membership).into();
-        let ask = Request::Piece { ballot, last, membership, offset, bytes: Blob(rpc.data.into()), done };
-        let asked = time::mono();
-        match self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)? {
-            Response::Piece(vote) => {
-                if done && vote == ballot {
-                    self.link.matched.has(ballot, self.to, last.map(|id| id.index), asked);
-                }
-                Ok(InstallSnapshotResponse { vote: vote.into() })
-            }
-            Response::PieceFromStart => {
-                let segment = |offset| SnapshotSegmentId { id: rpc.meta.snapshot_id.clone(), offset };
-                let mismatch = SnapshotMismatch { expect: segment(0), got: segment(offset) };
-                let source = RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch));
-                Err(RPCError::RemoteError(RemoteError::new(self.to, source)))
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    async fn vote(&mut self, rpc: VoteRequest<u64>, option: RPCOption) -> Result<VoteResponse<u64>, RpcError> {
-        let ask = Request::Vote { ballot: rpc.vote.into(), last: rpc.last_log_id.map(Into::into) };
-        match self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)? {
-            Response::Vote { ballot, granted, last } => {
-                Ok(VoteResponse { vote: ballot.into(), vote_granted: granted, last_log_id: last.map(Into::into) })
-            }
-            other => Err(unexpected(&other)),
-        }
-    }
-
-    /// Retries an unreachable node quickly, or its lease would expire after it comes back.
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(CONTROL_HEARTBEAT))
-    }
+async fn exchange(
+    lane: &dyn RaftLane,
+    to: NodeId,
+    body: Vec<u8>,
+    within: Duration,
+) -> Result<ResponseFrame, LaneError> {
+    let call = tokio::time::timeout(within, lane.call(to, body, within));
+    let bytes = call.await.unwrap_or(Err(LaneError::NoAnswer))?;
+    ResponseFrame::unseal(&bytes).ok_or(LaneError::NoAnswer)
 }

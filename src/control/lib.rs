@@ -2,6 +2,7 @@
 //! [`consensus`] defines the interface for the layers above, and [`group`] implements it.
 
 pub mod consensus;
+pub mod copy;
 pub mod group;
 pub mod lane;
 pub mod level_mark;

@@ -36,7 +36,7 @@ pub mod record;
 #[cfg(test)]
 mod tests;
 
-/// Bytes of entries per request. At 4 Mbit/s they arrive before the request times out.
+/// Bytes of entries per request, so that a node on a slow line shows progress every second.
 const CONTROL_LINES_BYTES: usize = 64 * 1024;
 /// The retry interval for an entry on a full disk.
 const CONTROL_SPACE_RETRY: Duration = Duration::from_millis(500);
@@ -143,6 +143,13 @@ impl Log {
     #[must_use]
     pub fn logged(&self) -> u64 {
         lock(&self.kept).logged
+    }
+
+    /// Bytes of the entries that are not known to be committed.
+    #[must_use]
+    pub fn uncommitted_bytes(&self) -> usize {
+        let kept = lock(&self.kept);
+        kept.bytes_after(kept.committed)
     }
 
     pub fn begin_anew(&self) {

@@ -32,6 +32,14 @@ pub struct View {
     /// The index of the last applied entry plus one, or 0.
     pub next: u64,
     pub state: Arc<State>,
+    pub(crate) last: Option<Id>,
+    pub(crate) membership: MembershipEntry,
+}
+
+impl View {
+    pub(crate) fn new(last: Option<Id>, membership: MembershipEntry, state: Arc<State>) -> Self {
+        Self { next: last.map_or(0, |id| id.index + 1), state, last, membership }
+    }
 }
 
 pub struct Machine {
@@ -50,7 +58,7 @@ impl Machine {
     pub fn new(from: snapshot::Snapshot, writer: Arc<Writer>, matched: Arc<Matched>, level_mark: LevelMark) -> Self {
         matched.snapshot_is(from.last.map(|id| id.index));
         matched.set_members(from.membership.members.clone());
-        let view = View { next: from.last.map_or(0, |id| id.index + 1), state: Arc::new(from.state) };
+        let view = View::new(from.last, from.membership.clone(), Arc::new(from.state));
         let (view, _) = watch::channel(view);
         Self {
             applied: from.last,
@@ -79,8 +87,7 @@ impl Machine {
     }
 
     fn show(&self, state: Arc<State>) {
-        let next = self.applied.map_or(0, |id| id.index + 1);
-        self.view.send_replace(View { next, state });
+        self.view.send_replace(View::new(self.applied, self.membership.clone(), state));
     }
 
     fn apply_one(&mut self, state: &mut Arc<State>, entry: Entry<Types>) -> Outcome {
@@ -129,7 +136,7 @@ fn unwritable(error: impl std::fmt::Display) -> Failed {
 }
 
 fn current(writer: &Writer) -> Result<Option<Snapshot<Types>>, Failed> {
-    let Some(bytes) = snapshot::read_bytes(writer.dir()).map_err(unreadable)? else { return Ok(None) };
+    let Some(bytes) = snapshot::read_bytes(writer.path()).map_err(unreadable)? else { return Ok(None) };
     let known = snapshot::decode(&bytes).map_err(unreadable)?;
     Ok(Some(Snapshot { meta: meta(known.last, &known.membership)?, snapshot: Box::new(Cursor::new(bytes)) }))
 }

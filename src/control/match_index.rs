@@ -58,6 +58,10 @@ impl Matched {
     /// Records that `node` answered a request sent at `asked` under this ballot, and has all entries up to `last`.
     pub fn has(&self, ballot: Ballot, node: u64, last: Option<u64>, asked: Instant) {
         let mut table = self.table();
+        // A response may arrive after this node has been elected again.
+        if table.ballot.is_some_and(|known| known.term > ballot.term) {
+            return;
+        }
         if table.ballot != Some(ballot) {
             table.ballot = Some(ballot);
             table.nodes.clear();
@@ -180,6 +184,8 @@ mod tests {
         matched.has(LEAD, 2, Some(5), time::mono());
         matched.has(LEAD, 2, Some(3), time::mono());
         assert!(check(5, 5, LEAD).is_ok(), "a late answer takes nothing back");
+        matched.has(Ballot { term: 2, ..LEAD }, 3, Some(1), time::mono());
+        assert!(check(5, 5, LEAD).is_ok(), "nor does one to an earlier ballot");
         assert!(check(5, 4, LEAD).is_err(), "its own disk counts as any other");
         // Responses under another ballot do not count, and a follower trusts the leader's commit index.
         assert!(check(5, 5, Ballot { term: 4, ..LEAD }).is_err());

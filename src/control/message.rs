@@ -67,6 +67,16 @@ pub enum Request {
     StillLeads(Ballot),
     /// Asks whether the receiver has lost its vote with a part of its journal. Releases before 0.5.0 respond `Unable`.
     HasLostVote,
+    /// A part of a large request. Releases before 0.6.0 do not know this variant, or the later ones.
+    Fragment {
+        transfer: u64,
+        offset: u32,
+        bytes: Blob,
+    },
+    /// Stands for the request that the fragments of this transfer make up.
+    Assembled {
+        transfer: u64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
-//! Inspects the control directory of a stopped node and builds a group of one from the readable part. This recovers a
-//! single node with a damaged journal, or a group that lost its majority.
+//! Inspects and replaces the control directory of a stopped node. [`recover`] makes a survivor the only voter after its
+//! group lost the majority. [`salvage`] deals with damaged files.
 //!
-//! The new group starts from a snapshot far beyond the last known entry, in a higher term. No other log reaches that
+//! A new group starts from a snapshot far beyond the last known entry, in a far higher term. No other log reaches that
 //! far. So every other node takes the whole snapshot and mixes in none of its own entries.
 
-use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,22 +16,24 @@ use crate::log::SIZES;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
 use crate::message::{Request, RequestFrame, Response, ResponseFrame, Status};
-use crate::snapshot;
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry, Types};
-use ringfort_base::codec::DecodeError;
+use crate::types::{Ballot, Id, Members, MembershipEntry, Types};
+use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
-use ringfort_base::time::WallTime;
-use ringfort_proto::control;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::{Command, State};
+use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
-use ringfort_store::journal::{JournalError, Report, recovery, salvage, superblock};
+use ringfort_store::journal::{JournalError, Report, recovery, superblock};
+
+pub mod salvage;
 
 /// How far the new group's index jumps ahead: further than any log will reach.
 const AHEAD: u64 = 1 << 40;
+/// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen many more elections.
+const TERMS_AHEAD: u64 = 1 << 20;
 
 struct Found {
     snapshot: Snapshot,
@@ -41,12 +43,23 @@ struct Found {
 }
 
 fn look(dir: &Path) -> Result<Found, JournalError> {
+    // The copy first, because on a running node it could overtake a journal that was read earlier.
+    let disk = FsDisk::new(dir.to_owned());
+    let copied = recovery::owner(&disk)?.and_then(|(cluster, _)| copy::read(dir, cluster)?.last);
+
     let snapshot = snapshot::read(dir)?;
     let mut kept = LogCache::after(snapshot.last);
-    let disk = FsDisk::new(dir.to_owned());
     let (superblock, report) = recovery::examine(&disk, &mut |records, behind| kept.replay(records, behind))?;
     kept.settle()?;
-    Ok(Found { snapshot, kept, superblock, report })
+
+    let found = Found { snapshot, kept, superblock, report };
+    match copied.filter(|copied| found.last().is_none_or(|last| last.index < copied.index)) {
+        Some(copied) => Err(JournalError::Corrupt {
+            place: "the control directory".to_owned(),
+            reason: format!("it ends before entry {}, which this node has applied", copied.index),
+        }),
+        None => Ok(found),
+    }
 }
 
 impl Found {
@@ -150,106 +163,28 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
     let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
     let before = found.superblock;
     let birth = Birth { cluster: before.cluster, node: me, generation: before.generation + 1, tag };
-    replace(&NewGroup { dir, aside, me, birth, last: found.last(), ballot: found.kept.ballot, state })
+    replace(dir, aside, birth, &new_group(me, found.last(), found.kept.ballot, state))
 }
 
-/// Replaces a single node's damaged control journal with the state from the snapshot and every intact group, in order.
-/// The damaged files are moved to `aside`.
+/// Replaces a damaged control directory, and returns a description of each loss. A single node keeps all that is
+/// readable. A member loses nothing: it gets the rest from its peers. The damaged files are moved to `aside`.
 pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result<Vec<String>, JournalError> {
     if finish_earlier(dir)? {
-        return Ok(Vec::new());
+        return Ok(salvage::recorded_losses(&examine(dir)?.0));
     }
-    let salvaged = salvage::read(&Arc::new(FsDisk::new(dir.to_owned())))?;
-    let (snapshot, unreadable) = match snapshot::read(dir) {
-        Ok(snapshot) => (snapshot, None),
-        Err(error) => (Snapshot::default(), Some(error)),
-    };
-    let Snapshot { mut last, mut state, .. } = snapshot;
-    let mut ballot = None;
-    let mut purged = None;
-    let mut entries = BTreeMap::new();
-    let mut lost: Vec<String> = unreadable.iter().map(|error| format!("the control snapshot ({error})")).collect();
-    for (group, records) in &salvaged.groups {
-        for record in records {
-            match Record::unseal(record) {
-                Ok(Record::Line(line)) => {
-                    entries.insert(line.id.index, line);
-                }
-                Ok(Record::Truncate { since }) => drop(entries.split_off(&since)),
-                Ok(Record::Ballot(given)) => ballot = Some(given),
-                Ok(Record::Base(base)) => {
-                    ballot = base.ballot;
-                    purged = purged.max(Some(base.purged));
-                }
-                Ok(Record::Committed(_)) => {}
-                Err(error @ (DecodeError::Checksum | DecodeError::Version { .. } | DecodeError::Content)) => {
-                    lost.push(format!("a control record of group {group} ({error})"));
-                }
-            }
-        }
+
+    let remains = salvage::Remains::read(dir, Birth { node: me, ..birth })?;
+    match remains.for_member()? {
+        Some(start) => remains.rejoin(aside, &start).map(|()| Vec::new()),
+        None => remains.repair_alone(aside),
     }
-    let behind = last.map_or(0, |id| id.index + 1);
-    if !reaches_back(&entries, behind, purged, unreadable.is_some()) {
-        lost.push(BEGUN_AGAIN.to_owned());
-        state = State::begun_again(birth_of(&entries, birth)?);
-        last = last.max(purged);
-    }
-    for (index, line) in entries.split_off(&behind) {
-        last = last.max(Some(line.id));
-        let Content::Command(command) = line.content else { continue };
-        let known = matches!(&*command, Command::Begin(given) if state.birth.as_ref() == Some(given));
-        if !known && let Err(refused) = state.apply(*command) {
-            lost.push(format!("control command {index} ({refused})"));
-        }
-    }
-    lost.extend(salvaged.missing.iter().map(|group| format!("control group {group}")));
-    let generation = salvaged.superblock.map_or(birth.generation, |known| known.generation) + 1;
-    let birth = Birth { generation, ..birth };
-    replace(&NewGroup { dir, aside, me, birth, last, ballot, state })?;
-    Ok(lost)
 }
 
-/// The message for when the earlier state is lost.
-const BEGUN_AGAIN: &str = "buckets, tokens, users and settings that stood in the control snapshot only: the cluster begins \
-                           again without them; the data of those buckets is removed at the next start, as nobody knows \
-                           whose it is";
-
-/// Whether the entries cover everything since the snapshot, or since the first command if there is none.
-fn reaches_back(entries: &BTreeMap<u64, Line>, behind: u64, purged: Option<Id>, unreadable: bool) -> bool {
-    let in_a_row = (behind..).zip(entries.range(behind..)).take_while(|(expected, (index, _))| expected == *index);
-    let reached = behind + in_a_row.count() as u64;
-    let from_the_first = behind > 0 || entries.values().any(|line| begins(line).is_some());
-    from_the_first && purged.is_none_or(|purged| purged.index < reached) && !(unreadable && reached == behind)
-}
-
-fn begins(line: &Line) -> Option<&control::ClusterIdentity> {
-    let Content::Command(command) = &line.content else { return None };
-    if let Command::Begin(birth) = &**command { Some(birth) } else { None }
-}
-
-/// The cluster's original `ClusterIdentity` if it survived. Otherwise one with a new secret, which invalidates anything sealed
-/// with the old.
-fn birth_of(entries: &BTreeMap<u64, Line>, birth: Birth) -> Result<control::ClusterIdentity, JournalError> {
-    if let Some(known) = entries.values().find_map(begins) {
-        return Ok(known.clone());
-    }
-    let context_secret = rng::array().map_err(JournalError::io("asking for randomness"))?;
-    Ok(control::ClusterIdentity {
-        cluster: birth.cluster,
-        node: birth.node,
-        at_ms: WallTime::now().as_millis(),
-        context_secret,
-    })
-}
-
-struct NewGroup<'a> {
-    dir: &'a Path,
-    aside: &'a Path,
-    me: NodeId,
-    birth: Birth,
-    last: Option<Id>,
-    ballot: Option<Ballot>,
-    state: State,
+/// The start of a group whose only voter is `me`.
+fn new_group(me: NodeId, last: Option<Id>, ballot: Option<Ballot>, state: State) -> Snapshot {
+    let term = last.map_or(0, |id| id.term).max(ballot.map_or(0, |ballot| ballot.term)) + TERMS_AHEAD;
+    let last = Some(Id { term, node: me.0, index: last.map_or(0, |id| id.index) + AHEAD });
+    Snapshot { last, membership: MembershipEntry { id: last, members: Members::sole(me.0) }, state }
 }
 
 fn fresh(dir: &Path) -> PathBuf {
@@ -260,39 +195,43 @@ fn io() -> impl FnOnce(std::io::Error) -> JournalError {
     JournalError::io("setting the old control journal aside")
 }
 
-/// Completes an earlier attempt that stopped between its two renames. Returns whether there was one.
+/// Completes an earlier attempt that stopped between its two renames, and returns whether there was one. What an attempt
+/// left before that point is removed, so that it cannot replace a later state.
 pub fn finish_earlier(dir: &Path) -> Result<bool, JournalError> {
     let fresh = fresh(dir);
-    let between = fresh.join(snapshot::NAME).exists() && !dir.join(superblock::NAME).exists();
-    if between {
-        if dir.exists() {
-            // The process that took the lock created this empty directory.
-            std::fs::remove_dir(dir).map_err(io())?;
-        }
-        std::fs::rename(&fresh, dir).map_err(io())?;
+    if !fresh.try_exists().map_err(io())? {
+        return Ok(false);
     }
-    Ok(between)
+
+    // The process that takes the lock creates a missing directory.
+    let is_moved = !dir.exists() || fs::read_dir(dir).map_err(io())?.next().is_none();
+    let is_between = is_moved && fresh.join(snapshot::NAME).try_exists().map_err(io())?;
+    if is_between { rename(&fresh, dir) } else { fs::remove_dir_all(&fresh) }.map_err(io())?;
+    Ok(is_between)
 }
 
-/// Builds the new directory beside the old one and renames last, so an interruption leaves the old one usable.
-fn replace(anew: &NewGroup<'_>) -> Result<(), JournalError> {
-    let fresh = fresh(anew.dir);
-    if fresh.exists() {
-        std::fs::remove_dir_all(&fresh).map_err(io())?;
-    }
-    std::fs::create_dir(&fresh).map_err(io())?;
-    let me = anew.me.0;
-    let term = anew.last.map_or(0, |id| id.term).max(anew.ballot.map_or(0, |ballot| ballot.term)) + 1;
-    let last = Id { term, node: me, index: anew.last.map_or(0, |id| id.index) + AHEAD };
+fn rename(from: &Path, to: &Path) -> std::io::Result<()> {
+    fs::rename(from, to)?;
+    to.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all())
+}
+
+/// Builds the new directory beside the old one and renames last, so an interruption leaves the old one as it was.
+fn replace(dir: &Path, aside: &Path, birth: Birth, start: &Snapshot) -> Result<(), JournalError> {
+    let fresh = fresh(dir);
+    data_dir::make(&fresh).map_err(io())?;
+
     let disk = Arc::new(FsDisk::new(fresh.clone()));
-    let (mut log, _) = recovery::open(disk, SIZES, Some(anew.birth), &mut |_, _| Ok(()))?;
-    // An uncommitted vote for itself, so the node runs an election when it starts.
-    let ballot = Some(Ballot { term, node: me, committed: false });
-    log.append([Record::Base(Base { purged: last, ballot, committed: Some(last) }).seal().as_slice()])?;
+    let (mut log, _) = recovery::open(disk, SIZES, Some(birth), &mut |_, _| Ok(()))?;
+    let base = start.last.map(|last| {
+        // The vote is uncommitted, so the node leads only after an election.
+        let ballot = Some(Ballot { term: last.term, node: last.node, committed: false });
+        Record::Base(Base { purged: last, ballot, committed: Some(last) }).seal()
+    });
+    log.append(base.as_deref())?;
     log.sync()?;
-    let membership = MembershipEntry { id: Some(last), members: Members::sole(me) };
-    snapshot::write(&fresh, &snapshot::encode(Some(last), &membership, &anew.state)).map_err(io())?;
     log.close()?;
-    std::fs::rename(anew.dir, anew.aside).map_err(io())?;
-    std::fs::rename(&fresh, anew.dir).map_err(io())
+
+    // The snapshot comes last, and shows that the directory is complete.
+    snapshot::write(&fresh, &snapshot::encode(start.last, &start.membership, &start.state)).map_err(io())?;
+    rename(dir, aside).and_then(|()| rename(&fresh, dir)).map_err(io())
 }

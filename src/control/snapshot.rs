@@ -48,8 +48,8 @@ pub fn decode(bytes: &[u8]) -> Result<Snapshot, DecodeError> {
     codec::unseal(VERSION, CONTEXT, bytes)
 }
 
-pub fn read_bytes(dir: &Path) -> io::Result<Option<Vec<u8>>> {
-    match std::fs::read(dir.join(NAME)) {
+pub fn read_bytes(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -58,7 +58,7 @@ pub fn read_bytes(dir: &Path) -> io::Result<Option<Vec<u8>>> {
 
 /// Returns the initial state if there is no snapshot. One that does not decode is corruption.
 pub fn read(dir: &Path) -> Result<Snapshot, JournalError> {
-    let bytes = read_bytes(dir).map_err(JournalError::io("reading the control snapshot"))?;
+    let bytes = read_bytes(&dir.join(NAME)).map_err(JournalError::io("reading the control snapshot"))?;
     let Some(bytes) = bytes else { return Ok(Snapshot::default()) };
     decode(&bytes).map_err(|error| JournalError::Corrupt { place: NAME.to_owned(), reason: error.to_string() })
 }
@@ -68,9 +68,9 @@ pub fn write(dir: &Path, bytes: &[u8]) -> io::Result<()> {
     data_dir::write_whole(&dir.join(NAME), bytes)
 }
 
-/// Writes snapshots into a directory, one at a time.
+/// Writes snapshots into a file, one at a time.
 pub struct Writer {
-    dir: PathBuf,
+    path: PathBuf,
     pen: Mutex<WriterState>,
     /// The last entry of the newest written snapshot.
     written: Arc<Mutex<Option<Id>>>,
@@ -84,13 +84,13 @@ enum WriterState {
 
 impl Writer {
     #[must_use]
-    pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), pen: Mutex::new(WriterState::Free), written: Arc::default() }
+    pub fn new(path: PathBuf) -> Self {
+        Self { path, pen: Mutex::new(WriterState::Free), written: Arc::default() }
     }
 
     #[must_use]
-    pub fn dir(&self) -> &Path {
-        &self.dir
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     fn pen(&self) -> MutexGuard<'_, WriterState> {
@@ -113,14 +113,14 @@ impl Writer {
             WriterState::Writing(thread) => Some(thread),
             WriterState::Free => None,
         };
-        let dir = self.dir.clone();
+        let path = self.path.clone();
         let newest = Arc::clone(&self.written);
         let (tell, told) = oneshot::channel();
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn(move || {
             if let Some(before) = before {
                 wait_for(before);
             }
-            let _gone = tell.send(write_newer(&dir, &newest, last, bytes));
+            let _gone = tell.send(write_newer(&path, &newest, last, bytes));
         })?;
         *pen = WriterState::Writing(thread);
         Ok(told)
@@ -137,7 +137,7 @@ impl Writer {
 
 /// Calls never overlap, so `newest` cannot change during the write.
 fn write_newer(
-    dir: &Path,
+    path: &Path,
     newest: &Mutex<Option<Id>>,
     last: Option<Id>,
     bytes: impl FnOnce() -> Vec<u8>,
@@ -146,7 +146,7 @@ fn write_newer(
     if known > last {
         return Ok(());
     }
-    write(dir, &bytes())?;
+    data_dir::write_whole(path, &bytes())?;
     *newest.lock() = last;
     Ok(())
 }
@@ -161,14 +161,14 @@ fn wait_for(thread: thread::JoinHandle<()>) {
 mod tests {
     use std::sync::mpsc;
 
-    use super::{Writer, encode, read};
+    use super::{NAME, Writer, encode, read};
     use crate::types::{Id, MembershipEntry};
     use ringfort_proto::control::State;
 
     #[tokio::test]
     async fn an_older_snapshot_does_not_replace_a_newer_one() {
         let dir = tempfile::tempdir().unwrap();
-        let writer = Writer::new(dir.path());
+        let writer = Writer::new(dir.path().join(NAME));
         let at = |index| Some(Id { term: 2, node: 1, index });
         let bytes = move |index| encode(at(index), &MembershipEntry::default(), &State::default());
         let (go_on, wait) = mpsc::sync_channel::<()>(1);

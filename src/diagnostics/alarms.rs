@@ -526,7 +526,8 @@ impl Alarms {
 
                 let why = self.membership.reach.why(*node);
                 found.extend(links::broken_link(*node, member, seen, &own_label, &why));
-                found.extend(links::slow_link(*node, member, seen, &own_label, self.cluster.round_trip(*node)));
+                let (round_trip, throughput) = (self.cluster.round_trip(*node), self.control.group.throughput(*node));
+                found.extend(links::slow_link(*node, member, seen, &own_label, round_trip, throughput));
                 let heard = seen.is_heard(SteadyTime::now().as_millis()) || self.cluster.hears(*node);
                 let trouble = self.membership.reach.trouble(*node);
                 let evidence = members::PeerEvidence { exit_reason, trouble, is_sending: heard };

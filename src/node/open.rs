@@ -50,6 +50,7 @@ use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::MemoryFile;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner, check_owner};
 
+mod control_files;
 mod copies;
 mod damaged_files;
 mod first;
@@ -227,6 +228,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let io = |doing| move |source| NodeOpenError::Io { doing, source };
     let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
     let birth = recovery::Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
+    control_files::prepare(&dir, &identity, birth)?;
     let (memory, marks) = damaged_files::open_notes(&dir, &identity)?;
     let last_start_ms = identity.born.then(|| marks.read(|marks| marks.starts));
     let start = incarnation::next_start(&marks);
@@ -429,6 +431,7 @@ async fn open_group(
     let lane = Arc::clone(lanes) as Arc<dyn RaftLane>;
     let opened = Group::open(&dir.sub("control"), identity.node, birth, lane, on_poison).await;
     let (group, report) = opened.map_err(NodeOpenError::Control)?;
+    group.keep_copy(&dir.sub("control"), identity.cluster);
     let marked = dir.sub("identity");
     group.level_mark().set(Box::new(move |format| identity::mark(&marked, format).map_err(std::io::Error::other)));
     Ok((group, report))

@@ -204,11 +204,17 @@ pub fn make(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// An unused `.lost-N` name beside a file or directory.
+#[must_use]
+pub fn aside_name(path: &Path) -> PathBuf {
+    let name = |n: u32| path.with_extension(format!("lost-{n}"));
+    (1..).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0))
+}
+
 /// Renames a file or directory to an unused `.lost-N` name, and returns that name.
 pub fn set_aside(path: &Path) -> io::Result<PathBuf> {
     let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let name = |n: u32| path.with_extension(format!("lost-{n}"));
-    let aside = (1..).map(name).find(|name| !name.exists()).unwrap_or_else(|| name(0));
+    let aside = aside_name(path);
     fs::rename(path, &aside)?;
     fs::File::open(dir)?.sync_all()?;
     Ok(aside)

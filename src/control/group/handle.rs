@@ -12,7 +12,7 @@ use crate::message::{Appended, Proposed, Request, RequestFrame, Response, Respon
 use crate::types::{Ballot, Id, Line, MembershipEntry};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX};
+use ringfort_base::limits::{CONTROL_LEASE, CONTROL_STALL_MAX, CONTROL_TIMEOUT};
 use ringfort_base::time::{self, Uptime};
 use ringfort_proto::control::Command;
 use ringfort_proto::control::members::Change;
@@ -25,11 +25,15 @@ pub(crate) const CONTROL_STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
 impl Group {
     /// Handles a request from `from`, the node that the peer's certificate names.
     pub async fn handle(&self, from: NodeId, body: Vec<u8>) -> Vec<u8> {
-        let answer = match RequestFrame::unseal(&body) {
-            Some(question) => {
-                drop(body);
-                self.0.answer(from, question).await
-            }
+        let request = RequestFrame::unseal(&body).and_then(|request| {
+            let Request::Assembled { transfer } = request.ask else { return Some(request) };
+            let body = self.0.transfers.lock().take(from, transfer)?;
+            RequestFrame::unseal(&body)
+        });
+        drop(body);
+
+        let answer = match request {
+            Some(request) => self.0.answer(from, request).await,
             None => unable("this is no question of the control group that this release knows"),
         };
         ResponseFrame { generation: self.0.link.generation(), answer }.seal()
@@ -78,7 +82,7 @@ impl Inner {
     async fn answer(self: &std::sync::Arc<Self>, from: NodeId, question: RequestFrame) -> Response {
         let RequestFrame { generation, ask } = question;
         let mine = self.link.generation();
-        if generation < mine {
+        if generation < mine && !matches!(ask, Request::Fragment { .. }) {
             return Response::Over;
         }
         let is_own = |ballot: Ballot| ballot.node == from.0;
@@ -103,6 +107,11 @@ impl Inner {
             Request::Append { .. } | Request::Piece { .. } | Request::StillLeads(_) => {
                 unable("nobody leads for somebody else")
             }
+            Request::Fragment { transfer, offset, bytes } => {
+                let is_stored = self.transfers.lock().store(from, transfer, offset, &bytes.0);
+                if is_stored { Response::Heard } else { unable("this request is too large") }
+            }
+            Request::Assembled { .. } => unable("a transfer cannot stand for another one"),
             Request::HasLostVote => Response::HasLostVote(self.vote_guard().is_lost()),
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Vote { .. }
@@ -134,9 +143,9 @@ impl Inner {
                 Ok(command) => Response::Proposed(self.lead_detached(command).await),
                 Err(_) => unable("this is no command that is known here"),
             },
-            Request::ReadIndex => match self.raft.get_read_log_id().await {
-                Ok((read, _)) => Response::ReadIndex(read.map_or(0, |id| id.index + 1)),
-                Err(error) => unable(error),
+            Request::ReadIndex => match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
+                Ok(next) => Response::ReadIndex(next),
+                Err(_) => unable("no majority confirms that this node leads"),
             },
             Request::Contact => self.contact_of_leader(),
         }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::consensus::{Consensus, Proposal, ProposeError};
 use crate::group::{Group, Inner, spawn};
-use crate::lane::LaneError;
+use crate::lane::{LaneError, transfer_time};
 use crate::message::{Proposed, Request, Response};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -46,11 +46,10 @@ impl Group {
         let inner = &self.0;
         let unavailable = |reason: &str| ProposeError::Unavailable { reason: reason.to_owned() };
         let next = match inner.leader() {
-            Some(leader) if leader == inner.me.0 => {
-                let read = timeout(CONTROL_TIMEOUT, inner.raft.get_read_log_id()).await;
-                let read = read.ok().and_then(Result::ok).ok_or_else(|| unavailable(NO_MAJORITY))?;
-                read.0.map_or(0, |id| id.index + 1)
-            }
+            Some(leader) if leader == inner.me.0 => inner
+                .read_index(time::mono() + CONTROL_TIMEOUT)
+                .await
+                .map_err(|_unconfirmed| unavailable(NO_MAJORITY))?,
             Some(_) | None if !inner.hears_leader() => return Err(unavailable(NO_LEADER)),
             None => return Err(unavailable(NO_LEADER)),
             Some(leader) => {
@@ -58,7 +57,11 @@ impl Group {
                 next.ok_or_else(|| unavailable("its leader does not answer"))?
             }
         };
-        if inner.shows(next).await { Ok(()) } else { Err(unavailable("this node's copy is behind")) }
+        if inner.shows(next, CONTROL_COMMIT_WAIT).await {
+            Ok(())
+        } else {
+            Err(unavailable("this node's copy is behind"))
+        }
     }
 }
 
@@ -83,6 +86,11 @@ impl Inner {
         let Ok(_place) = Arc::clone(&self.places).try_acquire_owned() else {
             return Err(ProposeError::Unavailable { reason: TOO_MANY.to_owned() });
         };
+        let bytes = codec::seal(0, b"", &command).len();
+        if bytes > CONTROL_COMMAND_BYTES_MAX {
+            return Err(ProposeError::Unavailable { reason: TOO_LARGE.to_owned() });
+        }
+
         loop {
             let leader = self.leader();
             let proposed = match leader {
@@ -91,7 +99,9 @@ impl Inner {
                 Some(_) | None => Proposed::NotLeader,
             };
             match proposed {
-                Proposed::Done { applied, next } if self.shows(next).await => return Ok(applied),
+                Proposed::Done { applied, next } if self.shows(next, self.commit_wait(bytes)).await => {
+                    return Ok(applied);
+                }
                 Proposed::Done { .. } | Proposed::Unknown => return Err(ProposeError::Unknown),
                 Proposed::Refused(refused) => return Err(ProposeError::Refused(refused)),
                 Proposed::NoSpace => return Err(ProposeError::NoSpace),
@@ -114,8 +124,9 @@ impl Inner {
     }
 
     async fn forward(&self, leader: u64, command: Command, deadline: Instant) -> Proposed {
-        let within = left(deadline) + CONTROL_COMMIT_WAIT;
-        match self.link.ask(NodeId(leader), Request::Propose(Blob(command.to_bytes().into())), within).await {
+        let bytes = command.to_bytes();
+        let within = left(deadline) + self.commit_wait(bytes.len());
+        match self.link.ask(NodeId(leader), Request::Propose(Blob(bytes.into())), within).await {
             Ok(Response::Proposed(proposed)) => proposed,
             Ok(Response::Unable(reason)) => Proposed::Unavailable(reason),
             Ok(Response::Over) => unavailable("it went on without this node, which must join anew"),
@@ -159,7 +170,7 @@ impl Inner {
             Ok(None) => return unavailable(ENDING),
             Err(_late) => return unavailable(SLOW_DISK),
         }
-        let written = timeout(CONTROL_COMMIT_WAIT, self.raft.client_write(command)).await;
+        let written = timeout(self.commit_wait(bytes), self.raft.client_write(command)).await;
         self.snapshot_if_due();
         match written {
             Ok(Ok(written)) => match written.data {
@@ -172,26 +183,50 @@ impl Inner {
         }
     }
 
+    /// How long a command of this size may take to be replicated, behind the entries that are under way.
+    fn commit_wait(&self, bytes: usize) -> Duration {
+        CONTROL_COMMIT_WAIT + transfer_time(bytes + self.log.uncommitted_bytes())
+    }
+
     /// Waits until a majority confirms that this node leads, and it has applied everything committed before.
     async fn confirm(&self, deadline: Instant) -> Result<(), Proposed> {
-        loop {
-            match timeout(left(deadline), self.raft.ensure_linearizable()).await {
-                Ok(Ok(_)) => return Ok(()),
+        let next = self.read_index(deadline).await?;
+        if self.shows(next, left(deadline)).await { Ok(()) } else { Err(self.not_confirmed()) }
+    }
+
+    /// Waits until a majority confirms that this node leads. Returns an index after all that was committed before.
+    pub(super) async fn read_index(&self, deadline: Instant) -> Result<u64, Proposed> {
+        let began = time::mono();
+        while !left(deadline).is_zero() {
+            let retry_at = time::mono() + CONTROL_HEARTBEAT;
+            match timeout(left(deadline), self.raft.get_read_log_id()).await {
+                Ok(Ok((read, _))) => return Ok(read.map_or(0, |id| id.index + 1)),
                 Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_)))) => {
                     return Err(Proposed::NotLeader);
                 }
-                Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => {
-                    if left(deadline).is_zero() {
-                        return Err(unavailable(NO_MAJORITY));
-                    }
-                    tokio::time::sleep(CONTROL_HEARTBEAT.min(left(deadline))).await;
-                }
                 Ok(Err(RaftError::Fatal(_))) => return Err(unavailable(ENDING)),
-                Err(_late) => {
-                    let slow = self.log.stalled() >= CONTROL_HEARTBEAT;
-                    return Err(unavailable(if slow { SLOW_DISK } else { NO_MAJORITY }));
-                }
+                Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) | Err(_) => {}
+            }
+
+            tokio::time::sleep(left(retry_at.min(deadline))).await;
+            if let Some(next) = self.read_index_confirmed_since(began) {
+                return Ok(next);
             }
         }
+        Err(self.not_confirmed())
+    }
+
+    /// openraft ignores responses that take longer than a heartbeat interval, but they confirm the lead just as well.
+    fn read_index_confirmed_since(&self, began: Instant) -> Option<u64> {
+        let ballot = self.leads()?;
+        self.matched.held_since(ballot, &self.members(), time::mono()).filter(|since| *since >= began)?;
+
+        // Only an entry of its own term shows that a leader knows all that its predecessors have committed.
+        let committed = self.log.committed().filter(|id| (id.term, id.node) == (ballot.term, ballot.node))?;
+        Some(committed.index + 1)
+    }
+
+    fn not_confirmed(&self) -> Proposed {
+        unavailable(if self.log.stalled() >= CONTROL_HEARTBEAT { SLOW_DISK } else { NO_MAJORITY })
     }
 }

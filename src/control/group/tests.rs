@@ -1,9 +1,9 @@
 //! Several groups in one process, with real journals, over lanes that tests cut and freeze.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -16,6 +16,7 @@ use ringfort_base::time;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::durability::VoteGuard;
 use ringfort_proto::control;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_proto::control::voters::Candidate;
 use ringfort_proto::control::{Applied, Command, State};
@@ -28,6 +29,7 @@ mod formats;
 mod growth;
 mod pledges;
 mod repairs;
+mod slow_line;
 
 /// Far above what anything here takes on a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,6 +39,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 struct Weather {
     cut: BTreeSet<(u64, u64)>,
     frozen: BTreeSet<u64>,
+    /// The node behind the slow line, and until when the line is busy towards it and from it.
+    slow: Option<(u64, [Instant; 2])>,
 }
 
 #[derive(Default)]
@@ -49,6 +53,21 @@ impl Net {
     fn passes(&self, from: u64, to: u64) -> bool {
         let weather = self.weather.lock();
         !weather.cut.contains(&(from, to)) && !weather.frozen.contains(&from) && !weather.frozen.contains(&to)
+    }
+
+    /// When a message that is sent now arrives. The slow line has 1 Mbit/s, a round trip of 300 ms and an endless queue.
+    fn arrival(&self, from: u64, to: u64, bytes: usize) -> Option<Instant> {
+        let mut weather = self.weather.lock();
+        let (node, busy_until) = weather.slow.as_mut().filter(|(node, _)| [from, to].contains(node))?;
+        let busy_until = &mut busy_until[usize::from(from == *node)];
+        *busy_until = time::mono().max(*busy_until) + Duration::from_micros(8 * bytes as u64);
+        Some(*busy_until + Duration::from_millis(150))
+    }
+
+    async fn carry(&self, from: u64, to: u64, bytes: usize) {
+        if let Some(arrival) = self.arrival(from, to, bytes) {
+            tokio::time::sleep_until(arrival.into()).await;
+        }
     }
 
     fn node(&self, id: u64) -> Option<Group> {
@@ -71,7 +90,14 @@ impl RaftLane for Lane {
             let Some(group) = self.net.node(to.0) else { return Err(LaneError::NotSent) };
             let from = NodeId(self.me);
             // In the other process: it goes on also where nobody waits for it.
-            let answer = super::spawn("control command", async move { group.handle(from, body).await }).await.unwrap();
+            let net = Arc::clone(&self.net);
+            let exchange = async move {
+                net.carry(from.0, to.0, body.len()).await;
+                let answer = group.handle(from, body).await;
+                net.carry(to.0, from.0, answer.len()).await;
+                answer
+            };
+            let answer = super::spawn("control command", exchange).await.unwrap();
             if !self.net.passes(to.0, self.me) {
                 std::future::pending::<()>().await;
             }
@@ -107,6 +133,17 @@ fn begin() -> Command {
 fn recovery(generation: u64, lost: &[u64]) -> Recovery {
     let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms: 7 };
     Recovery { generation, lost: lost.iter().copied().map(NodeId).collect(), by }
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir(to).unwrap();
+    for file in std::fs::read_dir(from).unwrap() {
+        let file = file.unwrap();
+        // The journal may still be preparing its next segment.
+        if file.path().extension().is_none_or(|extension| extension != "new") {
+            std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
+        }
+    }
 }
 
 /// Waits for a value.
@@ -177,14 +214,7 @@ impl Cluster {
         group.0.writer.close();
         let old = self.dir(node);
         let copy = self.dirs[&node].path().join("copy");
-        std::fs::create_dir(&copy).unwrap();
-        for file in std::fs::read_dir(&old).unwrap() {
-            let file = file.unwrap();
-            // The journal may still be preparing its next segment.
-            if file.path().extension().is_none_or(|extension| extension != "new") {
-                std::fs::copy(file.path(), copy.join(file.file_name())).unwrap();
-            }
-        }
+        copy_files(&old, &copy);
         group.0.log.close();
         std::fs::remove_dir_all(&old).unwrap();
         std::fs::rename(copy, old).unwrap();
@@ -242,6 +272,14 @@ impl Cluster {
 
     fn freeze(&self, node: u64) {
         self.net.weather.lock().frozen.insert(node);
+    }
+
+    fn slow_down(&self, node: u64) {
+        self.net.weather.lock().slow = Some((node, [time::mono(); 2]));
+    }
+
+    async fn raise_level(&self) {
+        self.node(1).propose(Command::RaiseLevel(Level::NEWEST.format().unwrap())).await.unwrap();
     }
 
     fn heal(&self) {

@@ -131,7 +131,7 @@ fn stand(group: &Arc<Inner>) {
 
 async fn ask_whether_it_hears(group: Arc<Inner>, to: u64, attempt: u64) {
     let ask = Request::HearLeader { last: group.last() };
-    let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE / 2).await;
+    let answer = group.link.ask(NodeId(to), ask, CONTROL_LEASE).await;
     if matches!(answer, Ok(Response::HearNone(true))) && group.vote_guard().may_vote() {
         let voters = group.members().nodes();
         let step = group.campaign().hears_none(NodeId(to), attempt, Uptime::now().as_millis(), &voters, draw());

@@ -113,8 +113,13 @@ impl LogCache {
             self.purge(covering.ok_or_else(|| corrupt(format!("entries before {first} are missing")))?);
         }
 
-        self.logged = self.lines.range(next(self.snapshot)..).map(|(_, place)| place.bytes as u64).sum();
+        self.logged = self.bytes_after(self.snapshot) as u64;
         Ok(())
+    }
+
+    #[must_use]
+    pub fn bytes_after(&self, id: Option<Id>) -> usize {
+        self.lines.range(id.map_or(0, |id| id.index + 1)..).map(|(_, place)| place.bytes).sum()
     }
 
     /// Where the first group after the open begins.

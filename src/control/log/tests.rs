@@ -24,7 +24,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Stores {
         let matched = Arc::new(Matched::new(0));
         let on_poison = Box::new(|error: &_| panic!("{error}"));
         let (log, _) = Log::open(dir.path(), Some(birth), None, Arc::clone(&matched), on_poison).unwrap();
-        let writer = Arc::new(Writer::new(dir.path()));
+        let writer = Arc::new(Writer::new(dir.path().join(snapshot::NAME)));
         let machine = Machine::new(snapshot::Snapshot::default(), writer, matched, log.level_mark.clone());
         Ok((dir, log, machine))
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ringfort_base::id::NodeId;
-use ringfort_base::limits::FLAPS_WINDOW;
+use ringfort_base::limits::{CONTROL_ROUND_TRIP_MAX, CONTROL_THROUGHPUT_MIN, FLAPS_WINDOW};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
 use ringfort_proto::control::members::Member;
@@ -55,24 +55,42 @@ pub(super) fn flapping_link(
     Some(Finding::new(Code::LinkFlaps, Subject::Node(node), cause, to_do))
 }
 
-/// Reports a slow link. `round_trip` is measured with the smallest request.
+/// Reports a slow link. `round_trip` is measured with the smallest request, and `throughput` in bytes a second with the
+/// last large one of the control group.
 pub(super) fn slow_link(
     node: NodeId,
     member: &Member,
     peer: &PeerState,
     from: &str,
     round_trip: Option<Duration>,
+    throughput: Option<u64>,
 ) -> Option<Finding> {
-    let round_trip = round_trip.filter(|round_trip| *round_trip >= LINK_SLOW && peer.status == Status::Up)?;
-    let cause = format!(
-        "The network between {from} and node {node} ({}) is slow: the smallest request and its response take {} ms. \
-         Requests that need both wait as long. Nothing is lost.",
-        member.name,
-        round_trip.as_millis()
-    );
+    let slowness = slowness(round_trip, throughput).filter(|_| matches!(peer.status, Status::Up | Status::Suspect))?;
+    let cause =
+        format!("The network between {from} and node {node} ({}) is slow: {slowness} Nothing is lost.", member.name);
     let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
         at what else runs on both machines.";
     Some(Finding::new(Code::LinkSlow, Subject::Node(node), cause, to_do))
+}
+
+fn slowness(round_trip: Option<Duration>, throughput: Option<u64>) -> Option<String> {
+    let latency =
+        |round_trip: Duration| format!("the smallest request and its response take {} ms.", round_trip.as_millis());
+    let beyond = |limit: String| format!("A cluster needs {limit}, so elections and changes of settings may fail.");
+
+    match (round_trip, throughput) {
+        (Some(round_trip), _) if round_trip > CONTROL_ROUND_TRIP_MAX => {
+            let limit = format!("{} ms or less", CONTROL_ROUND_TRIP_MAX.as_millis());
+            Some(format!("{} {}", latency(round_trip), beyond(limit)))
+        }
+        (_, Some(bytes)) if bytes < CONTROL_THROUGHPUT_MIN => {
+            Some(format!("the last large request moved at {} kbit/s. {}", bytes * 8 / 1000, beyond("1 Mbit/s".into())))
+        }
+        (Some(round_trip), _) if round_trip >= LINK_SLOW => {
+            Some(format!("{} Requests that need both wait as long.", latency(round_trip)))
+        }
+        _ => None,
+    }
 }
 
 /// `suspicions` counts how often each peer was suspected in the last [`FLAPS_WINDOW`]. A node that has several peers
@@ -110,9 +128,20 @@ pub(super) fn flapping_members<'n>(
 
 #[cfg(test)]
 mod tests {
-    use super::flapping_members;
+    use std::time::Duration;
+
+    use super::{flapping_members, slowness};
     use ringfort_base::id::NodeId;
     use ringfort_observe::alarm::Subject;
+
+    #[test]
+    fn a_line_beyond_a_limit_is_named_with_that_limit() {
+        let text = |ms, bytes| slowness(Some(Duration::from_millis(ms)), bytes);
+        assert_eq!((text(200, None), text(200, Some(50_000))), (None, None));
+        assert!(!text(300, Some(50_000)).unwrap().contains("A cluster needs"));
+        assert!(text(450, None).unwrap().contains("take 450 ms. A cluster needs 400 ms or less"));
+        assert!(text(20, Some(20_000)).unwrap().contains("160 kbit/s. A cluster needs 1 Mbit/s"));
+    }
 
     #[test]
     fn one_doubt_is_a_moments_load_and_some_within_a_minute_are_told() {

@@ -1,6 +1,7 @@
 //! Detects that too few owners or voters are up. Each alarm names the missing nodes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::alarms::Alarms;
 use ringfort_base::id::NodeId;
@@ -14,6 +15,8 @@ use ringfort_runtime::cluster::status::margin;
 
 /// The most machines that one alarm names, so that the list can be read at a glance.
 const ALARM_NAMES_MAX: usize = 5;
+/// Far longer than an election takes, also after a start with a damaged journal.
+const NO_LEADER_DOUBT: Duration = Duration::from_secs(20);
 
 impl Alarms {
     pub(super) fn quorum_findings(&self, state: &State) -> Vec<Finding> {
@@ -26,8 +29,23 @@ impl Alarms {
         if self.cluster.peer_status().values().any(|peer| peer.is_awaited(now_ms)) {
             found.iter_mut().for_each(|finding| finding.doubt_ms = millis(UNHEARD_DOUBT));
         }
+
+        let is_explained = found.iter().any(|finding| finding.key.code == Code::NoControl);
+        if !is_explained && self.control.age().is_some() && self.control.check_membership().is_ok() {
+            found.push(no_leader());
+        }
         found
     }
+}
+
+fn no_leader() -> Finding {
+    let cause = "Enough of the machines that decide on settings are up, but this machine reaches no leader among them, so \
+        buckets, users and machines cannot be changed here. A machine whose control journal has lost entries votes \
+        again only after the others have elected a leader.";
+    let to_do = "Start any machine that is down, and see the alarms about links. If none applies, stop one machine, an \
+        undamaged one if there is one, and run `ringfort recover control` there while the others run.";
+    let finding = Finding::new(Code::NoControl, Subject::Cluster, cause.to_owned(), to_do);
+    Finding { doubt_ms: millis(NO_LEADER_DOUBT), ..finding }
 }
 
 fn voter_findings(state: &State, voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> Vec<Finding> {

@@ -8,7 +8,7 @@ use crate::access::audit::record::AuditAction;
 use crate::access::audit::{Attribution, Outcome};
 use crate::control::format::Level;
 use crate::control::members::MemberState;
-use crate::control::{ClusterIdentity, Command, Refused, State};
+use crate::control::{Refused, State};
 use ringfort_base::id::NodeId;
 
 /// How far a recovery advances the layout version and the epochs: more than any cluster has changes of layout.
@@ -29,7 +29,22 @@ pub struct Recovery {
     pub by: Attribution,
 }
 
+/// The next value of each counter whose ids outlast the control state, in data, on other nodes or in later commands.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NextIds {
+    pub bucket: u32,
+    pub sink: u32,
+    /// Of nodes, tokens and invites. Later commands name them by these numbers.
+    pub numbered: [u64; 3],
+}
+
 impl State {
+    #[must_use]
+    pub fn next_ids(&self) -> NextIds {
+        let numbered = [self.next_node, self.next_token, self.next_invite];
+        NextIds { bucket: self.next_bucket, sink: self.sections.sinks.last_id, numbered }
+    }
+
     /// Starts the new generation. The lost nodes stay in the layout's lists, because giving up data takes a separate
     /// command. Fails without a change if the generation is not higher.
     pub fn recover(&mut self, recovery: Recovery) -> Result<(), Refused> {
@@ -49,20 +64,23 @@ impl State {
             format!("the voters {} and what only they knew", names.join(", "))
         };
         let what = format!("recovers the control plane as generation {generation}, without {without}");
-        let record = (self.level() >= Level::THREE).then(|| AuditAction::Recover.into());
-        self.access_audit.push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
-        self.audit.push(by, what, record, Outcome::Changed);
+        self.audit_recovery(by, what);
         Ok(())
     }
 
-    /// The state for a single node that has lost all of its own. It reuses no number that the lost state may have
-    /// issued.
-    #[must_use]
-    pub fn begun_again(birth: ClusterIdentity) -> Self {
-        let mut state = Self::default();
-        state.leave_out();
-        let _made = state.apply(Command::Begin(birth));
-        state
+    /// Records a recovery or a repair in both audit chains, because changes of access may be lost.
+    pub fn audit_recovery(&mut self, by: Attribution, what: String) {
+        let record = (self.level() >= Level::THREE).then(|| AuditAction::Recover.into());
+        self.access_audit.push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
+        self.audit.push(by, what, record, Outcome::Changed);
+    }
+
+    /// Skips every number that lost entries may have issued. They may include earlier recoveries, so `adopted` is the
+    /// highest layout version that the node is known to have had.
+    pub fn skip_lost_ids(&mut self, adopted: u64) {
+        for _ in 0..=(adopted / EPOCHS_AHEAD).saturating_sub(self.recoveries()) {
+            self.leave_out();
+        }
     }
 
     fn leave_out(&mut self) {

@@ -1,11 +1,10 @@
 //! A voter whose journal went back: it has forgotten votes that it gave and entries that it acked, and leads no more where it
 //! led.
 
-use std::path::Path;
 use std::time::Duration;
 
 use crate::consensus::Consensus;
-use crate::group::tests::{Cluster, eventually, names, put};
+use crate::group::tests::{Cluster, copy_files, eventually, names, put};
 use crate::group::{Birth, Group};
 use crate::message::{Appended, Request, RequestFrame, Response, ResponseFrame};
 use crate::types::Ballot;
@@ -13,14 +12,6 @@ use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::durability::VoteGuard;
 
 const WITHIN: Duration = Duration::from_secs(2);
-
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir(to).unwrap();
-    for file in std::fs::read_dir(from).unwrap() {
-        let file = file.unwrap();
-        std::fs::copy(file.path(), to.join(file.file_name())).unwrap();
-    }
-}
 
 async fn ask(group: &Group, from: u64, ask: Request) -> Response {
     let generation = group.state().generation;
@@ -36,7 +27,7 @@ async fn a_leader_that_went_back_is_caught_up_by_one_that_was_chosen_without_it(
     let others: Vec<u64> = (1..=3).filter(|node| *node != victim).collect();
     cluster.kill(victim).await;
     let kept = cluster.dirs[&victim].path().join("kept");
-    copy(&cluster.dir(victim), &kept);
+    copy_files(&cluster.dir(victim), &kept);
     let group = cluster.start(victim, Birth::Known).await;
     cluster.agree().await;
     for number in 0..20 {

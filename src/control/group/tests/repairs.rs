@@ -1,15 +1,21 @@
 //! After a repair, a node starts any number of times and keeps working.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use crate::consensus::Consensus;
 use crate::group::Birth;
 use crate::group::tests::{Cluster, birth, eventually, names, put, recovery};
+use crate::recover::salvage;
 use crate::types::{Id, Members, MembershipEntry};
-use crate::{log, recover, snapshot};
-use ringfort_base::id::NodeId;
-use ringfort_proto::control::{Applied, Command};
+use crate::{copy, log, recover, snapshot};
+use ringfort_base::id::{ClusterId, NodeId};
+use ringfort_proto::access::rights::Rights;
+use ringfort_proto::cluster::durability::VoteGuard;
+use ringfort_proto::control::{Applied, Command, State, Token};
+use ringfort_store::memory;
 
 /// Starts a stopped node three times, and creates a bucket in each run.
 async fn keeps_working(cluster: &mut Cluster, node: u64) {
@@ -85,5 +91,135 @@ async fn restarts_do_not_put_off_the_snapshot() {
         cluster.restart(1).await.propose(Command::SetColumns { bucket: "a".into(), columns }).await.unwrap();
     }
     eventually("a snapshot", || cluster.dir(1).join(snapshot::NAME).exists().then_some(())).await;
+    cluster.close();
+}
+
+const SEGMENT: &str = "000000000001.seg";
+
+fn flip(path: &Path, text: &[u8]) {
+    let mut bytes = fs::read(path).unwrap();
+    let at = bytes.windows(text.len()).position(|window| window == text).unwrap();
+    bytes[at] ^= 4;
+    fs::write(path, bytes).unwrap();
+}
+
+/// A stopped single node with four buckets, and a token that it has revoked.
+async fn stopped_with_four_buckets() -> (Cluster, Arc<State>) {
+    let cluster = Cluster::of_one().await;
+    let group = cluster.net.nodes.lock().remove(&1).unwrap();
+    group.keep_copy(&cluster.dir(1), ClusterId(5));
+    let token = Token { name: "t".into(), hash: [2; 32], rights: Rights::default(), made_ms: 1, expires_ms: None };
+    let commands = [Command::AddToken(token), Command::RemoveToken { id: 1 }];
+    for command in ["first", "second", "third", "fourth"].map(put).into_iter().chain(commands) {
+        group.propose(command).await.unwrap();
+    }
+    group.close();
+    (cluster, group.state())
+}
+
+fn aside(cluster: &Cluster) -> PathBuf {
+    cluster.dir(1).with_extension("lost")
+}
+
+fn repair(cluster: &Cluster) -> (Vec<String>, State) {
+    let dir = cluster.dir(1);
+    assert!(salvage::heal_member(&dir, birth(1)).is_err(), "a single node waits for an operator");
+    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1)).unwrap();
+    (lost, recover::examine(&dir).unwrap().0)
+}
+
+#[tokio::test]
+async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_directory() {
+    let damages: [fn(&Path); 4] = [
+        |dir| flip(&dir.join(SEGMENT), b"second"),
+        |dir| fs::File::options().write(true).open(dir.join(SEGMENT)).unwrap().set_len(700).unwrap(),
+        |dir| fs::remove_file(dir.join("superblock")).unwrap(),
+        |dir| fs::remove_dir_all(dir).and_then(|()| fs::create_dir(dir)).unwrap(),
+    ];
+    for (number, damage) in damages.into_iter().enumerate() {
+        let (mut cluster, before) = stopped_with_four_buckets().await;
+        damage(&cluster.dir(1));
+
+        let (lost, state) = repair(&cluster);
+        assert_eq!((&state.buckets, &state.tokens), (&before.buckets, &before.tokens), "{number}");
+        assert_eq!(lost.is_empty(), number == 0, "only an intact end shows that nothing followed: {lost:?}");
+        keeps_working(&mut cluster, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn without_the_copy_nothing_after_a_lost_entry_gets_the_id_of_another() {
+    let (mut cluster, before) = stopped_with_four_buckets().await;
+    flip(&cluster.dir(1).join(SEGMENT), b"second");
+    copy::remove(&cluster.dir(1)).unwrap();
+
+    let (lost, state) = repair(&cluster);
+    assert_eq!(names(&state), ["first", "fourth", "third"]);
+    assert_eq!(state.buckets["first"], before.buckets["first"]);
+    for name in ["third", "fourth"] {
+        assert!(state.buckets[name].id.0 >= before.next_bucket);
+        assert!(lost.iter().any(|loss| loss.contains(&format!("data of bucket `{name}`"))), "{lost:?}");
+    }
+    assert!(lost[0].starts_with("entries 4 to 4 "), "{lost:?}");
+    assert!(state.tokens.is_empty(), "a revoked token is back");
+    keeps_working(&mut cluster, 1).await;
+}
+
+#[tokio::test]
+async fn an_older_directory_is_refused_and_does_not_replace_the_newer_state() {
+    let (mut cluster, _) = stopped_with_four_buckets().await;
+    let (dir, old) = (cluster.dir(1), cluster.dir(1).with_extension("old"));
+    super::copy_files(&dir, &old);
+    let group = cluster.start(1, Birth::Known).await;
+    group.keep_copy(&dir, ClusterId(5));
+    group.propose(put("fifth")).await.unwrap();
+    group.close();
+
+    fs::remove_dir_all(&dir).and_then(|()| fs::rename(old, &dir)).unwrap();
+    assert_eq!(repair(&cluster).1.buckets, group.state().buckets);
+}
+
+#[tokio::test]
+async fn an_interrupted_repair_is_repeated_or_completed() {
+    for has_moved_the_old_one in [false, true] {
+        let (mut cluster, before) = stopped_with_four_buckets().await;
+        let dir = cluster.dir(1);
+        fs::remove_file(dir.join("superblock")).unwrap();
+        let (lost, _) = repair(&cluster);
+
+        fs::rename(&dir, dir.with_extension("fresh")).unwrap();
+        if has_moved_the_old_one { fs::create_dir(&dir) } else { fs::rename(aside(&cluster), &dir) }.unwrap();
+        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1)).unwrap();
+        assert!(again[0].contains(&lost[0]), "{again:?}");
+        assert_eq!(recover::examine(&dir).unwrap().0.buckets, before.buckets);
+        keeps_working(&mut cluster, 1).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_member_gives_up_its_vote_and_gets_the_state_from_the_others() {
+    let mut cluster = Cluster::of(3).await;
+    for name in ["first", "second", "third"] {
+        cluster.node(1).propose(put(name)).await.unwrap();
+    }
+    let before = cluster.agree().await;
+    cluster.kill(1).await;
+    let (dir, journal) = (cluster.dir(1), cluster.dir(1).with_file_name("journal"));
+    fs::create_dir(&journal).unwrap();
+    flip(&dir.join(SEGMENT), b"second");
+
+    assert!(salvage::heal_member(&dir, birth(1)).unwrap().is_some());
+    assert!(memory::read(&journal).unwrap().unwrap().pledge_broken);
+    let group = cluster.start_with(1, Birth::Known, VoteGuard::Broken).await;
+    assert_eq!((names(&group.state()), group.voters().len()), (vec!["first"], 3));
+
+    let floor = group.floor(Duration::from_secs(10)).await.unwrap();
+    group.set_vote_guard(VoteGuard::CatchingUp { floor });
+    eventually("its vote", || group.vote_guard().may_vote().then_some(())).await;
+    assert_eq!(cluster.agree().await, before);
+    for _ in 0..2 {
+        cluster.restart(1).await;
+        assert_eq!(cluster.agree().await, before);
+    }
     cluster.close();
 }

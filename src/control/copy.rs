@@ -1,0 +1,109 @@
+//! Keeps a second copy of the control state beside the control directory, in the format of a snapshot.
+//!
+//! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets would be unknown.
+//! The copy is therefore written whenever ids or members change, with each snapshot, and at the close. It also replaces a
+//! damaged snapshot, gives a member its peers' addresses and keys, and shows that older files were put back.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::machine::View;
+use crate::snapshot;
+use crate::snapshot::{Snapshot, Writer};
+use ringfort_base::id::ClusterId;
+
+/// The copy that belongs to a control directory.
+#[must_use]
+pub fn path(dir: &Path) -> PathBuf {
+    dir.with_extension("copy")
+}
+
+/// `None` if the copy is missing, unreadable or of another cluster. The next start writes it again.
+#[must_use]
+pub fn read(dir: &Path, cluster: ClusterId) -> Option<Snapshot> {
+    let copy = snapshot::decode(&std::fs::read(path(dir)).ok()?).ok()?;
+    copy.state.birth.as_ref().is_some_and(|birth| birth.cluster == cluster).then_some(copy)
+}
+
+pub fn remove(dir: &Path) -> io::Result<()> {
+    match std::fs::remove_file(path(dir)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Writes the copy of a running node.
+pub(crate) struct Keeper {
+    writer: Writer,
+    progress: Mutex<Progress>,
+}
+
+struct Progress {
+    /// What the file holds, or will hold after the current write.
+    written: View,
+    /// Whether the next newer state is written even if it has the same ids and members.
+    is_due: bool,
+    writing: Option<oneshot::Receiver<io::Result<()>>>,
+}
+
+impl Keeper {
+    pub fn new(dir: &Path, cluster: ClusterId) -> Self {
+        let found = read(dir, cluster).unwrap_or_default();
+        let written = View::new(found.last, found.membership, Arc::new(found.state));
+        Self {
+            writer: Writer::new(path(dir)),
+            progress: Mutex::new(Progress { written, is_due: false, writing: None }),
+        }
+    }
+
+    pub fn request(&self) {
+        self.progress.lock().is_due = true;
+    }
+
+    /// Starts a write if one is due and none is running.
+    pub fn follow(&self, view: &View) {
+        let mut progress = self.progress.lock();
+        if let Some(writing) = &mut progress.writing {
+            match writing.try_recv() {
+                Err(TryRecvError::Empty) => return,
+                Ok(Ok(())) | Err(TryRecvError::Closed) => {}
+                Ok(Err(error)) => {
+                    tracing::warn!(%error, "the copy of the control state could not be written");
+                    progress.is_due = true;
+                }
+            }
+            progress.writing = None;
+        }
+
+        let written = &progress.written;
+        if view.next > written.next && (progress.is_due || has_essential_change(written, view)) {
+            *progress = Progress { written: view.clone(), is_due: false, writing: self.begin(view) };
+        }
+    }
+
+    /// Writes the last state and waits for it.
+    pub fn close(&self, view: &View) {
+        if view.next > self.progress.lock().written.next {
+            self.begin(view);
+        }
+        self.writer.close();
+    }
+
+    fn begin(&self, view: &View) -> Option<oneshot::Receiver<io::Result<()>>> {
+        let View { state, last, membership, .. } = view.clone();
+        let begun = self.writer.begin(last, move || snapshot::encode(last, &membership, &state));
+        begun.inspect_err(|error| tracing::debug!(%error, "the copy of the control state was not begun")).ok()
+    }
+}
+
+fn has_essential_change(old: &View, new: &View) -> bool {
+    old.membership != new.membership
+        || old.state.next_ids() != new.state.next_ids()
+        || old.state.members != new.state.members
+        || old.state.sections.trust != new.state.sections.trust
+}

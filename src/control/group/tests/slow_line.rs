@@ -1,0 +1,60 @@
+//! One node is behind a line of 300 ms and 1 Mbit/s.
+
+use crate::consensus::Consensus;
+use crate::group::Birth;
+use crate::group::tests::{Cluster, birth, eventually, put};
+use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
+use ringfort_proto::control::{Applied, Command};
+
+/// Just below the size limit.
+fn largest() -> Command {
+    let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1).map(|i| format!("{i:01022}")).collect();
+    Command::SetColumns { bucket: "a".into(), columns }
+}
+
+async fn with_bucket(nodes: u64) -> Cluster {
+    let cluster = Cluster::of(nodes).await;
+    cluster.raise_level().await;
+    cluster.node(1).propose(put("a")).await.unwrap();
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_behind_a_slow_line_joins_and_catches_up() {
+    let mut cluster = with_bucket(1).await;
+    cluster.node(1).propose(largest()).await.unwrap();
+
+    cluster.slow_down(2);
+    let slow = cluster.start(2, Birth::Join(birth(2))).await;
+    cluster.set_members(&[1, 2]).await;
+    assert_eq!(slow.propose(put("b")).await, Ok(Applied::Made));
+    cluster.agree().await;
+    eventually("contact", || slow.contact()).await;
+    cluster.close();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
+    let cluster = with_bucket(3).await;
+    let follower = cluster.leader().await % 3 + 1;
+    cluster.agree().await;
+
+    cluster.slow_down(follower);
+    assert_eq!(cluster.node(follower).propose(largest()).await, Ok(Applied::Changed));
+    cluster.close();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_behind_a_slow_line_commits_the_largest_command_and_keeps_its_lead() {
+    let cluster = with_bucket(3).await;
+    let leader = cluster.node(cluster.leader().await);
+    let term = leader.status().term;
+
+    cluster.slow_down(leader.0.me.0);
+    assert_eq!(leader.propose(put("b")).await, Ok(Applied::Made));
+    assert_eq!(leader.propose(largest()).await, Ok(Applied::Changed));
+    cluster.node(leader.0.me.0 % 3 + 1).catch_up().await.unwrap();
+    cluster.agree().await;
+    assert_eq!(leader.status().term, term);
+    cluster.close();
+}
