@@ -28,8 +28,10 @@ use ringfort_observe::alarm::judge::Lateness;
 use ringfort_proto::cluster::member::message::{Digests, Goodbye, News, Serving};
 use ringfort_proto::cluster::member::view::{Link, PeerState, Reason, Status};
 use ringfort_proto::cluster::member::{Effect, Membership as Detector, Setup, message};
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::control::voters::Candidate;
+use ringfort_proto::message::Notice;
 use ringfort_runtime::addresses::Addresses;
 use ringfort_runtime::certificate::CurrentAuthority;
 use ringfort_runtime::cluster::Cluster;
@@ -375,6 +377,7 @@ impl Gossiper {
                     if let Some(durable_positions) = self.detector.news_of(from).and_then(|news| news.durable_positions) {
                         self.membership.cluster.note_durable_positions(from, durable_positions);
                     }
+                    self.report_higher_start(from);
                 }
                 () = tokio::time::sleep(timer) => self.detector.handle_timeout(SteadyTime::now().as_millis()),
                 Ok(()) = moved.changed() => self.follow(),
@@ -383,6 +386,19 @@ impl Gossiper {
                 () = self.membership.closing.begun(), if self.stopping => return,
             }
             self.show();
+        }
+    }
+
+    /// Notifies a peer whose start number went back.
+    fn report_higher_start(&self, node: NodeId) {
+        let Membership { cluster, control, .. } = &*self.membership;
+        let positions = cluster.memory.read(|known| known.others.of(node));
+        let remembered = positions.data.into_iter().chain(positions.control).map(|claimed| claimed.start).max();
+
+        if let Some(start) = self.detector.higher_start_of(node, remembered)
+            && control.state().understands(node, Level::FOUR)
+        {
+            cluster.say(node, &Notice::EarlierStart(start));
         }
     }
 

@@ -14,7 +14,6 @@ use ringfort_proto::control::State;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::message::Request;
-use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::cluster::status::{is_synced, margin};
@@ -22,6 +21,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::join::join_all;
 use ringfort_runtime::settings::{Configuration, Reload};
+use ringfort_runtime::{Runtime, worker};
 
 /// The minimum time between restarts of different machines, long enough for the peers to notice that one is stopping.
 pub const RESTART_GAP_MIN: Duration = Duration::from_secs(5);
@@ -102,6 +102,26 @@ impl Restarts {
         prepare.await?;
         self.switch.send_replace(true);
         Ok(())
+    }
+
+    /// Restarts this machine with a start number above that of an earlier run. The peers ignore a run with a lower one,
+    /// so they do not count on this one.
+    pub fn exceed_start(self: &Arc<Self>, earlier: u64) {
+        if self.cluster.marks.read(|marks| marks.starts) >= earlier {
+            return;
+        }
+
+        let this = Arc::clone(self);
+        worker::spawn("raising the start number", async move {
+            match this.cluster.change_marks(move |marks| marks.starts = marks.starts.max(earlier)).await {
+                Ok(()) if this.switch.send_replace(true) => {}
+                Ok(()) => tracing::warn!(
+                    earlier,
+                    "an earlier run of this node had a higher start number, as after a clock went back; it restarts"
+                ),
+                Err(error) => tracing::warn!(%error, "the start number could not be raised"),
+            }
+        });
     }
 
     /// Whether the cluster can serve without this node. Unlike [`Self::check_restart`], it makes no exception for a

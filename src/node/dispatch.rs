@@ -196,6 +196,7 @@ impl Node {
             }
             Ok(Notice::Site(news)) => self.site.hear(*news),
             Ok(Notice::YouHad(remembered)) => self.durability.hear_loss(from, remembered),
+            Ok(Notice::EarlierStart(start)) => self.restarts.exceed_start(start),
             Ok(Notice::LastWords { reason }) => self.ends.hear_last_words(from, reason),
             Err(error) => tracing::debug!(%from, %error, "a word of another node is not understood"),
         }

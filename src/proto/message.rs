@@ -497,6 +497,9 @@ pub enum Notice {
     },
     /// About the link to a second site. Needs format level 1.
     Site(Box<News>),
+    /// An earlier run of the receiver had this start number, which is higher than that of its current run. Releases
+    /// before 0.6.0 do not know this variant.
+    EarlierStart(u64),
 }
 
 macro_rules! travels {

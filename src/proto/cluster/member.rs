@@ -87,6 +87,8 @@ struct Peer {
     record: Option<(Record, u64)>,
     /// When its last direct message arrived.
     heard_ms: Option<u64>,
+    /// The start number in that message.
+    heard_start: Option<u64>,
     link: Link,
     /// When to announce to it next, and the wait after that.
     knock_ms: u64,
@@ -171,7 +173,9 @@ impl Membership {
         // The first announcement comes soon, with jitter.
         let knock_ms = now_ms.saturating_add(jitter(&mut self.rng, wait_ms / 2));
         let seen = PeerState::unheard(now_ms);
-        self.peers.insert(node, Peer { record: None, heard_ms: None, link: Link::Unknown, knock_ms, wait_ms, seen });
+        let link = Link::Unknown;
+        self.peers
+            .insert(node, Peer { record: None, heard_ms: None, heard_start: None, link, knock_ms, wait_ms, seen });
         self.look(now_ms);
     }
 
@@ -195,6 +199,7 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&from) else { return Err(Ignored::Stranger) };
         let (record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.heard_ms = Some(now_ms);
+        peer.heard_start = Some(record.start);
         let newer = |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(newer) {
             let went = record.goodbye.is_some().then_some(record.start);
@@ -276,6 +281,17 @@ impl Membership {
     #[must_use]
     pub fn news_of(&self, node: NodeId) -> Option<&News> {
         self.peers.get(&node)?.record.as_ref().map(|(record, _)| &record.news)
+    }
+
+    /// The highest known start number of a node, if its last message had a lower one. Such messages are ignored for
+    /// ever, so the node must start again with a higher number. `remembered` is one that the caller knows.
+    #[must_use]
+    pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
+        let peer = self.peers.get(&node)?;
+        let heard = peer.heard_start?;
+        let ids = self.swim.iter_membership_state().map(Member::id).filter(|id| id.node == node);
+        let recorded = peer.record.as_ref().map(|(record, _)| record.start);
+        ids.map(|id| id.start).chain(recorded).chain(remembered).max().filter(|known| *known > heard)
     }
 
     /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
