@@ -179,6 +179,10 @@ pub fn control(bytes: &[u8]) {
             | Request::Contact
             | Request::HasLostVote
             | Request::Status
+            | Request::Fragment { .. }
+            | Request::Assembled { .. }
+            | Request::Introduce { .. }
+            | Request::Compare(_)
             | Request::StillLeads(_) => {}
         }
     }

@@ -55,12 +55,14 @@ pub async fn recover(command: &RecoverCommand, as_json: bool) -> Done {
         }
         Outcome::Surveyed(survey) => {
             show(&survey, "would be given up", as_json);
-            Err(Failure::new(
-                Exit::Denied,
+            let advice = if survey.lost.is_empty() {
+                "nothing was changed. To give this up, run this command again with --accept-loss"
+            } else {
                 "nothing was changed. If these machines still run and only have new addresses, start this machine and run \
                  `ringfort members find ADDRESS...`. Only if they are lost for ever, run this command again with \
-                 --accept-loss",
-            ))
+                 --accept-loss"
+            };
+            Err(Failure::new(Exit::Denied, advice))
         }
         Outcome::Recovered(survey) => {
             show(&survey, "given up", as_json);

@@ -104,6 +104,13 @@ impl Restarts {
         Ok(())
     }
 
+    /// Restarts this machine when a recovery has replaced its history of the control state.
+    pub async fn follow_recovery(self: Arc<Self>) {
+        self.control.group.must_restart().await;
+        tracing::warn!("this node follows a recovery from another history; it restarts to drop the buckets of its own");
+        self.switch.send_replace(true);
+    }
+
     /// Restarts this machine with a start number above that of an earlier run. The peers ignore a run with a lower one,
     /// so they do not count on this one.
     pub fn exceed_start(self: &Arc<Self>, earlier: u64) {

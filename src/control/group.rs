@@ -15,6 +15,7 @@ use ringfort_store::cache_size;
 use tokio::sync::{Semaphore, watch};
 
 use crate::copy;
+use crate::group::divergence::Histories;
 use crate::lane::fragments::Incoming;
 use crate::lane::replication::Network;
 use crate::lane::{LaneError, Link, RaftLane};
@@ -36,6 +37,7 @@ use ringfort_proto::control::election::ElectionTimer;
 use ringfort_store::journal::writer::OnPoison;
 use ringfort_store::journal::{JournalError, Report, recovery};
 
+pub mod divergence;
 mod handle;
 mod membership;
 mod propose;
@@ -87,6 +89,10 @@ struct Inner {
     view: watch::Receiver<View>,
     campaign: Mutex<ElectionTimer>,
     contact: Mutex<Contact>,
+    /// The ballot under which this process has begun a branch of the history.
+    branch: tokio::sync::Mutex<Option<Ballot>>,
+    histories: Mutex<Histories>,
+    must_restart: watch::Receiver<bool>,
     /// Whether this node may have lost earlier votes or entries.
     vote_guard: Mutex<VoteGuard>,
     /// When each member was first reported down.
@@ -196,7 +202,8 @@ impl Group {
         let machine = Machine::new(known, Arc::clone(&writer), Arc::clone(&matched), log.level_mark.clone());
         let view = machine.watch();
         let live = machine.live();
-        let link = Arc::new(Link::new(lane, view.clone(), Arc::clone(&matched)));
+        let must_restart = machine.must_restart();
+        let link = Arc::new(Link::new(lane, view.clone(), log.clone(), Arc::clone(&matched)));
         let network = Network(Arc::clone(&link));
         let raft = Raft::new(me.0, Arc::new(config()), network, log.clone(), machine).await.map_err(ended)?;
         live.store(true, Ordering::Relaxed);
@@ -219,6 +226,9 @@ impl Group {
             view,
             campaign,
             contact: Mutex::default(),
+            branch: tokio::sync::Mutex::default(),
+            histories: Mutex::default(),
+            must_restart,
             vote_guard: Mutex::default(),
             down: Mutex::default(),
             places: Arc::new(Semaphore::new(CONTROL_PROPOSALS_MAX)),

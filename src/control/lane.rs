@@ -11,12 +11,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::lane::fragments::Outgoing;
+use crate::log::Log;
 use crate::machine::View;
 use crate::match_index::Matched;
 use crate::message::{Request, RequestFrame, Response, ResponseFrame};
+use crate::types::Ballot;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CONTROL_THROUGHPUT_MIN;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::control::history::Lineage;
 
 pub(crate) mod fragments;
 pub(crate) mod replication;
@@ -57,6 +60,7 @@ pub(crate) fn transfer_time(bytes: usize) -> Duration {
 pub struct Link {
     lane: Arc<dyn RaftLane>,
     view: watch::Receiver<View>,
+    log: Log,
     matched: Arc<Matched>,
     peers: Mutex<BTreeMap<NodeId, Arc<PeerLink>>>,
 }
@@ -66,12 +70,14 @@ struct PeerLink {
     transfers: Outgoing,
     /// The duration of the last heartbeat that got a response.
     round_trip: Mutex<Option<Duration>>,
+    /// The ballot under which the peer has accepted this node's history.
+    introduced: tokio::sync::Mutex<Option<Ballot>>,
 }
 
 impl Link {
     #[must_use]
-    pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, matched: Arc<Matched>) -> Self {
-        Self { lane, view, matched, peers: Mutex::default() }
+    pub fn new(lane: Arc<dyn RaftLane>, view: watch::Receiver<View>, log: Log, matched: Arc<Matched>) -> Self {
+        Self { lane, view, log, matched, peers: Mutex::default() }
     }
 
     #[must_use]
@@ -96,6 +102,11 @@ impl Link {
         self.peers.lock().get(&to)?.transfers.throughput()
     }
 
+    pub(crate) fn lineage(&self) -> Lineage {
+        let view = self.view.borrow().clone();
+        self.log.lineage(&view.state, view.next)
+    }
+
     fn peer(&self, node: NodeId) -> Arc<PeerLink> {
         Arc::clone(self.peers.lock().entry(node).or_default())
     }
@@ -118,7 +129,8 @@ impl Link {
         let reply = exchange(&*self.lane, to, body, within).await?;
         // Accept replication responses from an older generation, so that such a node can catch up.
         let heeded = reply.generation >= self.generation()
-            || matches!(reply.answer, Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart);
+            || matches!(reply.answer, Response::Appended(_) | Response::Piece(_) | Response::PieceFromStart)
+            || matches!(reply.answer, Response::Heard | Response::NotIntroduced | Response::Diverged);
         if heeded { Ok(reply.answer) } else { Err(LaneError::NoAnswer) }
     }
 }

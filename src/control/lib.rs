@@ -3,6 +3,7 @@
 
 pub mod consensus;
 pub mod copy;
+pub mod fork;
 pub mod group;
 pub mod lane;
 pub mod level_mark;

@@ -25,6 +25,8 @@ use crate::match_index::Matched;
 use crate::types::{Ballot, Id, Members, Types};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::time::Uptime;
+use ringfort_proto::control::State;
+use ringfort_proto::control::history::Lineage;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::journal::writer::{Journal, NotCommitted, NotSubmitted, OnPoison, Sequence};
@@ -112,6 +114,12 @@ impl Log {
     #[must_use]
     pub fn committed(&self) -> Option<Id> {
         lock(&self.kept).committed
+    }
+
+    /// See [`LogCache::lineage`].
+    #[must_use]
+    pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
+        lock(&self.kept).lineage(state, applied)
     }
 
     /// This node's last vote.

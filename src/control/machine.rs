@@ -5,6 +5,7 @@
 
 use std::io;
 use std::io::Cursor;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -16,6 +17,7 @@ use openraft::{
 use ringfort_base::tasks::blocking;
 use tokio::sync::watch;
 
+use crate::fork::Fork;
 use crate::level_mark::LevelMark;
 use crate::match_index::Matched;
 use crate::snapshot;
@@ -51,6 +53,7 @@ pub struct Machine {
     level_mark: LevelMark,
     /// False while entries from before the restart are replayed.
     live: Arc<AtomicBool>,
+    must_restart: watch::Sender<bool>,
 }
 
 impl Machine {
@@ -68,6 +71,7 @@ impl Machine {
             matched,
             level_mark,
             live: Arc::default(),
+            must_restart: watch::Sender::new(false),
         }
     }
 
@@ -80,6 +84,12 @@ impl Machine {
     #[must_use]
     pub fn live(&self) -> Arc<AtomicBool> {
         Arc::clone(&self.live)
+    }
+
+    /// Turns true when the machine has stored the snapshot of another history, and has stopped.
+    #[must_use]
+    pub fn must_restart(&self) -> watch::Receiver<bool> {
+        self.must_restart.subscribe()
     }
 
     fn state(&self) -> Arc<State> {
@@ -97,12 +107,13 @@ impl Machine {
             EntryPayload::Membership(membership) => {
                 self.membership = MembershipEntry { id: self.applied, members: (&membership).into() };
                 self.matched.set_members(self.membership.members.clone());
+                Arc::make_mut(state).add_to_history(entry.log_id.index, None);
                 None
             }
             EntryPayload::Normal(command) => {
                 // The new state shares the parts that the command does not change.
                 let told = state.audit.head().seq;
-                let outcome = Arc::make_mut(state).apply(command);
+                let outcome = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
                 if self.live.load(Ordering::Relaxed) {
                     state.audit.entries().next_back().filter(|entry| entry.seq > told).into_iter().for_each(log);
                 }
@@ -204,7 +215,20 @@ impl Machine {
         if let Some(format) = &sent.state.sections.format {
             self.level_mark.before_storing(format).map_err(unwritable)?;
         }
+
+        let applied = self.view.borrow().next;
+        let first_bucket = self.state().first_bucket_to_drop(applied, &sent.state);
+        if let Some((first_bucket, dir)) = first_bucket.zip(self.writer.path().parent().map(Path::to_owned)) {
+            let fork = Fork { generation: sent.state.generation, first_bucket };
+            blocking::run(move || fork.write(&dir)).await.map_err(unwritable)?.map_err(unwritable)?;
+        }
         write(&self.writer, sent.last, move || bytes).await.map_err(unwritable)?;
+        if first_bucket.is_some() {
+            // Under the new state, the data on this disk would appear in other buckets.
+            self.must_restart.send_replace(true);
+            return std::future::pending().await;
+        }
+
         self.applied = sent.last;
         self.matched.snapshot_is(sent.last.map(|id| id.index));
         self.matched.set_members(sent.membership.members.clone());

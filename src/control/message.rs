@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
+use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{Applied, Refused};
 
 /// The size limit of a message: a snapshot chunk or the largest command, plus framing.
@@ -77,6 +78,13 @@ pub enum Request {
     Assembled {
         transfer: u64,
     },
+    /// Precedes a leader's entries, so that the receiver can check that they continue its history.
+    Introduce {
+        ballot: Ballot,
+        lineage: Lineage,
+    },
+    /// Asks how the receiver's history relates to the sender's.
+    Compare(Lineage),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,6 +127,20 @@ pub enum Response {
     /// The request cannot be served now, for this reason.
     Unable(String),
     HasLostVote(bool),
+    /// The leader must send [`Request::Introduce`] first.
+    NotIntroduced,
+    /// To [`Request::Introduce`]: the responder has applied entries that the leader lacks.
+    Diverged,
+    Compared(Box<Comparison>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Comparison {
+    pub lineage: Lineage,
+    /// The responder's buckets that it has created since the histories forked, if they did.
+    pub own_buckets: Vec<String>,
+    /// Its last audit entry, as a phrase.
+    pub last_change: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,20 +9,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{Entry, EntryPayload};
-
 use crate::lane::{LaneError, RaftLane};
 use crate::log::SIZES;
 use crate::log::kept::LogCache;
 use crate::log::record::{Base, Record};
-use crate::message::{Request, RequestFrame, Response, ResponseFrame, Status};
+use crate::message::{Comparison, Request, RequestFrame, Response, ResponseFrame, Status};
 use crate::snapshot::Snapshot;
-use crate::types::{Ballot, Id, Members, MembershipEntry, Types};
+use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
+use ringfort_proto::control::State;
+use ringfort_proto::control::history::{History, Lineage};
 use ringfort_proto::control::recovery::Recovery;
-use ringfort_proto::control::{Command, State};
 use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
@@ -64,16 +63,12 @@ fn look(dir: &Path) -> Result<Found, JournalError> {
 
 impl Found {
     /// The state after all entries, including uncommitted ones, because a survivor cannot tell which were committed.
-    fn state(&mut self) -> State {
-        let behind = self.snapshot.last.map_or(0, |id| id.index + 1);
-        let mut state = std::mem::take(&mut self.snapshot.state);
-        for entry in self.kept.entries(behind.., usize::MAX) {
-            if let Some(command) = command(entry) {
-                // A refused command changes nothing.
-                let _outcome = state.apply(command);
-            }
+    fn state(&self) -> State {
+        let mut current = self.snapshot.clone();
+        for entry in self.kept.entries(current.last.map_or(0, |id| id.index + 1).., usize::MAX) {
+            salvage::apply(&mut current, &Line::from(&entry));
         }
-        state
+        current.state
     }
 
     fn last(&self) -> Option<Id> {
@@ -81,16 +76,9 @@ impl Found {
     }
 }
 
-fn command(entry: Entry<Types>) -> Option<Command> {
-    match entry.payload {
-        EntryPayload::Normal(command) => Some(command),
-        EntryPayload::Blank | EntryPayload::Membership(_) => None,
-    }
-}
-
 /// Reads the state in `dir` without changing anything. A snapshot or record that does not decode is corruption.
 pub fn examine(dir: &Path) -> Result<(State, Report), JournalError> {
-    let mut found = look(dir)?;
+    let found = look(dir)?;
     Ok((found.state(), found.report))
 }
 
@@ -103,14 +91,20 @@ pub struct Known {
     pub members: Members,
     /// The state after the last entry.
     pub state: State,
+    pub lineage: Lineage,
 }
 
 /// Reads the journal in `dir` like [`examine`].
 pub fn known(dir: &Path) -> Result<Known, JournalError> {
-    let mut found = look(dir)?;
+    let found = look(dir)?;
     let members = found.kept.members().unwrap_or(&found.snapshot.membership.members).clone();
     let committed = found.kept.committed.max(found.snapshot.last);
-    Ok(Known { last: found.last(), committed, members, state: found.state() })
+
+    let state = found.state();
+    let next = |id: Option<Id>| id.map_or(0, |id| id.index + 1);
+    let history = History::clone(&state.sections.history);
+    let lineage = Lineage { history, applied: next(committed), end: next(found.last()) };
+    Ok(Known { last: found.last(), committed, members, state, lineage })
 }
 
 /// A peer's response to a stopped node.
@@ -139,15 +133,28 @@ pub async fn ask(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Durat
         | Response::Contact { .. }
         | Response::Heard
         | Response::HasLostVote(_)
+        | Response::NotIntroduced
+        | Response::Diverged
+        | Response::Compared(_)
         | Response::Unable(_) => Err(LaneError::NoAnswer),
     }
 }
 
 /// Whether a peer confirms that it has lost its vote. Without that it counts as a voter, which can only prevent a recovery.
 pub async fn confirms_lost_vote(lane: &dyn RaftLane, to: NodeId, generation: u64, within: Duration) -> bool {
-    let request = RequestFrame { generation, ask: Request::HasLostVote }.seal();
-    let response = lane.call(to, request, within).await.ok().and_then(|bytes| ResponseFrame::unseal(&bytes));
-    response.is_some_and(|response| matches!(response.answer, Response::HasLostVote(true)))
+    call(lane, to, RequestFrame { generation, ask: Request::HasLostVote }, within).await
+        == Some(Response::HasLostVote(true))
+}
+
+/// Compares a peer's history with that of a stopped node. `None` if the peer does not respond, or runs an older release.
+pub async fn compare(lane: &dyn RaftLane, to: NodeId, known: &Known, within: Duration) -> Option<Comparison> {
+    let request = RequestFrame { generation: known.state.generation, ask: Request::Compare(known.lineage.clone()) };
+    let Response::Compared(comparison) = call(lane, to, request, within).await? else { return None };
+    Some(*comparison)
+}
+
+async fn call(lane: &dyn RaftLane, to: NodeId, request: RequestFrame, within: Duration) -> Option<Response> {
+    Some(ResponseFrame::unseal(&lane.call(to, request.seal(), within).await.ok()?)?.answer)
 }
 
 /// Makes this node the only voter of its group, with all its entries, after the majority is permanently lost. The old
@@ -155,12 +162,15 @@ pub async fn confirms_lost_vote(lane: &dyn RaftLane, to: NodeId, generation: u64
 ///
 /// The caller must first check that no reachable voter knows more, and call [`finish_earlier`].
 pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Result<(), JournalError> {
-    let mut found = look(dir)?;
+    let found = look(dir)?;
     let mut state = found.state();
+    let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
+    // A node that has more entries than this one thus sees a fork.
+    state.add_to_history(found.last().map_or(0, |id| id.index + 1), Some(tag));
     if let Err(refused) = state.recover(recovery) {
         return Err(JournalError::Io { doing: "recovering the control group", source: std::io::Error::other(refused) });
     }
-    let tag = rng::nonzero_u64().map_err(JournalError::io("asking for randomness"))?;
+
     let before = found.superblock;
     let birth = Birth { cluster: before.cluster, node: me, generation: before.generation + 1, tag };
     replace(dir, aside, birth, &new_group(me, found.last(), found.kept.ballot, state))

@@ -260,6 +260,7 @@ impl Alarms {
         found.extend(self.access_refused(&token_refusals));
         found.extend(self.many_rejected(&others));
         found.extend(self.config_refused());
+        found.extend(self.divergence_finding());
         found.extend(self.findings_of_this_node());
         found.extend(self.subsystems.iter().flat_map(|subsystem| subsystem.own_findings(self.me())));
 

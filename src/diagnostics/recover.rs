@@ -1,5 +1,6 @@
 //! `ringfort recover control` lets a stopped survivor continue alone after a majority of the voters is lost for good.
 //! It first asks all reachable nodes. It does nothing if one of them has a later log, or if a majority can still vote.
+//! Where two histories have diverged, it makes this node's the one that all follow.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use ringfort_net::tls::pins::Proof;
 use ringfort_net::wire::Lane;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::State;
+use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_runtime::join::join_all;
 use ringfort_store::data_dir::DataDir;
@@ -65,6 +67,8 @@ pub struct Survey {
     pub lost: Vec<NodeId>,
     /// What is given up, one sentence each.
     pub given_up: Vec<String>,
+    /// The buckets that only another history has. They are deleted with their data.
+    pub dropped_buckets: BTreeSet<String>,
     /// Where the old control group is kept. Null if nothing was done.
     pub kept_as: Option<String>,
 }
@@ -86,6 +90,8 @@ enum PeerAnswer {
     Here(Option<Id>),
     /// Like `Here`, but it has lost its vote with a part of its journal.
     NotVoting(Option<Id>),
+    /// It is up, and has another history.
+    Diverged { own_buckets: Vec<String>, last_change: String },
     /// It belongs to a later generation.
     Later,
     /// It reports that this node was removed.
@@ -110,7 +116,7 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
         return Ok(Outcome::Finished);
     }
     let known = recover::known(&dir.sub("control")).map_err(failed)?;
-    let said = ask_all(&dir, &identity, &known.state).await?;
+    let said = ask_all(&dir, &identity, &known).await?;
     let may_vote = !memory::read(&dir.sub("journal")).map_err(failed)?.is_some_and(|memory| memory.pledge_broken);
     let lost = match judge(identity.node, may_vote, &known, &said) {
         Ok(lost) => lost,
@@ -164,14 +170,15 @@ fn judge(
             PeerAnswer::Here(last) | PeerAnswer::NotVoting(last) if *last > known.last => {
                 return Err(format!("node {node} can be reached and knows more than this one; recover there instead"));
             }
-            PeerAnswer::Here(_) | PeerAnswer::NotVoting(_) | PeerAnswer::Nothing(_) => {}
+            PeerAnswer::Here(_) | PeerAnswer::NotVoting(_) | PeerAnswer::Diverged { .. } | PeerAnswer::Nothing(_) => {}
         }
     }
 
     let answer = |node: u64| said.get(&NodeId(node));
-    let is_there = |node| node == me.0 || matches!(answer(node), Some(PeerAnswer::Here(_) | PeerAnswer::NotVoting(_)));
+    let is_there = |node| node == me.0 || !matches!(answer(node), None | Some(PeerAnswer::Nothing(_)));
+    let has_fork = said.values().any(|answer| matches!(answer, PeerAnswer::Diverged { .. }));
     let votes = |node| if node == me.0 { may_vote } else { matches!(answer(node), Some(PeerAnswer::Here(_))) };
-    if members.is_majority(votes) || members.is_majority(|node| node == me.0) {
+    if !has_fork && (members.is_majority(votes) || members.is_majority(|node| node == me.0)) {
         let reason = "a majority of the voters is there, this node included: nothing is lost; start this node";
         return Err(reason.to_owned());
     }
@@ -192,6 +199,7 @@ fn survey(
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
         Some(PeerAnswer::NotVoting(_)) => "is there, but has lost its vote; it stays a member".to_owned(),
+        Some(PeerAnswer::Diverged { .. }) => "is there, and has another history; it stays a member".to_owned(),
         // A node that was up a moment ago may only be restarting.
         Some(PeerAnswer::Nothing(why) | PeerAnswer::Untrusted(why)) => match heard.get(node) {
             Some(at) => format!("not reached: {why}; it last said something at {at}"),
@@ -200,13 +208,24 @@ fn survey(
         Some(PeerAnswer::Later | PeerAnswer::Removed(_)) | None => "not reached".to_owned(),
     };
     let view = |node: &NodeId| VoterView { id: *node, name: name(node), found: found(node) };
+
+    let mut given_up = given_up(known, lost);
+    let mut dropped_buckets = BTreeSet::new();
+    for (node, answer) in said {
+        let PeerAnswer::Diverged { own_buckets, last_change } = answer else { continue };
+        given_up.push(format!("the other history of node {node}, whose last change is of {last_change}"));
+        dropped_buckets.extend(own_buckets.iter().cloned());
+    }
+    given_up.extend(dropped_buckets.iter().map(|name| format!("bucket `{name}` of the other history, with its data")));
+
     Survey {
         node: identity.node,
         cluster: identity.cluster.to_string(),
         generation: state.generation,
         voters: voters.iter().map(view).collect(),
         lost: lost.iter().copied().collect(),
-        given_up: given_up(known, lost),
+        given_up,
+        dropped_buckets,
         kept_as: None,
     }
 }
@@ -214,10 +233,7 @@ fn survey(
 fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let state = &known.state;
     let names = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    let last = state.audit.entries().next_back().map_or_else(
-        || "none".to_owned(),
-        |entry| format!("{} `{}`: {}", time::rfc3339(entry.by.at_ms), entry.by.name, entry.what),
-    );
+    let last = state.last_change();
     let open = known.last.map_or(0, |id| id.index).saturating_sub(known.committed.map_or(0, |id| id.index));
     let listed = |node: &NodeId| lost.contains(node);
     let partitions = state
@@ -227,7 +243,7 @@ fn given_up(known: &Known, lost: &BTreeSet<NodeId>) -> Vec<String> {
         .count();
     let mut given_up = vec![format!(
         "every change of buckets, tokens, users, nodes and owners that other nodes took and this node did not hear of; the \
-         last one it knows is {last}"
+         last one it knows is of {last}"
     )];
     if !lost.is_empty() {
         given_up.push(format!("nodes {names} themselves: they are refused for ever, whatever they still have"));
@@ -277,8 +293,9 @@ impl Inbox for RemovalInbox {
 async fn ask_all(
     dir: &DataDir,
     identity: &Identity,
-    state: &State,
+    known: &Known,
 ) -> Result<BTreeMap<NodeId, PeerAnswer>, OfflineError> {
+    let state = &known.state;
     let others = state.members.iter().filter(|(id, _)| **id != identity.node && state.member(**id).is_some());
     let others: BTreeMap<NodeId, Vec<String>> = others.map(|(id, member)| (*id, member.addresses.clone())).collect();
     if others.is_empty() {
@@ -296,18 +313,24 @@ async fn ask_all(
     // Another node may have been given an address of this machine.
     peers.left(state.member(identity.node).map(|me| me.addresses.clone()).unwrap_or_default());
     let lanes = Lanes::new(Some(peers.clone()));
-    let asked = others.keys().map(|node| ask_one(&lanes, &peers, &ear, *node, state.generation));
+    let asked = others.keys().map(|node| ask_one(&lanes, &peers, &ear, *node, known));
     let said = join_all(asked).await;
     peers.close().await;
     Ok(others.into_keys().zip(said).collect())
 }
 
-async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId, generation: u64) -> PeerAnswer {
+async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId, known: &Known) -> PeerAnswer {
+    let generation = known.state.generation;
     let deadline = time::mono() + RECOVERY_ASK;
     loop {
         let left = deadline.saturating_duration_since(time::mono());
         match recover::ask(lanes, node, generation, left).await {
             Ok(recover::PeerStatus::Status(status)) => {
+                if let Some(theirs) = recover::compare(lanes, node, known, RECOVERY_ASK).await
+                    && is_other_history(known, status.last, &theirs.lineage)
+                {
+                    return PeerAnswer::Diverged { own_buckets: theirs.own_buckets, last_change: theirs.last_change };
+                }
                 let is_lost = recover::confirms_lost_vote(lanes, node, generation, RECOVERY_ASK).await;
                 return if is_lost { PeerAnswer::NotVoting(status.last) } else { PeerAnswer::Here(status.last) };
             }
@@ -326,6 +349,12 @@ async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId,
         }
         tokio::time::sleep(RECOVERY_ASK_AGAIN).await;
     }
+}
+
+/// Whether the log that would win an election lacks entries that the other node has applied.
+fn is_other_history(known: &Known, their_last: Option<Id>, theirs: &Lineage) -> bool {
+    let (ahead, behind) = if their_last > known.last { (theirs, &known.lineage) } else { (&known.lineage, theirs) };
+    ahead.contains(behind) == Some(false)
 }
 
 fn why_not(peers: &Peers, node: NodeId) -> String {

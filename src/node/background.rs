@@ -57,6 +57,7 @@ pub fn keep_all(node: &Node) {
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
     kept("durability", &node.durability, Durability::run);
+    worker::spawn("following a recovery", node.restarts.clone().follow_recovery());
     kept("tombstones", &node.repair, Repair::run_purges);
     let stopping = node.stopping.clone();
     kept("clock", &node.clock, move |clock| clock.run(stopping.clone()));

@@ -6,6 +6,7 @@ use crate::Node;
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{OPERATION_BUDGET, PEERS_MAX};
 use ringfort_base::time::SteadyTime;
+use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse, Question};
 use ringfort_proto::message::{Merge, Merged, Notice, Request, RequestFrame, Response, ResponseFrame, Why};
 use ringfort_runtime::cluster::questions::answer;
@@ -47,10 +48,24 @@ fn is_for_handoff(request: &Request) -> bool {
     matches!(request, Request::PageOfObjects { .. } | Request::PageOfDigests { .. } | Request::These { .. })
 }
 
+fn deadline(question: &RequestFrame) -> SteadyTime {
+    SteadyTime::now() + Duration::from_millis(question.left_ms).min(OPERATION_BUDGET)
+}
+
+/// The response of a node that cannot handle a request now.
+fn refusal(request: &Request) -> Response {
+    if let Request::Merges(merges) = request {
+        return Response::Merged(vec![Merged::Refused; merges.len()]);
+    }
+    Response::Refused(Why::NotYet)
+}
+
 impl Node {
     /// Answers a request of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
+        let (mark, bytes) = HistoryMark::split(bytes);
         let (partition, floor, response) = match RequestFrame::decode(bytes) {
+            Ok(question) if !self.shares_history(mark, &question).await => (None, 0, refusal(&question.request)),
             Ok(question) => {
                 self.cluster.hear_stamp(question.stamp);
                 // Take the floor before anything is read, so that the answer's data is at least as new.
@@ -69,6 +84,22 @@ impl Node {
         let purged = partition.and_then(|partition| self.store.purged(partition));
         ResponseFrame { view, steady_ms, durable_positions, floor, purged, stamp: self.cluster.stamp(), response }
             .encode()
+    }
+
+    /// Whether the ids in a request mean the same here. For data, this node first waits until it can tell.
+    async fn shares_history(&self, mark: Option<HistoryMark>, question: &RequestFrame) -> bool {
+        let has_ids = !matches!(question.request, Request::Remember | Request::Diagnosis(_));
+        let Some(mark) = mark.filter(|_| has_ids) else { return true };
+
+        let mut view = self.control.view();
+        if view.index < mark.next && !is_about_no_data(&question.request) {
+            let until = deadline(question);
+            if !self.cluster.is_serving() || !Box::pin(self.control.wait_for_index(mark.next, until)).await {
+                return false;
+            }
+            view = self.control.view();
+        }
+        !mark.contradicts(&view.state.sections.history, view.index)
     }
 
     /// This node's floor. A request for objects first raises it, because the requester would not store objects that
@@ -107,15 +138,12 @@ impl Node {
         if partition.is_none() && !spans_partitions(&question.request) {
             return Response::Refused(Why::NotYet);
         }
-        let until = SteadyTime::now() + Duration::from_millis(question.left_ms).min(OPERATION_BUDGET);
+        let until = deadline(&question);
         let may_answer = self.cluster.is_serving()
             || (is_for_handoff(&question.request) && question.view <= self.control.view().index);
         // A request from a newer view waits until this node has that view.
         if !may_answer || !self.control.wait_for_index(question.view, until).await {
-            if let Request::Merges(merges) = question.request {
-                return Response::Merged(vec![Merged::Refused; merges.len()]);
-            }
-            return Response::Refused(Why::NotYet);
+            return refusal(&question.request);
         }
         let view = self.control.view();
         if partition.is_some_and(|partition| view.assignment(partition).is_over(question.epoch)) {

@@ -251,7 +251,10 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     drill::kept::begin();
     tell("control", &report);
     let owner = Owner { cluster: identity.cluster, node: identity.node, newborn: !identity.born };
-    let (store, report) = damaged_files::open_store(&dir, &identity, owner, &group.state(), &memory, &on_poison)?;
+    let state = group.state();
+    let open_store = || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
+    control_files::drop_disputed_buckets(&dir, &state, || Ok(open_store()?.0))?;
+    let (store, report) = open_store()?;
     tell("store", &report);
     // At the first start, the journal's directory must stay empty until here.
     begin_incarnation(&marks, start, &store);

@@ -222,6 +222,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         stamp_floors,
         app_secrets,
         user_groups,
+        history,
         app_buckets,
         // Counted as settings.
         restored_copy: _,
@@ -234,6 +235,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
 
     BTreeMap::from([
         (Id::Buckets, bytes_if_used(schemas) + bytes_if_used(fences) + bytes_if_used(stamp_floors)),
+        (Id::Identity, bytes_if_used(history)),
         (Id::Tokens, bytes_if_used(removed_tokens)),
         (Id::Members, bytes_if_used(trust)),
         (

@@ -50,6 +50,7 @@ mod files;
 pub mod fleets;
 mod floors;
 pub mod format;
+pub mod history;
 pub mod layout;
 pub mod members;
 pub mod part;
@@ -364,6 +365,10 @@ pub enum Command {
     },
     Hub(HubCommand),
     Restore(restore::RestoreCommand),
+    /// The first entry of a leader's run, with a random id. Only [`State::apply_entry`] gives it an effect.
+    BeginBranch {
+        id: u64,
+    },
 }
 
 /// The result of a successful command. It is sent between nodes, so variants are appended, never reordered.
@@ -529,7 +534,7 @@ impl State {
                 self.generation = generation;
                 Ok(Applied::Changed)
             }
-            Command::Recovered { .. } => Ok(Applied::Unchanged),
+            Command::Recovered { .. } | Command::BeginBranch { .. } => Ok(Applied::Unchanged),
             Command::Update(command) => self.update(command),
             Command::Task(command) => self.apply_to_tasks(command),
             Command::RaiseLevel(format) => self.raise_level(format),

@@ -23,6 +23,7 @@ use ringfort_base::time::{self, SteadyTime};
 use ringfort_net::peer::round_trips::Pings;
 use ringfort_proto::cluster::durability::DurablePositions;
 use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, Response, ResponseFrame};
@@ -209,7 +210,12 @@ impl Cluster {
         let Some(wire) = self.wire.get() else {
             return Box::pin(std::future::ready(Err(NotAnswered::NotSent)));
         };
-        let answer = wire.ask(to, lane, body.as_ref(), within);
+
+        // The view is at least as new as the one that the request was made under.
+        let view = self.control.view();
+        let marked = HistoryMark::of(&view.state.sections.history, view.needed).map(|mark| mark.before(body.as_ref()));
+        let answer = wire.ask(to, lane, marked.as_deref().unwrap_or(body.as_ref()), within);
+
         let this = Arc::clone(self);
         Box::pin(async move {
             match answer.await {

@@ -116,6 +116,7 @@ mod cluster {
     mod availability;
     mod bad_peers;
     mod control;
+    mod control_files;
     mod converge;
     mod damaged_disks;
     mod data_loss;

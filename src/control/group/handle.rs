@@ -88,11 +88,19 @@ impl Inner {
         let is_own = |ballot: Ballot| ballot.node == from.0;
         let may_take = |ballot: Ballot| self.vote_guard().may_take(ballot.term);
         match ask {
+            Request::Introduce { ballot, lineage } if is_own(ballot) => self.check_leader(ballot, generation, &lineage),
+            Request::Compare(_) if generation > mine => unable("this node does not know of that generation yet"),
+            Request::Compare(lineage) => self.compare(&lineage),
             Request::Append { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
                 self.promised().map_or_else(not_yet, |higher| Response::Appended(Appended::Higher(higher)))
             }
             Request::Piece { ballot, .. } if is_own(ballot) && !may_take(ballot) => {
                 self.promised().map_or_else(not_yet, Response::Piece)
+            }
+            Request::Append { ballot, .. } | Request::Piece { ballot, .. }
+                if is_own(ballot) && self.needs_introduction(ballot) =>
+            {
+                Response::NotIntroduced
             }
             Request::Append { ballot, before, lines, committed } if is_own(ballot) => {
                 self.append(ballot, before, lines, committed).await
@@ -104,7 +112,7 @@ impl Inner {
                 self.hears(ballot);
                 Response::Heard
             }
-            Request::Append { .. } | Request::Piece { .. } | Request::StillLeads(_) => {
+            Request::Append { .. } | Request::Piece { .. } | Request::StillLeads(_) | Request::Introduce { .. } => {
                 unable("nobody leads for somebody else")
             }
             Request::Fragment { transfer, offset, bytes } => {
@@ -170,7 +178,7 @@ impl Inner {
     }
 
     /// Resets the election timer, unless the sender's term is over.
-    fn hears(&self, ballot: Ballot) {
+    pub(super) fn hears(&self, ballot: Ballot) {
         let leads = ballot.committed && Vote::from(ballot) >= self.raft.metrics().borrow().vote;
         if leads {
             self.campaign().heard(Uptime::now().as_millis(), draw());

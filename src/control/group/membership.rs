@@ -78,6 +78,10 @@ impl Inner {
     }
 
     async fn make(&self, change: &Change) -> Result<(), String> {
+        if !self.begin_branch().await {
+            return Err("this node no longer leads".to_owned());
+        }
+
         let made = match change {
             Change::AddLearner(node) => self.raft.add_learner(node.0, EmptyNode {}, false).await,
             Change::SetVoters(nodes) => {

@@ -170,6 +170,11 @@ impl Inner {
             Ok(None) => return unavailable(ENDING),
             Err(_late) => return unavailable(SLOW_DISK),
         }
+        // The command is not logged if this fails.
+        if timeout(self.commit_wait(0), self.begin_branch()).await != Ok(true) {
+            return self.not_confirmed();
+        }
+
         let written = timeout(self.commit_wait(bytes), self.raft.client_write(command)).await;
         self.snapshot_if_due();
         match written {

@@ -25,6 +25,7 @@ use ringfort_store::journal::recovery;
 
 mod alone;
 mod faults;
+mod forks;
 mod formats;
 mod growth;
 mod pledges;
@@ -233,8 +234,7 @@ impl Cluster {
 
     /// Makes the leader arrange the group until nothing is left to do.
     async fn set_members(&self, nodes: &[u64]) {
-        let members: BTreeMap<_, _> = nodes.iter().map(|node| (NodeId(*node), Candidate::default())).collect();
-        let live: BTreeSet<_> = members.keys().copied().collect();
+        let (members, live) = candidates(nodes);
         let voters = if nodes.len() < 3 { 1 } else { 3 };
         let deadline = time::mono() + TIMEOUT;
         loop {
@@ -307,6 +307,12 @@ impl Cluster {
             group.close();
         }
     }
+}
+
+/// These nodes as members, and as those that are up.
+fn candidates(nodes: &[u64]) -> (BTreeMap<NodeId, Candidate>, BTreeSet<NodeId>) {
+    let ids = nodes.iter().copied().map(NodeId);
+    (ids.clone().map(|node| (node, Candidate::default())).collect(), ids.collect())
 }
 
 fn agreed(among: &[Group]) -> Option<u64> {

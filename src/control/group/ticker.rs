@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use crate::group::divergence::COMPARE_EVERY;
 use crate::group::{Inner, draw, ended, spawn};
 use crate::message::{Request, Response};
 use crate::types::Members;
@@ -46,6 +47,7 @@ struct Due {
     leader: Option<u64>,
     asked: Option<Instant>,
     told: Option<Instant>,
+    compared: Option<Instant>,
 }
 
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {
@@ -69,6 +71,12 @@ impl Due {
         }
         let members = group.members();
         group.update_vote_guard();
+        if !group.hears_leader() && is_due(&mut self.compared, COMPARE_EVERY) {
+            for peer in others(group, &members).into_iter().map(NodeId).filter(|peer| group.link.is_up_to_date(*peer)) {
+                spawn("control contact", Arc::clone(group).compare_with(peer));
+            }
+        }
+
         let Some(ballot) = group.leads() else {
             if group.vote_guard().may_vote() {
                 elect(group, &members);

@@ -31,6 +31,8 @@ use ringfort_base::time;
 /// the round trip.
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const APPEND_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+/// No round trip is measured before the first introduction.
+const INTRODUCTION_TIMEOUT_MIN: Duration = Duration::from_millis(1500);
 
 pub struct Network(pub Arc<Link>);
 
@@ -66,6 +68,47 @@ impl RaftNetworkFactory<Types> for Network {
 }
 
 impl Link {
+    /// Sends entries or a part of a snapshot, once the peer has checked that they continue its history.
+    async fn replicate(
+        &self,
+        to: NodeId,
+        ballot: Ballot,
+        request: Request,
+        within: Duration,
+    ) -> Result<Response, LaneError> {
+        if self.is_up_to_date(to) {
+            self.introduce(to, ballot).await?;
+        }
+
+        let response = self.ask(to, request, within).await?;
+        if response == Response::NotIntroduced {
+            // The peer has restarted, or this node has not applied its announcement of a new release yet.
+            *self.peer(to).introduced.lock().await = None;
+            self.introduce(to, ballot).await?;
+        }
+        Ok(response)
+    }
+
+    async fn introduce(&self, to: NodeId, ballot: Ballot) -> Result<(), LaneError> {
+        let peer = self.peer(to);
+        let exchange = async {
+            let mut introduced = peer.introduced.lock().await;
+            if *introduced == Some(ballot) {
+                return Ok(());
+            }
+
+            let request = Request::Introduce { ballot, lineage: self.lineage() };
+            match self.ask(to, request, self.append_timeout(to).max(INTRODUCTION_TIMEOUT_MIN)).await? {
+                // An older release does not know the request, and has no history.
+                Response::Heard | Response::Unable(_) => *introduced = Some(ballot),
+                _ => return Err(LaneError::NotSent),
+            }
+            Ok(())
+        };
+        // Heartbeats queue up behind an introduction.
+        tokio::time::timeout(APPEND_TIMEOUT_MAX, exchange).await.unwrap_or(Err(LaneError::NotSent))
+    }
+
     fn append_timeout(&self, to: NodeId) -> Duration {
         let round_trip = self.peer(to).round_trip.lock().unwrap_or_default();
         (3 * round_trip).clamp(APPEND_TIMEOUT_MIN, APPEND_TIMEOUT_MAX)
@@ -84,7 +127,7 @@ impl Link {
         let within = if is_heartbeat { APPEND_TIMEOUT_MAX } else { self.append_timeout(to) };
 
         let asked = time::mono();
-        let response = self.ask(to, Request::Append { ballot, before, lines, committed }, within).await?;
+        let response = self.replicate(to, ballot, Request::Append { ballot, before, lines, committed }, within).await?;
         if is_heartbeat {
             *self.peer(to).round_trip.lock() = Some(asked.elapsed());
         }
@@ -207,7 +250,7 @@ impl RaftNetwork<Types> for Peer {
         let membership = (&rpc.meta.last_membership).into();
         let ask = Request::Piece { ballot, last, membership, offset, bytes: Blob(rpc.data.into()), done };
         let asked = time::mono();
-        match self.link.ask(NodeId(self.to), ask, option.hard_ttl()).await.map_err(unreachable)? {
+        match self.link.replicate(NodeId(self.to), ballot, ask, option.hard_ttl()).await.map_err(unreachable)? {
             Response::Piece(vote) => {
                 if done && vote == ballot {
                     self.link.matched.has(ballot, self.to, last.map(|id| id.index), asked);

@@ -7,6 +7,8 @@ use openraft::{Entry, EntryPayload};
 
 use crate::log::record::{Base, Record};
 use crate::types::{Ballot, Id, Members, Types};
+use ringfort_proto::control::State;
+use ringfort_proto::control::history::{History, Lineage};
 use ringfort_store::journal::writer::Sequence;
 use ringfort_store::journal::{JournalError, Position};
 
@@ -153,6 +155,20 @@ impl LogCache {
     #[must_use]
     pub fn members(&self) -> Option<&Members> {
         self.members.values().next_back()
+    }
+
+    /// The lineage of this log, given the state after the entries before `applied`.
+    #[must_use]
+    pub fn lineage(&self, state: &State, applied: u64) -> Lineage {
+        let mut history = History::clone(&state.sections.history);
+        for (index, place) in self.lines.range(applied..) {
+            match &place.entry.payload {
+                EntryPayload::Blank => {}
+                EntryPayload::Membership(_) => history.add(*index, None, state.next_bucket),
+                EntryPayload::Normal(command) => history.add(*index, command.begins_branch(), state.next_bucket),
+            }
+        }
+        Lineage { history, applied, end: self.last().map_or(0, |id| id.index + 1).max(applied) }
     }
 
     /// The entries in a range, up to `bytes_max` but at least one.

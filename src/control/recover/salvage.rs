@@ -15,7 +15,7 @@ use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
-use ringfort_base::time::{self, WallTime};
+use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_store::disk::FsDisk;
@@ -192,7 +192,7 @@ impl Remains {
         }
         repair.skip_to(self.committed.map_or(0, |id| id.index + 1), self.birth)?;
         if !self.has_end || repair.current.state.birth.is_none() {
-            let since = last_change(&repair.current.state);
+            let since = repair.current.state.last_change();
             repair
                 .lost
                 .push(format!("any change of the control state after {since}, if there was one: {CONSEQUENCES}"));
@@ -230,7 +230,7 @@ impl Repair {
             return Ok(());
         }
 
-        let since = last_change(&self.current.state);
+        let since = self.current.state.last_change();
         self.lost.push(format!("entries {first} to {} of the control log, after {since}: {CONSEQUENCES}", index - 1));
         self.begin_gap(birth)
     }
@@ -287,27 +287,22 @@ fn next_index(snapshot: &Snapshot) -> u64 {
     snapshot.last.map_or(0, |id| id.index + 1)
 }
 
-fn apply(snapshot: &mut Snapshot, line: &Line) {
+/// Applies an entry as the state machine does.
+pub(super) fn apply(snapshot: &mut Snapshot, line: &Line) {
     snapshot.last = Some(line.id);
     match &line.content {
         Content::Blank => {}
         Content::Members(members) => {
-            snapshot.membership = MembershipEntry { id: Some(line.id), members: members.clone() }
+            snapshot.membership = MembershipEntry { id: Some(line.id), members: members.clone() };
+            snapshot.state.add_to_history(line.id.index, None);
         }
         // A refused command changes nothing, as in the first run.
-        Content::Command(command) => drop(snapshot.state.apply(Command::clone(command))),
+        Content::Command(command) => drop(snapshot.state.apply_entry(line.id.index, Command::clone(command))),
     }
 }
 
 fn other_members(state: &State, me: Option<NodeId>) -> BTreeSet<NodeId> {
     state.members.keys().copied().filter(|node| Some(*node) != me && state.member(*node).is_some()).collect()
-}
-
-fn last_change(state: &State) -> String {
-    match state.audit.entries().next_back() {
-        Some(entry) => format!("{} ({} {})", time::rfc3339(entry.by.at_ms), entry.by.name, entry.what),
-        None => "the first start".to_owned(),
-    }
 }
 
 fn peers_unknown() -> JournalError {

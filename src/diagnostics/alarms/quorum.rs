@@ -31,10 +31,41 @@ impl Alarms {
         }
 
         let is_explained = found.iter().any(|finding| finding.key.code == Code::NoControl);
+        let is_explained = is_explained || !self.control.group.divergences().is_empty();
         if !is_explained && self.control.age().is_some() && self.control.check_membership().is_ok() {
             found.push(no_leader());
         }
         found
+    }
+
+    pub(super) fn divergence_finding(&self) -> Option<Finding> {
+        let divergences = self.control.group.divergences();
+        let first_disputed_bucket = divergences.values().map(|it| it.first_disputed_bucket).min()?;
+        let state = self.control.state();
+        let peers = list_nodes(&state, &divergences.into_keys().collect::<Vec<_>>());
+
+        let Some(first) = first_disputed_bucket else {
+            let cause = format!(
+                "It has been away for so many changes of the leader that its history cannot be compared with that of \
+                 {peers}. It takes no changes from there."
+            );
+            let to_do = "Stop it, `ringfort remove` it, and let it join again with an empty data directory. Writes that \
+                only this machine has are lost.";
+            return Some(Finding::new(Code::ControlDiverged, self.me(), cause, to_do));
+        };
+
+        let buckets = state.buckets_from(first);
+        let named: Vec<String> = buckets.iter().take(ALARM_NAMES_MAX).map(|name| format!("`{name}`")).collect();
+        let cause = format!(
+            "Its buckets, users and settings have another history than those of {peers}, as after machines were put back \
+             from older disks. The two are not merged and exchange no data. Buckets that were created here since: {}{}.",
+            if named.is_empty() { "none".to_owned() } else { named.join(", ") },
+            if buckets.len() > named.len() { " and more" } else { "" },
+        );
+        let to_do = "Stop one machine whose history is to stay, and run `ringfort recover control` there while the others \
+            run. The other history's changes are lost, and so are its new buckets with their data; the command lists them \
+            first.";
+        Some(Finding::new(Code::ControlDiverged, self.me(), cause, to_do))
     }
 }
 

@@ -6,6 +6,7 @@ use super::{PeerAnswer, judge};
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_control::recover::Known;
 use ringfort_control::types::{Id, Members};
+use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 
 fn id(index: u64) -> Option<Id> {
@@ -18,7 +19,7 @@ fn known(voters: &[u64]) -> Known {
     let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     let members = Members { voters: vec![voters.iter().copied().collect()], learners: [9].into() };
-    Known { last: id(5), committed: id(5), members, state }
+    Known { last: id(5), committed: id(5), members, state, lineage: Lineage::default() }
 }
 
 fn verdict(known: &Known, said: &[(u64, PeerAnswer)]) -> Result<Vec<u64>, String> {
@@ -71,4 +72,10 @@ fn a_voter_that_has_lost_its_vote_makes_no_majority_and_stays_a_member() {
 
     let one_votes = [(NodeId(2), PeerAnswer::Here(id(5))), (NodeId(3), silent())].into();
     assert_eq!(judge(NodeId(1), false, &three, &one_votes), Ok([NodeId(3)].into()));
+}
+
+#[test]
+fn a_peer_with_another_history_allows_a_recovery_beside_a_majority_and_stays_a_member() {
+    let diverged = PeerAnswer::Diverged { own_buckets: Vec::new(), last_change: String::new() };
+    assert_eq!(verdict(&known(&[1, 2, 3]), &[(2, PeerAnswer::Here(id(5))), (3, diverged)]), Ok(vec![]));
 }

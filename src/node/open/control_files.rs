@@ -1,11 +1,24 @@
-//! Prepares the files of the control group for a start.
+//! Prepares the files of the control group for a start, and completes a change to another history.
+
+use std::time::Duration;
+use std::{fs, io, thread};
 
 use crate::open::NodeOpenError;
+use ringfort_base::id::PartitionId;
+use ringfort_base::time;
 use ringfort_control::copy;
+use ringfort_control::fork::Fork;
 use ringfort_control::recover::salvage;
+use ringfort_proto::control::State;
+use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::journal::recovery::Birth;
+use ringfort_store::partition::StoreError;
+use ringfort_store::partition::open::{DiskStore, FIELDS_DIR};
+
+/// How long the storage index may take to catch up with the replayed journal.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Replaces the damaged control directory of a member. Call it before the file `memory` is opened, which records that.
 pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Result<(), NodeOpenError> {
@@ -21,6 +34,55 @@ pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Resul
             kept_as = %aside.display(),
             "the control journal was damaged; this node gets the control state from the others; check its disk"
         );
+    }
+    Ok(())
+}
+
+/// If this node has left its history, drops the data of the buckets whose ids mean something else now. An interrupted
+/// call is repeated at the next start, before the node serves.
+pub(super) fn drop_disputed_buckets(
+    dir: &DataDir,
+    state: &State,
+    open_store: impl FnOnce() -> Result<DiskStore, NodeOpenError>,
+) -> Result<(), NodeOpenError> {
+    let failed = |source| NodeOpenError::Io { doing: "dropping the data of another history", source };
+    let control = dir.sub("control");
+    let Some(Fork { generation, first_bucket }) = Fork::read(&control).map_err(failed)? else { return Ok(()) };
+
+    if state.generation >= generation {
+        let store = open_store()?;
+        // Closing blocks on the journal, which a runtime thread must not do.
+        let dropped = thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
+        dropped.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(failed)?;
+        drop(store);
+
+        // They have rows of the dropped keys, and are built again.
+        match fs::remove_dir_all(dir.sub("index").join(FIELDS_DIR)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+            Ok(()) | Err(_) => {}
+        }
+        tracing::warn!(first_bucket, "this node has dropped the buckets that only its former history had");
+    }
+    Fork::remove(&control).map_err(failed)
+}
+
+/// Removals bypass the journal, so only the checkpoint of the close keeps a replay from bringing the data back.
+fn drop_and_close(store: &DiskStore, first_bucket: u32) -> io::Result<()> {
+    let dropped = drop_buckets(store, first_bucket);
+    store.close();
+    dropped.map_err(io::Error::other)?;
+    store.progress().failure().map_or(Ok(()), |failure| Err(io::Error::other(failure.reason)))
+}
+
+fn drop_buckets(store: &DiskStore, first_bucket: u32) -> Result<(), StoreError> {
+    store.progress().wait_for(store.journal().durable(), time::mono() + INDEX_TIMEOUT)?;
+
+    let is_disputed = |bucket| number_of(bucket) >= first_bucket;
+    for partition in PartitionId::all() {
+        let mut cursor = store.remove_buckets_page(partition, None, &is_disputed)?;
+        while cursor.is_some() {
+            cursor = store.remove_buckets_page(partition, cursor, &is_disputed)?;
+        }
     }
     Ok(())
 }

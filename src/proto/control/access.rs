@@ -60,6 +60,7 @@ impl State {
             | Command::RaiseStamps { .. }
             | Command::UpdateRestore { .. }
             | Command::StartCacheDrops
+            | Command::BeginBranch { .. }
             | Command::StopPresence { .. }
             | Command::App(_)
             | Command::Hub(_)

@@ -78,6 +78,7 @@ impl Command {
             | Self::NoteAccess
             | Self::RaiseFloors { .. }
             | Self::StartCacheDrops
+            | Self::BeginBranch { .. }
             | Self::Hub(_)
             | Self::UpdateRestore { .. } => Action::Internal.into(),
 

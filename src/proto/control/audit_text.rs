@@ -60,6 +60,7 @@ impl Command {
             Self::RaiseStamps { bucket, .. } => format!("raises new versions in `{bucket}` above the saved ones"),
             Self::UpdateRestore { .. } => "records the progress of a restore".to_owned(),
             Self::Restore(command) => command.in_words(),
+            Self::BeginBranch { .. } => "begins to lead the control group".to_owned(),
             Self::StartCacheDrops => "starts the cache".to_owned(),
             Self::StopPresence { bucket } => format!("stops presence in bucket `{bucket}`, where nobody is present"),
             Self::App(command) => command.in_words(),
@@ -122,6 +123,7 @@ impl Command {
             | Self::RaiseStamps { .. }
             | Self::UpdateRestore { .. }
             | Self::StartCacheDrops
+            | Self::BeginBranch { .. }
             | Self::Hub(_)
             | Self::Restore(_)
             | Self::StopPresence { .. }

@@ -79,6 +79,7 @@ impl Command {
     fn own_level(&self) -> Level {
         match self {
             Self::Ordered { .. } => Level::BASE,
+            Self::BeginBranch { .. } => Level::FOUR,
             Self::Audited { .. } | Self::Hub(_) => Level::THREE,
             Self::Restore(_) | Self::App(AppCommand::Declare { .. }) => Level::FOUR,
             Self::PutBucket { definition, .. } => match definition.kind {

@@ -10,6 +10,7 @@ use crate::control::format::Level;
 use crate::control::members::MemberState;
 use crate::control::{Refused, State};
 use ringfort_base::id::NodeId;
+use ringfort_base::time;
 
 /// How far a recovery advances the layout version and the epochs: more than any cluster has changes of layout.
 const EPOCHS_AHEAD: u64 = 1 << 32;
@@ -66,6 +67,15 @@ impl State {
         let what = format!("recovers the control plane as generation {generation}, without {without}");
         self.audit_recovery(by, what);
         Ok(())
+    }
+
+    /// The time, author and text of the last audit entry, as a phrase.
+    #[must_use]
+    pub fn last_change(&self) -> String {
+        match self.audit.entries().next_back() {
+            Some(entry) => format!("{} (`{}` {})", time::rfc3339(entry.by.at_ms), entry.by.name, entry.what),
+            None => "the first start".to_owned(),
+        }
     }
 
     /// Records a recovery or a repair in both audit chains, because changes of access may be lost.

@@ -20,6 +20,7 @@ use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::control::State;
 use crate::control::copy::RestoredCopy;
 use crate::control::format::Format;
+use crate::control::history::History;
 use crate::control::secret::Secret;
 use crate::control::trust::Trust;
 use crate::control::update::Update;
@@ -66,6 +67,7 @@ const USER_GROUPS: u32 = 23;
 const HUB: u32 = 24;
 const RESTORED_COPY: u32 = 25;
 const APP_BUCKETS: u32 = 26;
+const HISTORY: u32 = 27;
 
 /// The parts of the state that need format level 1 or higher.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -105,6 +107,7 @@ pub struct Sections {
     pub restored_copy: Option<RestoredCopy>,
     /// See [`State::app_buckets`].
     pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
+    pub history: Shared<History>,
 }
 
 impl Sections {
@@ -134,6 +137,7 @@ impl Sections {
             hub,
             restored_copy,
             app_buckets,
+            history,
         } = &state.sections;
         let lives = &*state.tasks.lives;
         let records = [state.audit.records(), state.access_audit.records()];
@@ -165,6 +169,7 @@ impl Sections {
             (**hub != HubState::default()).then(|| (HUB, postcard::to_stdvec(hub))),
             restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_stdvec(copy))),
             (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_stdvec(app_buckets))),
+            (!history.is_empty()).then(|| (HISTORY, postcard::to_stdvec(history))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -198,6 +203,7 @@ impl Sections {
                 HUB => sections.hub = decode_exact(bytes)?,
                 RESTORED_COPY => sections.restored_copy = Some(decode_exact(bytes)?),
                 APP_BUCKETS => sections.app_buckets = decode_exact(bytes)?,
+                HISTORY => sections.history = decode_exact(bytes)?,
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
                     state.audit.attach_records(all);

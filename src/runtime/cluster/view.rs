@@ -120,6 +120,7 @@ impl View {
         let mut old =
             State { audit: state.audit.clone(), access_audit: state.access_audit.clone(), ..State::clone(&self.state) };
         old.sections.trust = state.sections.trust.clone();
+        old.sections.history = state.sections.history.clone();
         old.invites = state.invites.clone();
         old.sessions = state.sessions.clone();
         let needed = if old == *state { self.needed.min(index) } else { index };

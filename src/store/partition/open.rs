@@ -31,7 +31,7 @@ use ringfort_proto::kv::key::IndexKey;
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Relative to the index directory.
-const FIELDS_DIR: &str = "fields";
+pub const FIELDS_DIR: &str = "fields";
 pub const SIZES: Sizes = Sizes { first_segment: FIRST_SEGMENT_BYTES, segment: SEGMENT_BYTES };
 
 #[derive(Debug, thiserror::Error)]

@@ -1,0 +1,307 @@
+//! The history identifies the sequence of log entries that made a control state (ADR 53).
+//!
+//! If a majority of the voters goes back to older disks, it issues terms, indexes and ids a second time, so Raft cannot
+//! distinguish its entries from the lost ones. Therefore each run of a leader begins a *branch* with a random id, and
+//! every entry that is not blank belongs to the last branch. Two logs are equal up to an index if their last such entry
+//! up to there has the same branch and index.
+//!
+//! Source: the timelines of PostgreSQL, and the failover log of Couchbase.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use crate::control::format::Level;
+use crate::control::{Applied, Command, Refused, State};
+use crate::kv::bucket::number_of;
+
+/// Bounds the history to about 20 kB. A node that has missed more changes of the leader cannot be compared.
+const BRANCHES_MAX: usize = 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Branch {
+    id: u64,
+    /// The indexes of its first and last entry.
+    first: u64,
+    last: u64,
+    /// The first bucket number that it may have issued.
+    next_bucket: u32,
+}
+
+/// Empty below format level 4.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct History {
+    branches: VecDeque<Branch>,
+    /// Whether older branches were dropped.
+    is_truncated: bool,
+}
+
+/// Identifies a prefix of a log by its last entry that is not blank.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tip {
+    /// The prefix ends before the first branch.
+    None,
+    Entry {
+        branch: u64,
+        index: u64,
+    },
+    /// The prefix ends in a branch that was dropped.
+    Unknown,
+}
+
+impl History {
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.branches.is_empty()
+    }
+
+    /// The tip of the entries before `next`.
+    #[must_use]
+    pub fn tip(&self, next: u64) -> Tip {
+        match self.branches.iter().rfind(|branch| branch.first < next) {
+            Some(branch) => Tip::Entry { branch: branch.id, index: branch.last.min(next - 1) },
+            None if self.is_truncated => Tip::Unknown,
+            None => Tip::None,
+        }
+    }
+
+    /// The lowest bucket number that the two histories may have issued differently. `None` if they have no common part
+    /// that both remember.
+    #[must_use]
+    pub fn first_disputed_bucket(&self, other: &Self) -> Option<u32> {
+        let position_in_other = |branch: &Branch| other.branches.iter().rposition(|known| known.id == branch.id);
+        let common = self.branches.iter().enumerate().rev().find_map(|(at, it)| Some((at, position_in_other(it)?)));
+        let (own, theirs) = match common {
+            Some((own, theirs)) => (own + 1, theirs + 1),
+            None if self.is_truncated || other.is_truncated => return None,
+            None => (0, 0),
+        };
+
+        let after_fork = self.branches.get(own).into_iter().chain(other.branches.get(theirs));
+        Some(after_fork.map(|branch| branch.next_bucket).min().unwrap_or(u32::MAX))
+    }
+
+    /// Adds an entry that is not blank. `branch` is the id of the branch that it begins, if any.
+    pub fn add(&mut self, index: u64, branch: Option<u64>, next_bucket: u32) {
+        match (branch, self.branches.back_mut()) {
+            (Some(id), _) => self.branches.push_back(Branch { id, first: index, last: index, next_bucket }),
+            (None, Some(current)) => current.last = index,
+            (None, None) => {}
+        }
+
+        if self.branches.len() > BRANCHES_MAX {
+            self.branches.pop_front();
+            self.is_truncated = true;
+        }
+    }
+}
+
+/// A node's log, as far as a comparison needs it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Lineage {
+    /// It covers the entries that are not applied too.
+    pub history: History,
+    /// The index after the last applied entry.
+    pub applied: u64,
+    /// The index after the last entry.
+    pub end: u64,
+}
+
+impl Lineage {
+    /// Whether this log has every entry that `other` has applied. `None` if it does not remember that far back.
+    #[must_use]
+    pub fn contains(&self, other: &Self) -> Option<bool> {
+        match (self.history.tip(other.applied), other.history.tip(other.applied)) {
+            // A new node, or one that was last up below level 4.
+            (Tip::Unknown, Tip::None) => Some(true),
+            (Tip::Unknown, _) => None,
+            (own, theirs) => Some(own == theirs && self.end >= other.applied),
+        }
+    }
+
+    /// Whether each has applied entries that the other lacks. Within one history that cannot happen.
+    #[must_use]
+    pub fn diverges_from(&self, other: &Self) -> bool {
+        self.contains(other) == Some(false) && other.contains(self) == Some(false)
+    }
+}
+
+/// Precedes a request for data, and names the control state that gives its ids their meaning.
+///
+/// ```text
+/// [0xff] [next: u64] [branch: u64] [index: u64] [the request]
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryMark {
+    /// The mark covers the entries before this index.
+    pub next: u64,
+    branch: u64,
+    index: u64,
+}
+
+impl HistoryMark {
+    /// No request begins with this byte, because its first one is a format version.
+    const TAG: u8 = 0xff;
+
+    /// `None` before the first branch, when peers may run a release that knows no marks.
+    #[must_use]
+    pub fn of(history: &History, next: u64) -> Option<Self> {
+        let Tip::Entry { branch, index } = history.tip(next) else { return None };
+        Some(Self { next, branch, index })
+    }
+
+    #[must_use]
+    pub fn before(self, request: &[u8]) -> Vec<u8> {
+        let fields = [self.next, self.branch, self.index].map(u64::to_le_bytes);
+        [&[Self::TAG], fields.as_flattened(), request].concat()
+    }
+
+    /// The mark, if there is one, and the request.
+    #[must_use]
+    pub fn split(bytes: &[u8]) -> (Option<Self>, &[u8]) {
+        let parse = || {
+            let (next, rest) = bytes.strip_prefix(&[Self::TAG])?.split_first_chunk()?;
+            let (branch, rest) = rest.split_first_chunk()?;
+            let (index, request) = rest.split_first_chunk()?;
+            let [next, branch, index] = [*next, *branch, *index].map(u64::from_le_bytes);
+            Some((Some(Self { next, branch, index }), request))
+        };
+        parse().unwrap_or((None, bytes))
+    }
+
+    /// Whether a node that has applied the entries before `applied` can see that it has another history.
+    #[must_use]
+    pub fn contradicts(self, history: &History, applied: u64) -> bool {
+        let own = history.tip(self.next);
+        applied >= self.next && own != Tip::Unknown && own != Tip::Entry { branch: self.branch, index: self.index }
+    }
+}
+
+impl Command {
+    /// The id of the branch that this command begins.
+    #[must_use]
+    pub fn begins_branch(&self) -> Option<u64> {
+        if let Self::BeginBranch { id } = self { Some(*id) } else { None }
+    }
+}
+
+impl State {
+    /// Applies the command of a log entry. The entry joins the history even if the command is refused.
+    pub fn apply_entry(&mut self, index: u64, command: Command) -> Result<Applied, Refused> {
+        self.add_to_history(index, command.begins_branch());
+        self.apply(command)
+    }
+
+    /// Adds an entry that is not blank to the history. See [`History::add`].
+    pub fn add_to_history(&mut self, index: u64, branch: Option<u64>) {
+        if self.level() >= Level::FOUR {
+            self.sections.history.add(index, branch, self.next_bucket);
+        }
+    }
+
+    /// The names of the user's buckets from this number on.
+    #[must_use]
+    pub fn buckets_from(&self, number: u32) -> Vec<String> {
+        self.user_buckets().filter(|(_, bucket)| number_of(bucket.id) >= number).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The bucket number from which a node must drop its data, before it replaces this state by `new`. `None` if all its
+    /// ids keep their meaning. It has applied the entries before `applied`.
+    #[must_use]
+    pub fn first_bucket_to_drop(&self, applied: u64, new: &Self) -> Option<u32> {
+        // Only a recovery can make a node leave its history.
+        if new.generation <= self.generation {
+            return None;
+        }
+
+        let (own, theirs) = (&self.sections.history, &new.sections.history);
+        let by_history = own.first_disputed_bucket(theirs).filter(|_| own.tip(applied) != theirs.tip(applied));
+
+        // Without a history, only a name shows that an id was issued twice. No bucket is renamed at those levels.
+        let is_disputed = |(name, id): &(&String, _)| {
+            new.buckets.iter().any(|(other, bucket)| number_of(bucket.id) == *id && other != *name)
+        };
+        let unrecorded = self.buckets.iter().filter(|_| self.level() < Level::FOUR && new.level() < Level::FOUR);
+        let by_name = unrecorded.map(|(name, it)| (name, number_of(it.id))).filter(is_disputed).map(|(_, id)| id);
+
+        let first = by_name.chain(by_history).min()?;
+        (self.next_bucket > first || new.buckets.values().any(|bucket| number_of(bucket.id) >= first)).then_some(first)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BRANCHES_MAX, History, HistoryMark, Lineage};
+    use ringfort_base::codec;
+
+    /// A log in which a digit begins the branch with that id, `b` creates a bucket and `.` is blank. All is applied.
+    fn log(entries: &str) -> Lineage {
+        let mut history = History::default();
+        let mut next_bucket = 1;
+        for (index, entry) in (0..).zip(entries.chars()).filter(|(_, entry)| *entry != '.') {
+            history.add(index, entry.to_digit(10).map(u64::from), next_bucket);
+            next_bucket += u32::from(entry == 'b');
+        }
+        Lineage { history, applied: entries.len() as u64, end: entries.len() as u64 }
+    }
+
+    #[test]
+    fn a_log_contains_exactly_its_prefixes() {
+        let whole = "b.1bb..2b.";
+        for len in 0..whole.len() {
+            let prefix = log(&whole[..len]);
+            assert_eq!(
+                (log(whole).contains(&prefix), prefix.contains(&log(whole))),
+                (Some(true), Some(false)),
+                "{len}"
+            );
+        }
+
+        for other in ["b.1bb..3b.", "b.1bbb", "b.1b.", "b.1bb.2", "b.1bb..."] {
+            assert!(log(whole).diverges_from(&log(other)), "{other}");
+        }
+        assert!(
+            !log(whole).diverges_from(&Lineage { applied: 5, ..log("b.1bbb") }),
+            "an entry that was never committed"
+        );
+    }
+
+    #[test]
+    fn buckets_are_disputed_from_the_fork_on() {
+        for (one, other, first) in
+            [("1bbb", "1b.2b", 2), ("1b.2bb.3b", "1b.2b.4bb", 3), ("b1b", "bb", 2), ("1b", "2b", 1)]
+        {
+            let (one, other) = (log(one).history, log(other).history);
+            assert_eq!([one.first_disputed_bucket(&other), other.first_disputed_bucket(&one)], [Some(first); 2]);
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_missed_too_many_branches_cannot_be_compared() {
+        let absent = log("1b");
+        let mut leader = absent.clone();
+        for id in 2..=BRANCHES_MAX as u64 + 1 {
+            assert_eq!(leader.contains(&absent), Some(true));
+            leader.history.add(id, Some(id), 2);
+        }
+        assert_eq!((leader.contains(&absent), leader.history.first_disputed_bucket(&absent.history)), (None, None));
+        assert_eq!(leader.contains(&Lineage::default()), Some(true));
+    }
+
+    #[test]
+    fn a_mark_contradicts_only_another_history_that_has_reached_it() {
+        let mark = HistoryMark::of(&log("1b.2b").history, 5).unwrap();
+        let contradicts = |entries| mark.contradicts(&log(entries).history, log(entries).applied);
+        assert_eq!(["1b.2bb", "1b.3", "1b.3b", "1bbbb"].map(contradicts), [false, false, true, true]);
+
+        let bytes = mark.before(b"r");
+        assert_eq!(codec::hex(&bytes), "ff05000000000000000200000000000000040000000000000072");
+        assert_eq!(HistoryMark::split(&bytes), (Some(mark), b"r".as_slice()));
+        assert_eq!(HistoryMark::split(b"r"), (None, b"r".as_slice()));
+    }
+
+    #[test]
+    fn a_history_is_stored_in_these_bytes() {
+        assert_eq!(codec::hex(&postcard::to_stdvec(&log("1b.2b").history).unwrap()), "02010001010203040200");
+    }
+}
