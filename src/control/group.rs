@@ -59,6 +59,8 @@ const CONTROL_PROPOSALS_MAX: usize = 256;
 const CONTROL_LEASE_INNER: Duration = Duration::from_millis(600);
 /// How long a candidate waits for a vote, which is synced before it is given. openraft requires less than its lease.
 const CONTROL_VOTE_WAIT: Duration = Duration::from_millis(590);
+/// How long a request waits for a node on a slow line that is behind. It receives about 1 MB in that time.
+const CONTROL_CATCH_UP_MAX: Duration = Duration::from_secs(15);
 /// The timeout for a snapshot chunk. The last one is installed before its response.
 const CONTROL_PIECE_WAIT: Duration = Duration::from_secs(10);
 
@@ -306,6 +308,12 @@ impl Group {
         Ok(*status)
     }
 
+    /// Whether a wait that began at `since` should go on past its timeout, because large entries are still arriving.
+    #[must_use]
+    pub fn is_worth_waiting(&self, since: Instant) -> bool {
+        self.0.is_worth_waiting(since)
+    }
+
     /// The bytes per second of the last large request to a node, if that was recent.
     #[must_use]
     pub fn throughput(&self, node: NodeId) -> Option<u64> {
@@ -402,11 +410,23 @@ impl Inner {
         }
     }
 
+    fn is_worth_waiting(&self, since: Instant) -> bool {
+        since.elapsed() < CONTROL_CATCH_UP_MAX && self.leads().is_none() && self.transfers.lock().is_active()
+    }
+
     /// Waits until this node has applied everything before `next`. Returns false on timeout.
-    async fn shows(&self, next: u64, within: Duration) -> bool {
+    async fn shows(&self, next: u64, mut within: Duration) -> bool {
+        let began = time::mono();
         let mut view = self.view.clone();
-        let shown = tokio::time::timeout(within, view.wait_for(|view| view.next >= next));
-        shown.await.is_ok_and(|waited| waited.is_ok())
+        loop {
+            match tokio::time::timeout(within, view.wait_for(|view| view.next >= next)).await {
+                Ok(waited) => return waited.is_ok(),
+                Err(_late) => within = CONTROL_HEARTBEAT,
+            }
+            if !self.is_worth_waiting(began) {
+                return false;
+            }
+        }
     }
 
     /// Starts a snapshot if the log has grown enough, and a write of the copy if that is outdated.

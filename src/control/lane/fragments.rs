@@ -71,7 +71,10 @@ impl Outgoing {
 
 /// The unfinished transfers from all peers.
 #[derive(Default)]
-pub struct Incoming(BTreeMap<NodeId, VecDeque<Transfer>>);
+pub struct Incoming {
+    transfers: BTreeMap<NodeId, VecDeque<Transfer>>,
+    last_fragment: Option<Instant>,
+}
 
 struct Transfer {
     id: u64,
@@ -91,15 +94,21 @@ impl Incoming {
         bytes.resize(bytes.len().max(end), 0);
         bytes.splice(start..end, fragment.iter().copied());
 
-        let transfers = self.0.entry(from).or_default();
+        let transfers = self.transfers.entry(from).or_default();
         transfers.push_front(Transfer { id: transfer, bytes });
         transfers.truncate(TRANSFERS_KEPT);
+        self.last_fragment = Some(time::mono());
         true
+    }
+
+    /// Whether a transfer is under way or has just ended.
+    pub fn is_active(&self) -> bool {
+        self.last_fragment.is_some_and(|at| at.elapsed() < FRAGMENT_TIMEOUT)
     }
 
     /// The bytes of a transfer. If a fragment is missing, their checksum fails.
     pub fn take(&mut self, from: NodeId, transfer: u64) -> Option<Vec<u8>> {
-        let transfers = self.0.get_mut(&from)?;
+        let transfers = self.transfers.get_mut(&from)?;
         let at = transfers.iter().position(|known| known.id == transfer)?;
         transfers.remove(at).map(|known| known.bytes)
     }

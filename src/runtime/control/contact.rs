@@ -65,8 +65,9 @@ impl Control {
         }
     }
 
-    /// Waits briefly for contact if the action needs it, because an election may be in progress. Fails with
-    /// [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will never return.
+    /// Waits briefly for contact if the action needs it, because an election may be in progress, and longer while
+    /// large entries arrive. Fails with [`NodeError::NoContact`], or with [`NodeError::NotAMember`] if contact will
+    /// never return.
     pub async fn check_contact(&self, caller: &Caller, need: Need) -> Result<(), NodeError> {
         if matches!(caller.via, Via::Token | Via::Session) {
             self.check_membership()?;
@@ -74,9 +75,9 @@ impl Control {
         if goes_without(caller, need) {
             return Ok(());
         }
-        let deadline = time::mono() + CONTROL_CONTACT_TIMEOUT;
+        let began = time::mono();
         while self.age().is_some() {
-            if time::mono() >= deadline {
+            if began.elapsed() >= CONTROL_CONTACT_TIMEOUT && !self.group.is_worth_waiting(began) {
                 return Err(NodeError::NoContact { age: self.group.contact() });
             }
             Box::pin(tokio::time::sleep(CONTROL_TICK)).await;

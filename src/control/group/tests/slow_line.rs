@@ -7,8 +7,8 @@ use ringfort_base::limits::CONTROL_COMMAND_BYTES_MAX;
 use ringfort_proto::control::{Applied, Command};
 
 /// Just below the size limit.
-fn largest() -> Command {
-    let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1).map(|i| format!("{i:01022}")).collect();
+fn largest(letter: char) -> Command {
+    let columns = (0..CONTROL_COMMAND_BYTES_MAX / 1024 - 1).map(|i| format!("{letter}{i:01021}")).collect();
     Command::SetColumns { bucket: "a".into(), columns }
 }
 
@@ -22,7 +22,7 @@ async fn with_bucket(nodes: u64) -> Cluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_behind_a_slow_line_joins_and_catches_up() {
     let mut cluster = with_bucket(1).await;
-    cluster.node(1).propose(largest()).await.unwrap();
+    cluster.node(1).propose(largest('a')).await.unwrap();
 
     cluster.slow_down(2);
     let slow = cluster.start(2, Birth::Join(birth(2))).await;
@@ -40,7 +40,11 @@ async fn a_follower_behind_a_slow_line_commits_the_largest_command() {
     cluster.agree().await;
 
     cluster.slow_down(follower);
-    assert_eq!(cluster.node(follower).propose(largest()).await, Ok(Applied::Changed));
+    assert_eq!(cluster.node(follower).propose(largest('a')).await, Ok(Applied::Changed));
+
+    // The other two commit this one long before it has arrived.
+    cluster.node(follower % 3 + 1).propose(largest('b')).await.unwrap();
+    cluster.node(follower).catch_up().await.unwrap();
     cluster.close();
 }
 
@@ -52,7 +56,7 @@ async fn a_leader_behind_a_slow_line_commits_the_largest_command_and_keeps_its_l
 
     cluster.slow_down(leader.0.me.0);
     assert_eq!(leader.propose(put("b")).await, Ok(Applied::Made));
-    assert_eq!(leader.propose(largest()).await, Ok(Applied::Changed));
+    assert_eq!(leader.propose(largest('a')).await, Ok(Applied::Changed));
     cluster.node(leader.0.me.0 % 3 + 1).catch_up().await.unwrap();
     cluster.agree().await;
     assert_eq!(leader.status().term, term);
