@@ -16,7 +16,7 @@ pub const CONTROL_STALL_MAX: Duration = Duration::from_secs(2);
 pub const CONTROL_TIMEOUT: Duration = Duration::from_millis(1700);
 /// How long to wait for a logged command to commit. After that its outcome is unknown.
 pub const CONTROL_COMMIT_WAIT: Duration = Duration::from_secs(3);
-/// The longest round trip with which elections succeed and gossip suspects nobody.
+/// The longest round trip that the timeouts of elections and of gossip allow for.
 pub const CONTROL_ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
 /// The throughput to a peer that timeouts allow for, in bytes a second. A line of 1 Mbit/s that carries the same entries
 /// to two peers achieves over one and a half times as much.

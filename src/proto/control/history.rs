@@ -1,4 +1,4 @@
-//! The history identifies the sequence of log entries that made a control state (ADR 53).
+//! The history identifies the sequence of log entries that made a control state (ADR 54).
 //!
 //! If a majority of the voters goes back to older disks, it issues terms, indexes and ids a second time, so Raft cannot
 //! distinguish its entries from the lost ones. Therefore each run of a leader begins a *branch* with a random id, and
