@@ -45,6 +45,8 @@ impl Ringfort {
             let line =
                 format!("run --name n{at} --data n{at} --listen {} --peer-listen 127.0.0.1:{peer_port}", this.url(at));
             let mut run = this.processes.command(binary, &line);
+            // A default backup would fall into a measurement. Earlier releases understand this value too.
+            run.env("RINGFORT_BACKUP_DIR", "");
             if let Some(tls) = tls {
                 let (certificate, key) = tls.write(this.processes.dir());
                 run.env("RINGFORT_TLS_CERT", certificate).env("RINGFORT_TLS_KEY", key);

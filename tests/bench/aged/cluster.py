@@ -70,7 +70,9 @@ class Node:
 
         command += [self.cluster.binary, "run", "--name", self.name, "--data", self.data, *flags]
         command += ["--listen", f"http://127.0.0.1:{self.port}", "--peer-listen", f"127.0.0.1:{self.peer_port}"]
-        environment = os.environ | {"RINGFORT_TEST_CUT_FILE": str(self.cluster.dir / "drill")}
+        # A default backup would fall into a measurement. Earlier releases understand this value too.
+        environment = os.environ | {"RINGFORT_BACKUP_DIR": ""}
+        environment["RINGFORT_TEST_CUT_FILE"] = str(self.cluster.dir / "drill")
         with open(self.cluster.dir / f"{self.name}.log", "a") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
 
