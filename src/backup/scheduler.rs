@@ -28,6 +28,8 @@ use ringfort_runtime::worker;
 
 /// How often a node checks whether a backup is due.
 const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest delay after repeated failures.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(900);
 /// How often a node with default backups checks whether writes need their space. The disk is measured as often.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -38,6 +40,7 @@ const CHUNK_BYTES: u64 = 256 * 1024;
 /// State that carries over between attempts. It is reset when the backup settings change.
 struct AttemptHistory {
     failures: u32,
+    not_before: Instant,
     /// The expected size of the next backup. `None` means the size of the newest backup file.
     expected_bytes: Option<u64>,
     /// When the estimate was made. An estimate that exceeds the free space blocks attempts for one interval, or until
@@ -49,6 +52,11 @@ struct AttemptHistory {
 fn is_disk_error(error: &NodeError) -> bool {
     // An error that aborted the backup's stream has the kind `Other`.
     matches!(error, NodeError::Io { source, .. } if source.kind() != io::ErrorKind::Other)
+}
+
+/// No delay after the first two failures, and one check more after each later one.
+fn retry_delay(failures: u32) -> Duration {
+    DUE_CHECK_INTERVAL.saturating_mul(failures.saturating_sub(2)).min(RETRY_DELAY_MAX)
 }
 
 impl Backups {
@@ -169,6 +177,7 @@ impl Backups {
                 .for_each(|ms| ms.store(SteadyTime::now().as_millis(), Ordering::Relaxed));
             let mut history = AttemptHistory {
                 failures: 0,
+                not_before: time::mono(),
                 expected_bytes: exclusions_changed.then_some(0),
                 expected_since: time::mono(),
                 data_bytes: 0,
@@ -221,8 +230,16 @@ impl Backups {
 
     /// Makes a backup if one is due, and records any failure for the alarm.
     async fn attempt_scheduled_backup(&self, schedule: &Schedule, history: &mut AttemptHistory) {
+        if time::mono() < history.not_before {
+            return;
+        }
         let failed = self.back_up_if_due(schedule, history).await.err();
         history.failures = if failed.is_some() { history.failures + 1 } else { 0 };
+
+        // A disk error is found at little cost. Any other attempt may have read most of the data, and is audited.
+        if failed.as_ref().is_some_and(|error| !is_disk_error(error)) {
+            history.not_before = time::mono() + retry_delay(history.failures);
+        }
 
         // Ignore a first failure, because nodes that start together cannot reach each other yet. A disk error counts at
         // once.
@@ -373,5 +390,15 @@ impl Backups {
             if available > needed { Ok(()) } else { Err(room.out_of_space(needed, available)) }
         };
         worker::block(ACTIVITY, move || check().map_err(|source| NodeError::Io { doing: ACTIVITY, source })).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::retry_delay;
+
+    #[test]
+    fn a_backup_that_keeps_failing_is_retried_less_often() {
+        assert_eq!([1, 2, 3, 10, u32::MAX].map(|failures| retry_delay(failures).as_secs()), [0, 0, 60, 480, 900]);
     }
 }
