@@ -140,22 +140,27 @@ impl Inner {
                 let would_vote = self.vote_guard().may_vote() && last >= self.last();
                 Response::HearNone(would_vote && !self.hears_leader())
             }
-            // It keeps its connection until it has lost its vote.
-            Request::Propose(_) if self.view.borrow().state.is_gone(from) => {
-                Response::Proposed(Proposed::Unavailable("this node is no member any more".to_owned()))
-            }
-            Request::Propose(command) => match Command::from_bytes(&command.0) {
-                Ok(command) if speaks_for_another(&command, from) => {
-                    Response::Proposed(Proposed::Unavailable("a node speaks for itself only".to_owned()))
-                }
-                Ok(command) => Response::Proposed(self.lead_detached(command).await),
-                Err(_) => unable("this is no command that is known here"),
-            },
+            Request::Propose(command) => self.handle_proposal(from, &command.0).await,
             Request::ReadIndex => match self.read_index(time::mono() + CONTROL_TIMEOUT).await {
                 Ok(next) => Response::ReadIndex(next),
                 Err(_) => unable("no majority confirms that this node leads"),
             },
             Request::Contact => self.contact_of_leader(),
+        }
+    }
+
+    async fn handle_proposal(self: &std::sync::Arc<Self>, from: NodeId, command: &[u8]) -> Response {
+        // A removed node keeps its connection until it has lost its vote.
+        if self.view.borrow().state.is_gone(from) {
+            return Response::Proposed(Proposed::Unavailable("this node is no member any more".to_owned()));
+        }
+
+        match Command::from_bytes(command) {
+            Ok(command) if speaks_for_another(&command, from) => {
+                Response::Proposed(Proposed::Unavailable("a node speaks for itself only".to_owned()))
+            }
+            Ok(command) => Response::Proposed(self.lead_detached(command).await),
+            Err(_) => unable("this is no command that is known here"),
         }
     }
 
