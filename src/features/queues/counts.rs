@@ -14,7 +14,7 @@ use serde_json::json;
 use super::blocked::BlockedGroup;
 use super::view::{QueueList, QueueView};
 use super::{Queue, Queues};
-use ringfort_base::id::PartitionId;
+use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -119,25 +119,37 @@ impl Queues {
         let nodes: Vec<_> = view.state.members.keys().copied().filter(should_query).collect();
         view.check_read_quorums(queue.id, &nodes)?;
 
-        let request_counts = |node| {
-            self.request_from(
-                node,
-                queue.id,
-                QueueRequest::Count { partitions: led_by(node), is_wanted_now },
-                OPERATION_BUDGET,
-            )
-        };
         let mut sum = Counts::default();
         let mut counted = Partitions::default();
-        for (node, response) in nodes.iter().zip(join_all(nodes.iter().copied().map(request_counts)).await) {
-            if let QueueResponse::Counted(counts) = response {
-                sum.add(counts);
-                counted.extend(led_by(*node));
-            } else if !led_by(*node).is_empty() {
-                return Err(NodeError::PeerUnavailable {
-                    node: *node,
-                    why: "it cannot count its part of the queue now",
-                });
+        let mut shares: BTreeMap<_, _> = nodes.iter().map(|node| (*node, led_by(*node))).collect();
+        let mut responsive = nodes;
+
+        while !shares.is_empty() {
+            let request_counts = |(node, partitions): (&NodeId, &Partitions)| {
+                let request = QueueRequest::Count { partitions: *partitions, is_wanted_now };
+                self.request_from(*node, queue.id, request, OPERATION_BUDGET)
+            };
+            let responses = join_all(shares.iter().map(request_counts)).await;
+
+            let mut failed = Vec::new();
+            for ((node, partitions), response) in std::mem::take(&mut shares).into_iter().zip(responses) {
+                if let QueueResponse::Counted(counts) = response {
+                    sum.add(counts);
+                    counted.extend(partitions);
+                } else {
+                    responsive.retain(|other| *other != node);
+                    failed.extend(partitions.iter().map(|partition| (node, partition)));
+                }
+            }
+
+            // A node that has just failed is still the first owner until gossip declares it down.
+            for (node, partition) in failed {
+                let replicas =
+                    view.bucket(queue.id).map(|bucket| view.assignment(partition).reads(bucket.numbers).owners);
+                let next = replicas.and_then(|owners| owners.iter().copied().find(|owner| responsive.contains(owner)));
+                let next = next.filter(|_| view.check_read_quorums(queue.id, &responsive).is_ok());
+                let why = "it cannot count its part of the queue now";
+                shares.entry(next.ok_or(NodeError::PeerUnavailable { node, why })?).or_default().insert(partition);
             }
         }
 

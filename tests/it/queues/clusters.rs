@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, kill};
 use crate::support::faults::apart;
 use crate::support::metrics::metric;
 use crate::support::queues::{put, report, take, until_alarm};
@@ -62,6 +62,22 @@ async fn waiting_jobs_raise_an_alarm_and_a_lease_from_the_future_ends() {
     })
     .await;
     assert_eq!(take(&node, "wait=50s").await["try"], 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_are_counted_while_a_killed_member_is_not_yet_known_to_be_down() {
+    let cluster = Cluster::start(3).await;
+    cluster.bucket("q", json!({ "kind": "queue" })).await;
+    let node = cluster.client(0);
+    for _ in 0..12 {
+        put(&node, "", "1").await;
+    }
+    let count = async || get(&node, "queue/q").await["ready"].clone();
+    eventually("all jobs", async || (count().await == 12).then_some(())).await;
+
+    kill(&cluster, 2).await;
+    assert_eq!(ask(&node, "GET", "queue/q", Value::Null).await.status, 200);
+    eventually("all jobs", async || (count().await == 12).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
