@@ -40,6 +40,7 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::data_dir::unless_disk_is_full;
 use ringfort_store::identity::Identity;
 use ringfort_store::marks::Marks;
 use ringfort_store::memory::{Known, Loss, Own};
@@ -111,10 +112,12 @@ impl Durability {
         // A node that has just joined has not acked anything yet.
         let asks_data = identity.born && counts_on_others && memory.read(|known| known.loss.is_none());
         let asks_control = opened.others_vote && memory.read(|known| !known.pledge_broken);
-        memory.change(|known| {
+        let recorded = memory.change(|known| {
             known.data.doubt = asks_data.then(|| known.data.doubt.unwrap_or(opened.data));
             known.control.doubt = asks_control.then(|| known.control.doubt.unwrap_or(opened.control));
-        })?;
+        });
+        // On a full disk the change holds in memory, and is written as soon as there is room.
+        unless_disk_is_full(recorded)?;
         let Known { data, control, loss, .. } = memory.read(Known::clone);
         let opened = Opened {
             data: data.doubt.unwrap_or(opened.data),
@@ -267,6 +270,16 @@ impl Durability {
         }
     }
 
+    /// Records that the peers have confirmed one of the journals.
+    async fn end_doubt(self: &Arc<Self>, journal: fn(&mut Known) -> &mut Own) -> Result<(), NodeError> {
+        match self.change_memory(move |known| journal(known).doubt = None).await {
+            Err(NodeError::Io { doing, source }) => {
+                unless_disk_is_full(Err(source)).map_err(|source| NodeError::Io { doing, source })
+            }
+            recorded => recorded,
+        }
+    }
+
     async fn change_memory(
         self: &Arc<Self>,
         change: impl FnOnce(&mut Known) + Send + 'static,
@@ -372,7 +385,7 @@ impl Checker {
         match verdict {
             None | Some(Verdict::Wait) => {}
             Some(Verdict::Whole) => {
-                self.durability.change_memory(|known| known.data.doubt = None).await?;
+                self.durability.end_doubt(|known| &mut known.data).await?;
                 let mut doubts = self.durability.doubts.lock();
                 // A peer may have reported a gap in the meantime.
                 if doubts
@@ -414,7 +427,7 @@ impl Checker {
         match verdict {
             None | Some(Verdict::Wait) => {}
             Some(Verdict::Whole) => {
-                self.durability.change_memory(|known| known.control.doubt = None).await?;
+                self.durability.end_doubt(|known| &mut known.control).await?;
                 let mut doubts = self.durability.doubts.lock();
                 if doubts
                     .control

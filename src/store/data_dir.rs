@@ -71,7 +71,7 @@ impl DataDir {
             }
         }
         // See `is_torn_copy`.
-        lock.metadata().and_then(|file| write!(&lock, "{}", file.ino())).map_err(io(path))?;
+        unless_disk_is_full(lock.metadata().and_then(|file| write!(&lock, "{}", file.ino()))).map_err(io(path))?;
         fs::File::open(path).and_then(|dir| dir.sync_all()).map_err(io(path))?;
         Ok(Self { path: path.to_owned(), lock })
     }
@@ -137,6 +137,20 @@ fn close_to_others(dir: &Path, me: u32) -> Result<(), DataDirError> {
         return Err(DataDirError::NotOurs { path: dir.to_owned(), owner: metadata.uid(), me });
     }
     fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(io)
+}
+
+/// Whether a write failed for lack of space or quota.
+#[must_use]
+pub fn is_disk_full(kind: io::ErrorKind) -> bool {
+    matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// For a write that a start can do without, because a node must start and serve reads on a full disk.
+pub fn unless_disk_is_full(written: io::Result<()>) -> io::Result<()> {
+    match written {
+        Err(error) if is_disk_full(error.kind()) => Ok(()),
+        written => written,
+    }
 }
 
 /// Keeps other processes out of a directory for as long as the file is open.

@@ -394,7 +394,7 @@ impl<D: Disk> Log<D> {
 
 /// A write to a full disk changes nothing that matters. After any other error the state of the disk is unknown.
 pub(super) fn refused_or_poisoned(source: io::Error) -> JournalError {
-    if [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&source.kind()) {
+    if crate::data_dir::is_disk_full(source.kind()) {
         JournalError::NoSpace { source }
     } else {
         JournalError::Poisoned { source }
