@@ -35,7 +35,6 @@ use ringfort_proto::cluster::invite::JoinToken;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
-use ringfort_store::index::salvage;
 use ringfort_store::journal::writer::OnPoison;
 
 mod heartbeat;
@@ -367,9 +366,7 @@ async fn serve(
     };
 
     node.tasks.finish_calls().await;
-    // Hand the listeners to the next release, unless it must rebuild the storage index, which can take hours. Clients
-    // try another machine if they are refused, but would hang in the accept queue.
-    if exit == Exit::Switched && !salvage::is_rebuild_requested(&dir.sub("index")) {
+    if exit == Exit::Switched {
         listener_copies.hand_over();
     }
     drop(listener_copies);

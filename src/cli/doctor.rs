@@ -1,6 +1,7 @@
 //! `ringfort doctor`: asks a running node to check itself, or checks the directory of a stopped one.
 
 use std::io::BufRead;
+use std::path::Path;
 
 use clap::Args;
 use hyper::Method;
@@ -12,8 +13,9 @@ use crate::output::{Done, Failure, read};
 use crate::place::RunArguments;
 use crate::table::shown;
 use ringfort_base::exit::Exit;
+use ringfort_diagnostics::doctor::losses::RepairReport;
 use ringfort_diagnostics::doctor::offline::OfflineError;
-use ringfort_diagnostics::doctor::{Examination, Verdict, offline};
+use ringfort_diagnostics::doctor::{Examination, Verdict, offline, repair};
 
 /// `ringfort doctor`.
 #[derive(Args, Debug)]
@@ -34,7 +36,7 @@ pub async fn doctor(arguments: &DoctorArguments, as_json: bool) -> Done {
     let config = arguments.place.load_to_write()?;
     let data = config.data();
     if arguments.accept_loss {
-        return accept_loss(&data).await;
+        return accept_loss(&data, as_json).await;
     }
     match offline::examine(&data) {
         Ok(examination) => report(&json!(examination), as_json),
@@ -59,30 +61,48 @@ fn report(document: &Value, as_json: bool) -> Done {
     }
 }
 
-async fn accept_loss(data: &std::path::Path) -> Done {
+async fn accept_loss(data: &Path, as_json: bool) -> Done {
     let failed = |error: OfflineError| match error {
         OfflineError::InUse => Failure::new(Exit::TryAgain, "the node is running; stop it first; nothing was changed"),
         OfflineError::Failed(message) => Failure::new(Exit::Io, message),
     };
     let examination: Examination = offline::examine(data).map_err(failed)?;
     if examination.verdict() == Verdict::Ok {
-        output::note("nothing is lost; nothing was changed");
-        return Ok(());
+        let notes = vec!["nothing was changed".to_owned()];
+        return print_losses(&RepairReport { lost: Vec::new(), notes }, as_json);
     }
-    let _shown = report(&json!(examination), false);
+
+    // With `--json`, standard output has only the result.
+    for check in examination.checks.iter().filter(|check| check.verdict != Verdict::Ok) {
+        output::note(format_args!("{}  {}: {}", shown(check.verdict).to_uppercase(), check.name, check.detail));
+    }
+    for key in &examination.damaged {
+        output::note(format_args!("  corrupt: {}/{}: {}", key.bucket, key.key, key.reason));
+    }
     output::note(
-        "\nA member of a cluster recovers what the other machines have, even if they have lost data too. In that case\n\
+        "\nThe repair keeps all that is readable, and then lists what is lost. A backup may still have that.\n\
+         A member of a cluster recovers what the other machines have, even if they have lost data too. In that case\n\
          acknowledged writes may be missing, and deleted values may return.",
     );
-    output::note(format_args!("\nWhat is listed above is lost. To go on without it, type: {}", offline::CONFIRMATION));
+    output::note(format_args!("\nTo go on without what cannot be read, type: {}", offline::CONFIRMATION));
+
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line).map_err(|error| Failure::io("standard input", &error))?;
     if line.trim() != offline::CONFIRMATION {
         return Err(Failure::new(Exit::Denied, "not confirmed; nothing was changed"));
     }
-    for given_up in offline::accept_loss(data, &examination).await.map_err(failed)? {
-        output::line(given_up);
-    }
+
+    print_losses(&repair::accept_loss(data, &examination).await.map_err(failed)?, as_json)?;
     output::note("the node can be started again");
     Ok(())
+}
+
+fn print_losses(report: &RepairReport, as_json: bool) -> Done {
+    output::answer(&json!(report), as_json, |RepairReport { lost, notes }| {
+        if lost.is_empty() {
+            output::line("nothing is lost");
+        }
+        lost.iter().for_each(|loss| output::line(format_args!("lost: {loss}")));
+        notes.iter().for_each(output::line);
+    })
 }

@@ -37,6 +37,7 @@ use ringfort_runtime::{Runtime, worker};
 use ringfort_store::partition::open::DiskStore;
 
 mod anew;
+mod gaps;
 pub mod give;
 pub(crate) mod hinted;
 pub(crate) mod pull;

@@ -366,7 +366,7 @@ impl Alarms {
         if let Some(failure) = progress.failure() {
             let to_do = match self.disk.health().index_lacked_room {
                 true => "Make room on the disk. Ringfort then restarts by itself.",
-                false => "Wait: Ringfort restarts and rebuilds it.",
+                false => "Wait: Ringfort restarts and checks it.",
             };
             let cause = format!("The index cannot be changed ({}).", failure.reason);
             found.push(Finding::new(Code::IndexFailed, me, cause, to_do));
@@ -394,11 +394,11 @@ impl Alarms {
         reported.has_grown = damage.times > reported.times;
         reported.times = damage.times;
 
-        let is_unreadable = !self.store.unreadable().is_empty();
+        let is_unreadable = !self.store.gaps().is_empty();
         let (partition, detail) = damage.last.map_or((None, String::new()), |(at, detail)| (Some(at), detail));
         let location = match partition {
             Some(partition) if reported.has_grown || is_unreadable => format!("partition {partition}: {detail}"),
-            None if is_unreadable => "a part of the index".to_owned(),
+            None if reported.has_grown || is_unreadable => "a part of the index".to_owned(),
             Some(_) | None => return None,
         };
 

@@ -8,6 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
+use crate::doctor::losses::Loss;
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_kv::Keys;
 use ringfort_proto::control::State;
@@ -19,9 +20,12 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::gaps::Gap;
 use ringfort_store::partition::open::DiskStore;
 
+pub mod losses;
 pub mod offline;
+pub mod repair;
 
 /// Damaged keys listed by name; further ones are only counted.
 const NAMED_MAX: usize = 100;
@@ -118,14 +122,19 @@ impl Tally {
         }
     }
 
+    fn gaps(&mut self, state: &State, gaps: &[Gap]) {
+        self.unreadable.extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
+    }
+
     fn check(self) -> (Check, Vec<DamagedKey>) {
         let Self { objects, damaged, named, unreadable } = self;
         let check = if !unreadable.is_empty() {
             Check::fail(
                 "objects",
                 format!(
-                    "{objects} objects read, {damaged} damaged; these parts cannot be read: {}. Their keys answer \
-                     `corrupt`. In a cluster they are refilled; alone, `ringfort doctor --accept-loss` gives them up.",
+                    "{objects} objects read, {damaged} damaged; this cannot be read: {}. Such keys answer `corrupt`. \
+                     In a cluster they are refilled. Alone, restore their buckets from a backup, or give them up with \
+                     `ringfort doctor --accept-loss`.",
                     unreadable.join("; ")
                 ),
             )
@@ -133,8 +142,8 @@ impl Tally {
             Check::fail(
                 "objects",
                 format!(
-                    "{damaged} of {objects} objects are damaged and answer `corrupt`. Write them anew, or give them up \
-                     with `ringfort doctor --accept-loss` while the node is stopped."
+                    "{damaged} of {objects} objects are damaged and answer `corrupt`. In a cluster they are refilled. \
+                     Alone, restore their buckets from a backup, or give them up with `ringfort doctor --accept-loss`."
                 ),
             )
         } else {
@@ -186,7 +195,7 @@ impl Doctor {
             let _behind = this.keys.wait_for_whole_index();
             let state = this.control.state();
             let mut tally = Tally::new();
-            tally.unreadable.extend(this.store.unreadable().in_words());
+            tally.gaps(&state, &this.store.gaps().all());
             for partition in PartitionId::all() {
                 let read = this.store.scan_raw(partition, &mut |place, bytes| {
                     tally.object(&state, place, bytes);

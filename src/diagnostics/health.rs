@@ -19,7 +19,7 @@ use ringfort_runtime::disk::{DataDisk, Health};
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::index::salvage;
+use ringfort_store::index::directory;
 use ringfort_store::partition::open::DiskStore;
 use ringfort_store::roots::{Files, Roots};
 use ringfort_store::space;
@@ -160,13 +160,12 @@ impl DiskMonitor {
             drop(health);
             if room && !self.stopping.has_begun() {
                 if lacked_room {
-                    // The tables are intact and the journal has the rest. Skip the rebuild, which would need as much
-                    // room again.
+                    // The tables are intact and the journal has the rest. So the next start need not check them.
                     tracing::error!(reason = failure.reason, "the index found no room; the process starts anew");
                     // Skip `last_words`: there is room, so the node would accept writes while it sends them.
                     exit::die(Exit::TryAgain);
                 }
-                end_for_rebuild(&index, &failure.reason);
+                exit_for_check(&index, &failure.reason);
             }
         } else if progress.busy_for() > INDEX_STALL_EXIT {
             tracing::error!("the index has made no progress for a minute; the process starts anew");
@@ -176,11 +175,12 @@ impl DiskMonitor {
     }
 }
 
-/// Exits, so that the next start rebuilds the index from what its tables still hold.
-fn end_for_rebuild(index: &Path, reason: &str) {
-    tracing::error!(reason, "the index failed; the process starts anew and rebuilds it");
-    if let Err(error) = salvage::ask_for_rebuild(index, reason) {
-        tracing::error!(%error, "the wish for a rebuild could not be noted");
+/// Exits, so that the next start checks every table. That changes nothing unless one is damaged, and the journal has all
+/// that the index lacks.
+fn exit_for_check(index: &Path, reason: &str) {
+    tracing::error!(reason, "the index failed; the process starts anew and checks it");
+    if let Err(error) = directory::request_check(index, reason) {
+        tracing::error!(%error, "the request for a check could not be recorded");
     }
     // The crash report gives the reason. `last_words` would only delay the restart that clients wait for.
     exit::die(Exit::TryAgain);

@@ -318,7 +318,9 @@ impl Keys {
                 return Err(NodeError::OutcomeUnknown { acked_by: vec![me] });
             }
         }
-        let written = if !self.0.cluster.is_serving() || !assignment.is_owner(me, known.numbers) {
+        let can_coordinate = self.0.cluster.is_serving() && assignment.is_owner(me, known.numbers);
+        let has_other_owner = || assignment.write_owners(known.numbers).any(|owner| owner != me);
+        let written = if !can_coordinate || (self.0.store.is_lost(key) && has_other_owner()) {
             Box::pin(self.forward(&wanted)).await
         } else {
             if !wanted.may_repeat && !stored_here {

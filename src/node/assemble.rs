@@ -199,7 +199,7 @@ pub(crate) fn assemble(
     let refusals = Arc::new(Refusals::new(runtime, fleets.clone()));
     let updates = Arc::new(Updates::new(runtime));
     let restarts = Arc::new(Restarts::new(runtime, updates.switches.clone()));
-    let rebuilder = Arc::new(Rebuilder::new(runtime, repair.scrubber.clone(), restarts.clone()));
+    let rebuilder = Arc::new(Rebuilder::new(runtime, restarts.clone()));
     let trust = Arc::new(TrustService::new(runtime, identity.clone()));
     let access = Arc::new(Access::new(runtime).map_err(NodeOpenError::SignIns)?);
     let sign_on = Arc::new(SignOn::new(runtime, access.clone()));

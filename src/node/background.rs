@@ -53,7 +53,8 @@ pub fn keep_all(node: &Node) {
     kept("availability", &node.availability, Availability::run);
     kept("removed buckets", &node.handoff, Handoff::run_bucket_removals);
     kept("scrub", &node.repair.scrubber, Scrubber::run);
-    kept("index rebuild", &node.rebuilder, Rebuilder::run);
+    kept("lost keys", &node.handoff, Handoff::run_gap_refills);
+    kept("missing files", &node.rebuilder, Rebuilder::run);
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
     kept("durability", &node.durability, Durability::run);

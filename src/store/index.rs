@@ -5,20 +5,31 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use crate::index::position::IndexPosition;
 use crate::journal::writer::RecordBytes;
+use ringfort_base::limits::KEY_BYTES_MAX;
 
+mod blocks;
 mod bulk;
 pub mod chunks;
 mod compactor;
+pub mod directory;
 pub mod fjall;
 mod guard;
 mod levels;
+mod manifest;
 pub mod memory;
+pub mod position;
 mod reclaim;
 pub mod salvage;
 mod settings;
 pub mod table_check;
+mod tables;
+mod view;
 mod voice;
+
+/// Above every key of an object.
+pub(crate) const END_OF_KEYS: [u8; 2 * KEY_BYTES_MAX] = [u8::MAX; _];
 
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IndexError {
@@ -81,6 +92,12 @@ pub trait Index: Send + Sync + 'static {
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan;
     /// Whether the changes in memory are enough for a flush.
     fn is_full(&self) -> bool;
+    /// Whether there are changes since the last seal.
+    fn has_unsealed_changes(&self) -> bool;
+    /// Adds the position as a change. The caller seals it next.
+    fn record_position(&self, position: IndexPosition);
+    /// The recorded position. `None` also if later changes were made without one, as by a release before 0.6.0.
+    fn position(&self) -> Result<Option<IndexPosition>, IndexError>;
     /// Starts to flush all changes so far.
     fn seal(&self);
     /// Returns when all sealed changes are durable in synced tables that the index's manifest lists.

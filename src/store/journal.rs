@@ -8,7 +8,7 @@
 //! - [`recovery`]: opens a log from its files, or refuses them.
 //! - [`writer`]: the thread that owns a log and serves all writers.
 //! - [`needed`]: the segments that the next open needs.
-//! - [`salvage`]: reads a corrupt journal for `doctor --accept-loss`.
+//! - [`salvage`]: reads what is intact, for a repair.
 
 pub mod format;
 pub mod log;

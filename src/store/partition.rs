@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -15,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::damage::Damage;
 use crate::disk::Disk;
-use crate::index::salvage::Unreadable;
+use crate::gaps::Gaps;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::{Journal, NotCommitted, NotSubmitted, RecordBytes, Sequence};
 use crate::partition::recent::Recent;
@@ -42,6 +43,8 @@ mod read;
 mod recent;
 pub mod record;
 mod removal;
+pub(crate) mod replay;
+pub mod salvage;
 pub mod scan;
 pub mod summaries;
 #[cfg(test)]
@@ -186,6 +189,8 @@ struct Entry {
     object: Option<RecordBytes>,
     /// Known only if it replaced the version in the index. A version in the overlay may yet be refused or skipped.
     before: Before,
+    /// What it counts toward the limit of the overlay.
+    charged_bytes: usize,
 }
 
 #[derive(Default)]
@@ -211,7 +216,7 @@ struct Shared<I> {
     /// Before the index, whose directory holds its files.
     summaries: Summaries,
     index: I,
-    unreadable: Unreadable,
+    gaps: Gaps,
     damage: Damage,
     feeds: feeds::Feeds,
     log_events: logs::LogEvents,
@@ -256,6 +261,8 @@ impl<I> Shared<I> {
 pub struct Store<D: Disk, I: Index> {
     shared: Arc<Shared<I>>,
     journal: Arc<Journal<D>>,
+    /// That of the journal.
+    disk: Arc<D>,
     progress: Arc<follow::Progress>,
     actor: RwLock<Actor>,
 }
@@ -407,22 +414,25 @@ impl<D: Disk, I: Index> Store<D, I> {
         record: RecordBytes,
     ) -> Result<Pending, StoreError> {
         let object = record::object_in(&record);
-        let mut bytes = record.len();
-        if bytes > origin.record_bytes_max() {
-            return Err(StoreError::TooLarge { len: bytes });
+        if record.len() > origin.record_bytes_max() {
+            return Err(StoreError::TooLarge { len: record.len() });
         }
+        let charged_bytes = self.shared.fields.charge(key, &record);
+        let mut bytes = charged_bytes;
         let (ack, acked) = oneshot::channel();
         let mut pending = Pending { sealed: object.clone(), ..Pending::of(acked) };
         let sequence = if let Some((key, entry)) = entry {
             let first = record::encode(&key, &entry);
             let object = record::object_in(&first);
             let (first_ack, first_acked) = oneshot::channel();
-            (bytes, pending.entry) = (bytes + first.len(), Some(first_acked));
+            let first_bytes = first.len();
+            (bytes, pending.entry) = (bytes + first_bytes, Some(first_acked));
             let last = self.journal.submit_all([(first, first_ack), (record, ack)])?;
             partition.overlay.entry(key).or_default().push(Entry {
                 sequence: last - 1,
                 object,
                 before: Before::Unknown,
+                charged_bytes: first_bytes,
             });
             last
         } else {
@@ -436,11 +446,11 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(old) if entries.is_empty() => Before::Known(old.map(Footprint::of)),
             Some(_) | None => Before::Unknown,
         };
-        entries.push(Entry { sequence, object, before });
+        entries.push(Entry { sequence, object, before, charged_bytes });
         Ok(pending)
     }
 
-    /// Removes a change log entry that no sink needs. If a merge brings it back, it is removed again.
+    /// Removes a key without reading it, such as a change log entry that no sink needs.
     pub fn remove_entry(&self, key: &IndexKey) -> Result<Pending, StoreError> {
         self.submit(
             &mut self.shared.lock(key.partition()),
@@ -513,12 +523,6 @@ impl<D: Disk, I: Index> Store<D, I> {
         &self.shared.log_events
     }
 
-    /// The key ranges that the index has lost.
-    #[must_use]
-    pub fn unreadable(&self) -> &Unreadable {
-        &self.shared.unreadable
-    }
-
     /// The damage that reads have found.
     #[must_use]
     pub fn damage(&self) -> &Damage {
@@ -535,6 +539,20 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
         self.progress.close();
         self.journal.close();
+    }
+
+    /// Like [`Self::close`], and returns only when the directories can be opened again.
+    pub fn close_and_wait(self) {
+        const POLL: Duration = Duration::from_millis(1);
+
+        self.close();
+        let shared = Arc::clone(&self.shared);
+        drop(self);
+
+        // The threads hold the index a moment longer.
+        while Arc::strong_count(&shared) > 1 {
+            std::thread::park_timeout(POLL);
+        }
     }
 }
 

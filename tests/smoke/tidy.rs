@@ -163,6 +163,22 @@ fn one_function_mints_versions() {
     assert_eq!(files.map(|(file, _)| file).collect::<Vec<_>>(), ["src/kv/mint.rs"]);
 }
 
+/// A write that bypasses the summaries leaves the Merkle trees and the field indexes behind.
+#[test]
+fn one_path_writes_the_storage_index() {
+    let writes =
+        |text: &str| text.contains("apply_shared(") || (text.contains("Change {") && text.contains("::index::"));
+    let is_candidate = |file: &str| !file.starts_with("src/store/index") && !file.ends_with("tests.rs");
+    let writers = sources().into_iter().filter(|(file, text)| is_candidate(file) && writes(text));
+
+    // The first two write trees of their own.
+    let expected = ["fields/indexer.rs", "summaries/due.rs", "summaries.rs"];
+    assert_eq!(
+        writers.map(|(file, _)| file).collect::<Vec<_>>(),
+        expected.map(|file| format!("src/store/partition/{file}"))
+    );
+}
+
 /// The keys of one table of the manifest in `dir`.
 fn keys(dir: &str, table: &str) -> BTreeSet<String> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(dir).join("Cargo.toml")).unwrap();

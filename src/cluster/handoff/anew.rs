@@ -22,12 +22,12 @@ use ringfort_runtime::worker;
 use ringfort_store::partition::StoreError;
 
 /// What the sources hold for a list of keys.
-struct Copies {
+pub(super) struct Copies {
     /// The number of leading keys that every response covers.
-    covered: usize,
-    merged: BTreeMap<IndexKey, Object>,
+    pub covered: usize,
+    pub merged: BTreeMap<IndexKey, Object>,
     /// The lowest floor of the sources.
-    floor: u64,
+    pub floor: u64,
 }
 
 impl Transfer {
@@ -91,7 +91,7 @@ impl Transfer {
     }
 
     /// The sources' fingerprints of these keys. `None` if too few could read them.
-    async fn fetch_digests(&self, sources: &Sources, keys: &[IndexKey]) -> Option<Vec<(WireKey, u64)>> {
+    pub(super) async fn fetch_digests(&self, sources: &Sources, keys: &[IndexKey]) -> Option<Vec<(WireKey, u64)>> {
         let mut responded = BTreeSet::new();
         let mut all = Vec::new();
 
@@ -124,7 +124,7 @@ impl Transfer {
 
     /// One page from each source. `None` if too few could read it: while a source is down or damaged, this node may have
     /// the last copy of an acked write.
-    async fn fetch_copies(&self, sources: &Sources, keys: &[IndexKey], kind: Kind) -> Option<Copies> {
+    pub(super) async fn fetch_copies(&self, sources: &Sources, keys: &[IndexKey], kind: Kind) -> Option<Copies> {
         let mut responded = BTreeSet::new();
         let mut copies = Copies { covered: keys.len(), merged: BTreeMap::new(), floor: u64::MAX };
 

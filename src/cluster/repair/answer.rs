@@ -200,6 +200,11 @@ impl Repair {
         let mut has_ended = false;
 
         for bucket in &search.scope.buckets {
+            // A peer would take the lost keys for absent ones.
+            if self.store.gaps().affects(search.partition, *bucket, search.scope.leaves) {
+                return Err(NodeError::Corrupt { detail: format!("a part of partition {} is lost", search.partition) });
+            }
+
             let scanned = self.store.scan_keys(search.partition, *bucket, search.after.as_ref(), &mut |stored| {
                 has_ended = until.is_some_and(|until| stored.key > until);
                 if has_ended {

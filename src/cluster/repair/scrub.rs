@@ -1,5 +1,8 @@
-//! Schedules the scrub (`store::partition::summaries::scrub`). It rebuilds missing summaries first, and otherwise checks all
-//! partitions once a day.
+//! Schedules the scrub (`store::partition::summaries::scrub`). It narrows new gaps and rebuilds missing summaries first, and
+//! otherwise checks all partitions once a day.
+//!
+//! It is also the only place that replaces a damaged table of a running node. A read or a merge that meets one only makes
+//! it check the files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +12,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
@@ -18,12 +20,15 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::rows::Partitions;
+use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::budget::{Budget, Priority};
 use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
+use ringfort_store::gaps::Gap;
 use ringfort_store::index::chunks::check::{CheckId, DiskCheck};
 use ringfort_store::partition::StoreError;
 use ringfort_store::partition::open::DiskStore;
@@ -45,7 +50,7 @@ pub struct ScrubProgress {
     pub checked: Option<usize>,
     /// Partitions whose Merkle trees must be rebuilt, as after an update from 0.4.0. They are not compared meanwhile.
     pub rebuilding: usize,
-    /// Partitions that cannot be read, or that lie in a damaged file.
+    /// Partitions that cannot be read, or that have lost keys.
     pub unreadable: usize,
     /// When the last full pass ended.
     pub last_pass: Option<String>,
@@ -67,6 +72,7 @@ enum Verification {
 pub struct Scrubber {
     budget: Arc<Budget>,
     control: Arc<Control>,
+    disk: Arc<DataDisk>,
     stopping: Stopping,
     store: Arc<DiskStore>,
     /// Partitions to check before their turn.
@@ -75,12 +81,11 @@ pub struct Scrubber {
     failed: Mutex<BTreeMap<PartitionId, Instant>>,
     /// The tables and chunks that matched their checksums in this pass. One table can hold many partitions.
     intact_tables: Mutex<BTreeSet<CheckId>>,
-    /// The last table that did not, and the error.
-    pub(super) damaged_table: watch::Sender<Option<(CheckId, String)>>,
     verification: Mutex<Verification>,
     scrubbed: AtomicU64,
     scrubbed_bytes: AtomicU64,
     mismatches: AtomicU64,
+    salvaged_tables: AtomicU64,
 }
 
 impl Scrubber {
@@ -88,16 +93,17 @@ impl Scrubber {
         Self {
             budget: runtime.budget.clone(),
             control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
             stopping: runtime.stopping.clone(),
             store: runtime.store.clone(),
             requested: Mutex::default(),
             failed: Mutex::default(),
             intact_tables: Mutex::default(),
-            damaged_table: watch::Sender::default(),
             verification: Mutex::default(),
             scrubbed: AtomicU64::default(),
             scrubbed_bytes: AtomicU64::default(),
             mismatches: AtomicU64::default(),
+            salvaged_tables: AtomicU64::default(),
         }
     }
 
@@ -110,7 +116,7 @@ impl Scrubber {
     pub fn are_tables_intact(&self, max_age_ms: u64) -> bool {
         let mut verification = self.verification.lock();
         if matches!(*verification, Verification::Ended { began } if time::millis(began.elapsed()) <= max_age_ms) {
-            return self.failed.lock().is_empty();
+            return self.failed.lock().is_empty() && self.store.gaps().is_empty();
         }
 
         *verification = Verification::Requested;
@@ -135,9 +141,17 @@ impl Scrubber {
         }
 
         let mut unsaved_since = None;
-        let mut followed_up = None;
+        let mut followed_up = (0, None);
+        let mut merges_resumed_at = None;
         loop {
-            self.follow_up_damage(&mut followed_up);
+            // A file that was only renamed must not be given up. `rebuild` handles one that stays away.
+            if self.are_files_gone() {
+                tick::next(TICK).await;
+                continue;
+            }
+
+            self.follow_up_damage(&mut followed_up).await;
+            self.follow_up_merge(&mut merges_resumed_at).await;
             self.begin_pass_if_due().await;
             self.verify_if_requested().await;
 
@@ -160,20 +174,50 @@ impl Scrubber {
         }
     }
 
-    /// Checks a partition in which another read has failed, so that its repair does not wait for the next pass. `last` has
-    /// the number of failed reads and the time of the previous check.
-    fn follow_up_damage(&self, last: &mut Option<(u64, Instant)>) {
-        let met = self.store.damage().met();
-        let is_due = last.is_none_or(|(times, at)| met.times > times && at.elapsed() >= RETRY_AFTER);
+    fn are_files_gone(&self) -> bool {
+        let health = self.disk.health();
+        health.gone.is_some() || health.taken.is_some()
+    }
 
-        if let Some((partition, _)) = met.last
-            && is_due
-            && self.failed.lock().is_empty()
-        {
-            *last = Some((met.times, time::mono()));
-            self.intact_tables.lock().clear();
-            self.request(partition);
+    /// Checks a partition in which a read has failed, so that its repair does not wait for the next pass. `last` has the
+    /// number of failed reads, and the time of the previous check if that found nothing.
+    async fn follow_up_damage(&self, last: &mut (u64, Option<Instant>)) {
+        let met = self.store.damage().met();
+        let is_due = met.times > last.0 && last.1.is_none_or(|at| at.elapsed() >= RETRY_AFTER);
+        let Some((partition, _)) = met.last.filter(|_| is_due) else { return };
+
+        self.intact_tables.lock().clear();
+        let salvaged = self.salvaged_tables.load(Ordering::Relaxed);
+        if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+            self.record_failure(partition, &error);
         }
+        self.request(partition);
+
+        let has_found_nothing = self.salvaged_tables.load(Ordering::Relaxed) == salvaged;
+        *last = (self.store.damage().met().times, has_found_nothing.then(time::mono));
+    }
+
+    /// Looks for the table that a merge could not read.
+    async fn follow_up_merge(&self, last_at: &mut Option<Instant>) {
+        if !self.store.are_merges_suspended() || last_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+            return;
+        }
+
+        self.intact_tables.lock().clear();
+        for partition in PartitionId::all() {
+            if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
+                self.record_failure(partition, &error);
+                *last_at = Some(time::mono());
+                return;
+            }
+            if !self.store.are_merges_suspended() {
+                return;
+            }
+        }
+
+        tracing::warn!("a merge has failed, but all tables match their checksums; it is tried again");
+        self.store.resume_merges();
+        *last_at = Some(time::mono());
     }
 
     async fn begin_pass_if_due(&self) {
@@ -184,7 +228,6 @@ impl Scrubber {
         let has_ended = || pass.unchecked.iter().all(|partition| self.failed.lock().contains_key(&partition));
         if now_ms.abs_diff(pass.began_ms) >= PASS_EVERY_MS && has_ended() {
             self.intact_tables.lock().clear();
-            self.damaged_table.send_replace(None);
 
             let store = Arc::clone(&self.store);
             let begin = worker::block("scrubbing", move || {
@@ -222,7 +265,9 @@ impl Scrubber {
     fn next_partition(&self) -> Option<(PartitionId, Priority)> {
         let failed = self.failed.lock();
         let first = |partitions: Partitions| partitions.iter().find(|partition| !failed.contains_key(partition));
-        if let Some(partition) = first(self.store.summaries().missing()) {
+        if let Some(partition) =
+            first(self.store.gaps().unverified()).or_else(|| first(self.store.summaries().missing()))
+        {
             return Some((partition, Priority::Urgent));
         }
 
@@ -246,11 +291,7 @@ impl Scrubber {
             tracing::error!(%partition, "the disk does not hold what was written; the other owners repair the partition");
             self.mismatches.fetch_add(1, Ordering::Relaxed);
         }
-        let mut failed = self.failed.lock();
-        // A compaction can replace a table whose only damage is in a filter.
-        if failed.remove(&partition).is_some() && failed.is_empty() {
-            self.damaged_table.send_replace(None);
-        }
+        self.failed.lock().remove(&partition);
         self.requested.lock().remove(partition);
         self.scrubbed.fetch_add(1, Ordering::Relaxed);
         true
@@ -270,31 +311,51 @@ impl Scrubber {
         }
     }
 
+    /// Compares the files of a partition with their checksums, and repairs the damaged ones.
     async fn check_tables(&self, partition: PartitionId, priority: Priority) -> Result<(), NodeError> {
+        // A failed scan may have met damage that is newer than the check of its table.
+        let is_suspect = self.failed.lock().contains_key(&partition);
+        let mut damaged = BTreeSet::new();
+        let mut unchecked = Ok(());
+
         let store = Arc::clone(&self.store);
         for check in worker::block("scrubbing", move || Ok(store.disk_checks(partition))).await? {
             let id = check.id();
-            let known = self.damaged_table.borrow().clone();
-
-            // A failed scan may have met damage that is newer than the check of its table.
-            let is_suspect = known.is_none() && self.failed.lock().contains_key(&partition);
-            let checked = match known {
-                Some((damaged, detail)) if damaged == id => Err(NodeError::Corrupt { detail }),
-                _ if !is_suspect && self.intact_tables.lock().contains(&id) => continue,
-                _ => self.check_table(check, priority).await,
-            };
-
-            if let Err(NodeError::Corrupt { detail }) = &checked {
-                self.store.damage().note(partition, &StoreError::Corrupt { detail: detail.clone() });
-                self.damaged_table.send_replace(Some((id, detail.clone())));
+            if !is_suspect && self.intact_tables.lock().contains(&id) {
+                continue;
             }
-            checked?;
-            self.intact_tables.lock().insert(id);
+
+            match (self.check_table(check, priority).await, id) {
+                (Ok(()), _) => _ = self.intact_tables.lock().insert(id),
+                (Err(NodeError::Corrupt { detail }), CheckId::Table(table)) => {
+                    tracing::error!(detail, "a table of the index is damaged");
+                    self.store.damage().note(partition, &StoreError::Corrupt { detail });
+                    damaged.insert(table);
+                }
+                (Err(NodeError::Corrupt { detail }), CheckId::FieldTable(_)) => self.store.rebuild_fields(&detail),
+                // The pointers to chunks may lie in a damaged table.
+                (Err(error), _) => unchecked = Err(error),
+            }
         }
+
+        if damaged.is_empty() { unchecked } else { self.salvage(damaged).await }
+    }
+
+    async fn salvage(&self, tables: BTreeSet<u64>) -> Result<(), NodeError> {
+        if self.are_files_gone() {
+            return Err(NodeError::FilesGone);
+        }
+
+        let count = tables.len() as u64;
+        let store = Arc::clone(&self.store);
+        worker::block("salvaging tables", move || Ok(store.salvage_tables(&tables)?)).await?;
+
+        self.salvaged_tables.fetch_add(count, Ordering::Relaxed);
+        self.failed.lock().clear();
         Ok(())
     }
 
-    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a rebuild.
+    /// A table is damaged only if two reads fail. A glitch of the controller must not cause a salvage.
     async fn check_table(&self, check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         let Err(error) = self.read_table(check.clone(), priority).await else { return Ok(()) };
 
@@ -305,7 +366,8 @@ impl Scrubber {
 
     async fn read_table(&self, mut check: DiskCheck, priority: Priority) -> Result<(), NodeError> {
         loop {
-            let page = move || Ok(check.read_page().map_err(StoreError::from)?);
+            let store = Arc::clone(&self.store);
+            let page = move || Ok(store.check_page(check)?);
             let (bytes, rest) = self.budget.run(priority, "scrubbing", page).await?;
             self.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
 
@@ -326,16 +388,19 @@ impl Scrubber {
 
     pub(super) fn progress(&self) -> ScrubProgress {
         let pass = self.store.summaries().pass();
+        let mut unreadable: Partitions = self.store.gaps().all().iter().map(Gap::partition).collect();
+        unreadable.extend(self.failed.lock().keys().copied().collect());
+
         ScrubProgress {
             checked: (!pass.unchecked.is_empty()).then(|| PARTITIONS - pass.unchecked.len()),
             rebuilding: self.store.summaries().missing().len(),
-            unreadable: self.failed.lock().len(),
+            unreadable: unreadable.len(),
             last_pass: pass.completed_ms.map(time::rfc3339),
             last_mismatch: pass.mismatch.map(|(_, at_ms)| time::rfc3339(at_ms)),
         }
     }
 
-    pub(super) fn gauges(&self) -> [Gauge; 5] {
+    pub(super) fn gauges(&self) -> [Gauge; 8] {
         let total = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let completed_s = self.store.summaries().pass().completed_ms.map_or(0, |ms| ms / 1000);
         [
@@ -345,6 +410,21 @@ impl Scrubber {
                 "ringfort_scrub_mismatches_total",
                 "Partitions that did not match their Merkle trees.",
                 total(&self.mismatches),
+            ),
+            (
+                "ringfort_scrub_field_index_mismatches_total",
+                "Indexes on fields that lacked rows, and were built again.",
+                self.store.fields().mismatches(),
+            ),
+            (
+                "ringfort_salvaged_tables_total",
+                "Damaged tables that were replaced by their readable part.",
+                total(&self.salvaged_tables),
+            ),
+            (
+                "ringfort_unreadable_partitions",
+                "Partitions that cannot be read, or that have lost keys.",
+                self.progress().unreadable as u64,
             ),
             ("ringfort_scrub_last_pass_timestamp_seconds", "When the last full scrub ended.", completed_s),
             (
@@ -361,10 +441,11 @@ impl Scrubber {
         if !self.failed.lock().is_empty() {
             let cause =
                 "The scrub cannot read all stored data. A machine that joins, leaves or recovers may wait for it.";
-            let to_do = "Check the disk. If the machine does not repair itself, its log says why. To give the damaged data \
-                         up, stop the machine and run `ringfort doctor --accept-loss`. A lone machine then gets that data back \
-                         only from a backup.";
+            let to_do = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
             return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
+        }
+        if let Some(finding) = self.lost_keys(me) {
+            return Some(finding);
         }
 
         let mismatch = self.store.summaries().pass().mismatch;
@@ -374,5 +455,32 @@ impl Scrubber {
             "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
         );
         Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk."))
+    }
+
+    fn lost_keys(&self, me: Subject) -> Option<Finding> {
+        let gaps = self.store.gaps().all();
+        let state = self.control.state();
+        let is_affected = |id| gaps.iter().any(|gap| gap.in_bucket(id).is_some());
+        let buckets: Vec<_> = state.buckets.iter().filter(|(_, bucket)| is_affected(bucket.id)).collect();
+        let (first, _) = buckets.first()?;
+
+        let others = match buckets.len() - 1 {
+            0 => String::new(),
+            more => format!(" and of {more} more"),
+        };
+        let cause =
+            format!("Damage on the disk has destroyed keys of bucket `{first}`{others}. All other keys are served.");
+
+        let has_copies = state.layout.nodes.len() > 1 && buckets.iter().all(|(_, bucket)| bucket.definition.n > 1);
+        let to_do = if has_copies {
+            "Check the disk, and start any machine that is down: this one copies the keys back from the others. If they \
+             have lost them too, stop each damaged machine and run `ringfort doctor --accept-loss`."
+        } else {
+            "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME --replace`. That also \
+             undoes its changes since the backup. To give up only the destroyed keys, stop the machine and run \
+             `ringfort doctor --accept-loss`."
+        };
+        let names = buckets.iter().map(|(name, _)| ResourceKind::Bucket.named(name));
+        Some(Finding::new(Code::ScrubFailed, me, cause, to_do).about(names))
     }
 }

@@ -49,13 +49,13 @@ impl Alarms {
         let has_others = self.control.state().layout.has_others(self.cluster.who.node);
         let advice_if_deleted = match has_others {
             true => {
-                "If it is gone, leave this node running until all others are up and nothing else is wrong, then \
-                 restart it and stop no other one meanwhile: it fetches from them what it lost."
+                "If it is gone, leave this node running until all others are up and nothing else is wrong. It \
+                 then restarts by itself, and fetches from them what it lost."
             }
             false => {
                 "If it is gone, export what is stored before this node is stopped: no other one has it. The command \
-                 is `ringfort export`, and its next start goes on without that file only after `ringfort doctor \
-                 --accept-loss`."
+                 is `ringfort export`. Afterwards, what that file held can only be restored from a backup, or given up \
+                 with `ringfort doctor --accept-loss`."
             }
         };
 

@@ -1,31 +1,36 @@
-//! Handles damaged or missing files at the start. A single node refuses to start, because no peer has the lost data
-//! (ADR 8). A node continues if all its partitions have other owners. It records the loss, renames the files and
-//! salvages their intact parts. Peers supply the rest (`cluster::durability`).
+//! Handles damage at the start that may have cost any key: in the journal, in the marks, or of the whole index. The store
+//! itself confines damage to tables. A single node refuses to start, because no peer has the lost data (ADR 8). A node
+//! continues if all its partitions have other owners. It records the loss, renames the files and salvages their intact
+//! parts. Peers supply the rest (`cluster::durability`).
 //!
 //! If the node is killed midway, the next start finds the record and finishes the work.
 
 use std::path::Path;
 
 use crate::open::NodeOpenError;
+use ringfort_base::id::NodeId;
 use ringfort_control::recover;
-use ringfort_diagnostics::doctor::offline;
 use ringfort_proto::control::State;
 use ringfort_store::data_dir::DataDir;
-use ringfort_store::disk::FsDisk;
+use ringfort_store::gaps::Gap;
 use ringfort_store::identity::Identity;
-use ringfort_store::index::{IndexError, salvage};
+use ringfort_store::index::IndexError;
 use ringfort_store::journal::writer::OnPoison;
-use ringfort_store::journal::{JournalError, Report, recovery};
+use ringfort_store::journal::{JournalError, Report};
 use ringfort_store::marks;
 use ringfort_store::marks::{MarksError, MarksFile};
 use ringfort_store::memory::{Loss, MemoryFile};
-use ringfort_store::partition::open;
 use ringfort_store::partition::open::{DiskStore, OpenError, Owner};
+use ringfort_store::partition::{StoreError, open};
+use ringfort_store::repair;
+use ringfort_store::repair::journal::{JournalRepair, finish_replacement};
 
 /// Opens the files that record the durable positions of journals, and this node's part in the ring.
 pub(crate) fn open_notes(dir: &DataDir, identity: &Identity) -> Result<(MemoryFile, MarksFile), NodeOpenError> {
     let journal = dir.sub("journal");
     let io = |source| NodeOpenError::Io { doing: "reading what is remembered of journals", source };
+    finish_replacement(&journal)
+        .map_err(|source| NodeOpenError::Io { doing: "replacing the damaged journal", source })?;
     let (memory, aside) = MemoryFile::open(&journal).map_err(io)?;
     if let Some(aside) = aside {
         tracing::warn!(kept_as = %aside.display(), "what this node remembered of journals was damaged; the others are asked");
@@ -93,26 +98,35 @@ pub(crate) fn open_store(
         return Ok(opened?);
     }
     let why = match opened {
-        Ok((store, report)) if store.unreadable().is_empty() => return Ok((store, report)),
-        Ok((store, _)) => {
-            // Closing blocks on the journal, which a runtime thread must not do.
-            std::thread::scope(|scope| drop(scope.spawn(|| store.close())));
-            "a part of the index cannot be read".to_owned()
-        }
         Err(OpenError::Journal(error @ JournalError::Corrupt { .. })) => error.to_string(),
         Err(OpenError::Index(error @ IndexError::Corrupt { .. })) => format!("the index is damaged: {error}"),
-        Err(error) => return Err(error.into()),
+        opened => return Ok(opened?),
     };
     note(memory, why)?;
-    for lost in set_aside(dir, identity).map_err(|error| NodeOpenError::Io {
-        doing: "going on without damaged files",
-        source: std::io::Error::other(error.to_string()),
-    })? {
-        tracing::warn!(lost, "gone on without");
+
+    let was_index_missing = repair::replace_missing_index(&journal, &index)?;
+    if let Some(repair) = JournalRepair::plan(&journal, &index)? {
+        let aside = repair.install(&journal, &index, owner)?;
+        tracing::warn!(kept_as = %aside.display(), "the damaged journal is replaced by its readable records");
     }
-    // The journal's directory may have been replaced.
-    memory.write_again().map_err(|source| NodeOpenError::Io { doing: "noting what is lost", source })?;
-    Ok(look(&journal, &index, owner, on_poison)?)
+
+    let (store, report) = look(&journal, &index, owner, on_poison)?;
+    if was_index_missing {
+        leave_gaps_to_the_refill(&store, state, identity.node)
+            .map_err(|error| NodeOpenError::Io { doing: "closing gaps", source: std::io::Error::other(error) })?;
+    }
+    Ok((store, report))
+}
+
+/// The refill of the whole node brings back every bucket that has another owner. The others keep their gaps.
+fn leave_gaps_to_the_refill(store: &DiskStore, state: &State, me: NodeId) -> Result<(), StoreError> {
+    let only_here = |gap: &Gap| {
+        let assignment = state.layout.assignment(gap.partition());
+        let buckets = state.buckets.values().filter(|bucket| assignment.write_owners(bucket.numbers).eq([me]));
+        buckets.map(|bucket| bucket.id).collect()
+    };
+    let closed: Vec<_> = store.gaps().all().into_iter().map(|gap| (gap.clone(), only_here(&gap))).collect();
+    store.close_gaps(&closed)
 }
 
 fn look(
@@ -122,13 +136,4 @@ fn look(
     on_poison: &impl Fn() -> OnPoison,
 ) -> Result<(DiskStore, Report), OpenError> {
     open::open_dir(journal, index, owner, on_poison())
-}
-
-/// Renames the damaged files. The intact part of the journal goes into the index first.
-fn set_aside(dir: &DataDir, identity: &Identity) -> Result<Vec<String>, offline::OfflineError> {
-    let mut lost = salvage::accept_loss(&dir.sub("index")).map_err(offline::failed)?;
-    if recovery::examine(&FsDisk::new(dir.sub("journal")), &mut |_, _| Ok(())).is_err() {
-        lost.extend(offline::rebuild_journal(dir, identity)?);
-    }
-    Ok(lost)
 }

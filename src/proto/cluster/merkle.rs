@@ -164,6 +164,20 @@ impl Difference {
         self.0.retain(|leaf, _| earlier.0.contains_key(leaf));
     }
 
+    /// The leaves that differ in each bucket.
+    #[must_use]
+    pub fn leaves_by_bucket(&self) -> BTreeMap<BucketId, Leaves> {
+        let mut buckets = BTreeMap::<_, Leaves>::new();
+        for (bucket, leaf) in self.0.keys() {
+            let leaves = buckets.entry(*bucket).or_default();
+            match leaf {
+                Some(leaf) => leaves.add(*leaf),
+                None => *leaves = Leaves::ALL,
+            }
+        }
+        buckets
+    }
+
     #[must_use]
     pub fn scope(&self) -> Scope {
         let mut scope = Scope::default();
@@ -171,7 +185,7 @@ impl Difference {
             scope.buckets.insert(*bucket);
             match leaf {
                 Some(leaf) => scope.leaves.add(*leaf),
-                None => scope.leaves = Leaves([u64::MAX; _]),
+                None => scope.leaves = Leaves::ALL,
             }
         }
         scope
@@ -179,6 +193,13 @@ impl Difference {
 }
 
 impl Leaves {
+    pub const ALL: Self = Self([u64::MAX; _]);
+
+    #[must_use]
+    pub fn overlaps(&self, other: Self) -> bool {
+        self.0.iter().zip(other.0).any(|(mine, theirs)| mine & theirs != 0)
+    }
+
     pub fn add(&mut self, leaf: u8) {
         if let Some(word) = self.0.get_mut(usize::from(leaf / 64)) {
             *word |= 1 << (leaf % 64);

@@ -5,7 +5,7 @@
 //! - A file is deleted only after the changes that removed its last pointer are flushed, and no snapshot holds it.
 //! - An object may always stay in the tree instead. [`collect`] moves it later, and frees the space of old ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use self::files::{Appender, ChunkFiles, FileId, Pointer};
-use crate::index::fjall::{FjallIndex, from_io};
+use crate::index::fjall::{FjallIndex, PreparedSalvage, from_io};
+use crate::index::position::IndexPosition;
 use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::BucketId;
@@ -61,6 +62,7 @@ struct Backlog {
 impl ChunkedIndex {
     /// Opens the chunk files in `dir`. The directory is created only when the first file is written.
     pub(super) fn open(tree: FjallIndex, dir: &Path) -> Result<Self, IndexError> {
+        tree.expect_salvage();
         let files = ChunkFiles::open(dir)?;
         let buckets = files.pin().keys().map(|file| (file.bucket, Backlog::default())).collect();
         Ok(Self { tree, files, writer: Mutex::new(Writer { buckets, ..Writer::default() }) })
@@ -69,6 +71,25 @@ impl ChunkedIndex {
     /// The total size of all chunk files.
     pub fn chunk_bytes(&self) -> u64 {
         self.files.pin().values().map(|file| file.bytes()).sum()
+    }
+
+    /// See [`FjallIndex::are_merges_suspended`].
+    pub(crate) fn are_merges_suspended(&self) -> bool {
+        self.tree.are_merges_suspended()
+    }
+
+    pub(crate) fn resume_merges(&self) {
+        self.tree.resume_merges();
+    }
+
+    /// See [`FjallIndex::prepare_salvage`].
+    pub(crate) fn prepare_salvage(&self, damaged: &BTreeSet<u64>) -> Result<PreparedSalvage<'_>, IndexError> {
+        self.tree.prepare_salvage(damaged)
+    }
+
+    /// See [`FjallIndex::finish_salvage`].
+    pub(crate) fn finish_salvage(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
+        self.tree.finish_salvage(salvage)
     }
 
     /// Returns the object for a tree entry, following it if it is a pointer. `None` if the key was removed meanwhile.
@@ -199,6 +220,18 @@ impl Index for ChunkedIndex {
 
     fn is_full(&self) -> bool {
         self.tree.is_full() || self.writer.lock().appender.is_full()
+    }
+
+    fn has_unsealed_changes(&self) -> bool {
+        self.tree.has_unsealed_changes()
+    }
+
+    fn record_position(&self, position: IndexPosition) {
+        self.tree.record_position(position);
+    }
+
+    fn position(&self) -> Result<Option<IndexPosition>, IndexError> {
+        self.tree.position()
     }
 
     fn seal(&self) {

@@ -1,5 +1,7 @@
 //! The thread that writes the tables of the index: it flushes memtables, compacts, and reclaims space. It replaces fjall's
 //! worker, which compacts without regard to free space and ends at the first full disk.
+//!
+//! A merge that meets a damaged table only suspends the merges. Flushes go on until that table is replaced.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -9,9 +11,10 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use lsm_tree::Table;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::index::IndexError;
+use crate::index::chunks::files;
 use crate::index::fjall::from_lsm;
 use crate::index::levels::{Levels, MERGE_BYTES_MAX, Outcome, bytes_of};
 use crate::index::reclaim::{self, Pass};
@@ -32,6 +35,8 @@ struct State {
     is_short: bool,
     is_closed: bool,
     failure: Option<IndexError>,
+    /// The error of a merge that could not read its input. No merge runs while this is set.
+    damage: Option<IndexError>,
 }
 
 #[derive(Default)]
@@ -39,18 +44,22 @@ struct Shared {
     state: Mutex<State>,
     changed: Condvar,
     garbage_bytes: AtomicU64,
+    /// Held during each merge, and during a salvage.
+    merging: Mutex<()>,
 }
 
 /// The handle of the thread. Dropping it waits for the current step.
+#[derive(Default)]
 pub(super) struct Compactor {
     shared: Arc<Shared>,
-    thread: Option<JoinHandle<()>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Compactor {
-    pub(super) fn spawn(levels: Levels) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
-        let mut worker = Worker::new(levels, Arc::clone(&shared));
+    /// Starts the thread, which must not be running.
+    pub(super) fn start(&self, levels: Levels) -> io::Result<()> {
+        self.shared.state.lock().is_closed = false;
+        let mut worker = Worker::new(levels, Arc::clone(&self.shared));
         let thread = thread::Builder::new().name("compactor".to_owned()).spawn(move || {
             let error = match catch_unwind(AssertUnwindSafe(|| worker.run())) {
                 Ok(Ok(())) => return,
@@ -60,7 +69,36 @@ impl Compactor {
             tracing::error!(%error, "the index cannot write its tables");
             worker.shared.state.lock().failure = Some(error);
         })?;
-        Ok(Self { shared, thread: Some(thread) })
+        *self.thread.lock() = Some(thread);
+        Ok(())
+    }
+
+    /// Waits for the current step, and ends the thread.
+    pub(super) fn stop(&self) {
+        self.shared.state.lock().is_closed = true;
+        self.wake();
+        let _panics_are_caught = self.thread.lock().take().map(JoinHandle::join);
+    }
+
+    /// Makes all later writes fail.
+    pub(super) fn fail(&self, error: IndexError) {
+        self.shared.state.lock().failure = Some(error);
+    }
+
+    /// Why merges are suspended, if they are.
+    pub(super) fn damage(&self) -> Option<IndexError> {
+        self.shared.state.lock().damage.clone()
+    }
+
+    /// Waits for the current merge. No other begins before the result is dropped and [`Self::resume_merges`] is called.
+    pub(super) fn suspend_merges(&self, cause: IndexError) -> MutexGuard<'_, ()> {
+        self.shared.state.lock().damage.get_or_insert(cause);
+        self.shared.merging.lock()
+    }
+
+    pub(super) fn resume_merges(&self) {
+        self.shared.state.lock().damage = None;
+        self.wake();
     }
 
     /// Tells the thread that a memtable was sealed.
@@ -89,9 +127,7 @@ impl Compactor {
 
 impl Drop for Compactor {
     fn drop(&mut self) {
-        self.shared.state.lock().is_closed = true;
-        self.wake();
-        let _panics_are_caught = self.thread.take().map(JoinHandle::join);
+        self.stop();
     }
 }
 
@@ -114,6 +150,11 @@ struct Worker {
 
 fn has_removals(tables: &[Table]) -> bool {
     tables.iter().any(|table| table.tombstone_count() > 0)
+}
+
+/// `EIO` may also come from the output. The next flush then fails, and ends the thread.
+fn is_damage(error: &lsm_tree::Error) -> bool {
+    if let lsm_tree::Error::Io(error) = error { files::is_damage(error) } else { true }
 }
 
 impl Worker {
@@ -140,21 +181,41 @@ impl Worker {
     }
 
     fn run(&mut self) -> lsm_tree::Result<()> {
+        let shared = Arc::clone(&self.shared);
         while self.wait() {
             self.flush()?;
-            if self.compact_at.is_some_and(|at| at <= time::mono()) {
-                self.compact_at = match self.levels.compact()? {
-                    Outcome::Done => Some(time::mono()),
-                    Outcome::NothingToDo => None,
-                    Outcome::NoRoom => Some(time::mono() + RETRY_AFTER),
-                };
-            } else if self.reclaim_at().is_some_and(|at| at <= time::mono()) {
-                self.reclaim()?;
 
-                // A long step flushes meanwhile.
-                if self.levels.is_level_0_full() {
-                    self.compact_at.get_or_insert_with(time::mono);
+            let Some(_merging) = shared.merging.try_lock() else { continue };
+            if shared.state.lock().damage.is_some() {
+                continue;
+            }
+            match self.merge() {
+                Err(error) if is_damage(&error) => {
+                    let error = from_lsm(&error);
+                    tracing::warn!(%error, "a merge cannot read its tables; merges are suspended");
+                    shared.state.lock().damage = Some(error);
+                    self.compact_at = Some(time::mono() + RETRY_AFTER);
                 }
+                merged => merged?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the next compaction, or the next step of a pass, if one is due.
+    fn merge(&mut self) -> lsm_tree::Result<()> {
+        if self.compact_at.is_some_and(|at| at <= time::mono()) {
+            self.compact_at = match self.levels.compact()? {
+                Outcome::Done => Some(time::mono()),
+                Outcome::NothingToDo => None,
+                Outcome::NoRoom => Some(time::mono() + RETRY_AFTER),
+            };
+        } else if self.reclaim_at().is_some_and(|at| at <= time::mono()) {
+            self.reclaim()?;
+
+            // A long step flushes meanwhile.
+            if self.levels.is_level_0_full() {
+                self.compact_at.get_or_insert_with(time::mono);
             }
         }
         Ok(())
@@ -164,7 +225,8 @@ impl Worker {
     fn wait(&mut self) -> bool {
         let mut state = self.shared.state.lock();
         if !state.is_woken {
-            match self.compact_at.into_iter().chain(self.reclaim_at()).min() {
+            let next_merge = self.compact_at.into_iter().chain(self.reclaim_at()).min();
+            match next_merge.filter(|_| state.damage.is_none()) {
                 Some(at) => _ = self.shared.changed.wait_until(&mut state, at),
                 None => self.shared.changed.wait(&mut state),
             }

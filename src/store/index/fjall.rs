@@ -1,24 +1,25 @@
-//! The index on fjall. Our own thread writes its tables (`compactor`).
+//! The index on fjall. Our own thread writes its tables (`compactor`), and reads and inserts go through a `view`.
 //!
 //! Every open discards fjall's own journal. Its records are already in tables or in our journal after the checkpoint,
 //! and in a test a flipped bit in it lost records silently. Only the tables count, and they detect every flip. Without
-//! a journal fjall restarts its sequence at 0, which would hide its own tables, so the sequence is raised above the
-//! highest one in them (ADR 5). That uses two undocumented fields of fjall, so its version is pinned.
+//! a journal fjall restarts its sequence at 0, so we number the changes ourselves, above the highest number in the tables
+//! (ADR 5). All that uses undocumented parts of fjall, so its version is pinned.
 //!
-//! A keyspace's list of tables is trusted only if its checksum matches. fjall writes that checksum but never checks it.
-//! If a list or keyspace is missing, fjall creates an empty one and deletes the tables that no list names.
+//! A keyspace's list of tables is trusted only if its checksum matches. If a list or keyspace is missing, fjall creates
+//! an empty one and deletes the tables that no list names.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree, Database, Keyspace};
 use lsm_tree::compaction::Factory;
-use lsm_tree::{InternalValue, Memtable, SeqNo, Tree, ValueType};
-use parking_lot::{Condvar, Mutex};
+use lsm_tree::{InternalValue, Memtable, SequenceNumberCounter, TableId, ValueType};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use ringfort_base::cgroup;
 
 use super::settings;
@@ -26,9 +27,13 @@ use crate::cache_size;
 use crate::index::bulk::BulkReader;
 use crate::index::compactor::Compactor;
 use crate::index::guard::Guard;
-use crate::index::levels::Levels;
+use crate::index::levels::{Levels, bytes_of};
+use crate::index::manifest::{self, Manifest};
+use crate::index::position::IndexPosition;
+use crate::index::salvage::{self, LostRange, Replacements, Salvage};
 use crate::index::table_check::TableCheck;
-use crate::index::{Change, FrozenScan, Index, IndexError, Visit, voice};
+use crate::index::view::Views;
+use crate::index::{Change, END_OF_KEYS, FrozenScan, Index, IndexError, Visit, directory, voice};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::time;
 
@@ -42,6 +47,8 @@ pub const KEYSPACE_DIR: &str = "keyspaces/1";
 pub const CURRENT: &str = "current";
 /// The names of keyspaces, and their settings.
 pub(super) const NAMES_DIR: &str = "keyspaces/0";
+/// Without this file fjall takes the directory for a new database.
+pub(super) const VERSION_FILE: &str = "version";
 
 /// A smaller object is copied, or a cache that holds it would keep its whole block in memory.
 const SHARED_BYTES_MIN: usize = 32 * 1024;
@@ -50,17 +57,44 @@ const SETTLE_POLL: Duration = Duration::from_millis(2);
 /// Writes wait once this many memtables are unflushed, or this many runs are unmerged. These are fjall's own limits.
 const SEALED_MAX: usize = 4;
 pub(super) const UNORDERED_MAX: usize = 20;
+/// The limit of runs while merges wait for a salvage. The list of tables has one byte for their number.
+const UNORDERED_MAX_WHILE_DAMAGED: usize = 200;
 
 pub struct FjallIndex {
     /// First, so that its thread ends before the database unlocks the directory.
     compactor: Compactor,
-    database: Database,
-    objects: Keyspace,
+    /// Holds the directory's lock. `None` only while it is opened again.
+    database: Mutex<Option<(Database, Keyspace)>>,
+    views: Arc<Views>,
+    guard: Arc<Guard>,
+    /// Numbers the changes.
+    seqno: SequenceNumberCounter,
+    dir: PathBuf,
+    cache_bytes: u64,
     bulk: OnceLock<BulkReader>,
+    /// Whether someone salvages damaged tables. Otherwise a merge that meets one fails the index.
+    is_salvaged: AtomicBool,
     /// The garbage that the active memtable causes.
     unsealed_garbage_bytes: AtomicU64,
     /// Used only for timed waits.
     pause: (Mutex<()>, Condvar),
+}
+
+/// Replacements for damaged tables that are ready to be listed. No merge runs while it exists.
+pub(crate) struct PreparedSalvage<'a> {
+    damaged: BTreeSet<TableId>,
+    replacements: Replacements,
+    _no_merge: MutexGuard<'a, ()>,
+}
+
+impl PreparedSalvage<'_> {
+    pub(crate) fn lost(&self) -> &[LostRange] {
+        &self.replacements.lost
+    }
+
+    pub(crate) fn table_count(&self) -> usize {
+        self.damaged.len()
+    }
 }
 
 impl FjallIndex {
@@ -86,12 +120,9 @@ impl FjallIndex {
     }
 
     pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
-        check_list(&dir.join(NAMES_DIR))?;
-        check_list(&dir.join(KEYSPACE_DIR))?;
-        let start =
-            || discard_journal(dir).map_err(|error| from_io(&error)).and_then(|()| Self::start(dir, cache_bytes));
+        let start = || prepare_to_open(dir).and_then(|()| Self::start(dir, cache_bytes));
         let index = start()?;
-        if settings::are_wanted(&index.objects.config) {
+        if index.database.lock().as_ref().is_some_and(|(_, objects)| settings::are_wanted(&objects.config)) {
             settings::remove_leftover(dir);
             return Ok(index);
         }
@@ -105,61 +136,143 @@ impl FjallIndex {
     fn start(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         voice::listen();
         let guard = Arc::new(Guard::new(dir));
-        let filter: Arc<dyn Factory> = guard.clone();
-        let database = Database::builder(dir)
-            .cache_size(cache_size::scaled(cache_bytes))
-            .worker_threads_unchecked(0)
-            .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
-            .manual_journal_persist(true)
-            .open()
-            .map_err(from_fjall)?;
-        let objects = database.keyspace(KEYSPACE, settings::wanted).map_err(from_fjall)?;
-        let next = objects.tree.get_highest_seqno().map_or(0, |highest| highest + 1);
-        database.supervisor.seqno.fetch_max(next);
-        database.supervisor.snapshot_tracker.set(database.supervisor.seqno.get());
-        let compactor = Compactor::spawn(Levels::new(objects.tree.clone(), guard)).map_err(|error| from_io(&error))?;
-        Ok(Self {
-            compactor,
-            database,
-            objects,
+        let (database, objects) = open_database(dir, cache_bytes, &guard)?;
+
+        let views = Arc::new(Views::new(&objects.tree));
+        let index = Self {
+            compactor: Compactor::default(),
+            database: Mutex::new(Some((database, objects))),
+            seqno: SequenceNumberCounter::new(views.current().highest_seqno().map_or(0, |highest| highest + 1)),
+            views,
+            guard,
+            dir: dir.to_owned(),
+            cache_bytes,
             bulk: OnceLock::new(),
+            is_salvaged: AtomicBool::new(false),
             unsealed_garbage_bytes: AtomicU64::new(0),
             pause: (Mutex::new(()), Condvar::new()),
-        })
+        };
+        index.start_compactor()?;
+        Ok(index)
+    }
+
+    fn start_compactor(&self) -> Result<(), IndexError> {
+        let levels = Levels::new(Arc::clone(&self.views), Arc::clone(&self.guard));
+        self.compactor.start(levels).map_err(|error| from_io(&error))
     }
 
     /// A check for each table that may hold keys in `from..to`.
     pub(crate) fn table_checks(&self, from: &[u8], to: &[u8]) -> Vec<TableCheck> {
         let bounds = (Bound::Included(from), Bound::Excluded(to));
-        let version = self.objects.tree.current_version();
-        let tables = version.iter_tables().filter(|table| table.metadata.key_range.overlaps_with_bounds(&bounds));
+        let view = self.views.current();
+        let tables = view.tables().filter(|table| table.metadata.key_range.overlaps_with_bounds(&bounds));
         tables.map(TableCheck::new).collect()
     }
 
+    /// The number of the list of tables. It rises with every flush and merge.
+    pub(crate) fn list_number(&self) -> u64 {
+        self.views.current().list_number
+    }
+
+    /// Keeps writes going when a merge meets a damaged table. The caller must then salvage it.
+    pub(super) fn expect_salvage(&self) {
+        self.is_salvaged.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a merge could not read its input. Merges then wait for a salvage, or for [`Self::resume_merges`].
+    pub(super) fn are_merges_suspended(&self) -> bool {
+        self.compactor.damage().is_some()
+    }
+
+    pub(super) fn resume_merges(&self) {
+        self.compactor.resume_merges();
+    }
+
+    /// Copies what is readable of these tables, while reads, writes and flushes go on. Merges stay suspended afterwards.
+    pub(super) fn prepare_salvage(&self, damaged: &BTreeSet<TableId>) -> Result<PreparedSalvage<'_>, IndexError> {
+        let cause = IndexError::Corrupt { detail: "a table does not match its checksum".to_owned() };
+        let _no_merge = self.compactor.suspend_merges(cause);
+
+        // A merge may have replaced a table whose data blocks were intact.
+        let tree = self.views.current().tree.clone();
+        let manifest = Manifest::of(&tree);
+        let damaged = manifest.tables().map(|table| table.id).filter(|id| damaged.contains(id)).collect();
+
+        let keyspace = self.dir.join(KEYSPACE_DIR);
+        let replacements = Salvage::new(&keyspace, &mut || tree.get_next_table_id()).replace(&manifest, &damaged)?;
+        Ok(PreparedSalvage { damaged, replacements, _no_merge })
+    }
+
+    /// Lists the replacements, and opens the tree again. Reads go on meanwhile. All changes must be flushed, and no other
+    /// may be applied. After an error the index takes no more changes.
+    pub(super) fn finish_salvage(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
+        self.compactor.stop();
+        self.reopen_with(salvage).inspect_err(|error| self.compactor.fail(error.clone()))
+    }
+
+    fn reopen_with(&self, salvage: &PreparedSalvage<'_>) -> Result<(), IndexError> {
+        let old = self.views.current();
+        assert!(old.active.is_empty() && old.sealed_count() == 0, "the new tree would lack changes in memory");
+        let mut manifest = Manifest::of(&old.tree);
+        salvage.replacements.apply_to(&mut manifest);
+
+        let mut database = self.database.lock();
+        let keyspace = self.dir.join(KEYSPACE_DIR);
+        salvage::keep_for_inspection(&keyspace, &salvage.damaged, &self.dir.with_file_name(directory::DAMAGED));
+        manifest.install(&keyspace).map_err(|error| from_io(&error))?;
+
+        *database = None;
+        prepare_to_open(&self.dir)?;
+        let (_, objects) = database.insert(open_database(&self.dir, self.cache_bytes, &self.guard)?);
+
+        // A scan may still hold a merged table of the old tree, which deletes its file by name when it is dropped.
+        while objects.tree.next_table_id() < old.tree.next_table_id() {
+            objects.tree.get_next_table_id();
+        }
+        self.views.switch_to(&objects.tree);
+        self.bulk.get().inspect(|bulk| bulk.clear());
+        self.start_compactor()
+    }
+
     /// Returns whether the memtable is full.
-    fn insert(&self, key: &[u8], object: Option<RecordBytes>) -> bool {
-        let supervisor = &self.database.supervisor;
-        let number = supervisor.seqno.next();
-        let (_, memtable_bytes) = match object {
-            Some(object) => self.objects.tree.insert(key, object, number),
+    fn insert(&self, memtable: &Memtable, key: &[u8], object: Option<RecordBytes>) -> bool {
+        let number = self.seqno.next();
+        let (_, memtable_bytes) = memtable.insert(match object {
+            Some(object) => InternalValue::from_components(key, object, number, ValueType::Value),
             None => {
                 self.add_garbage(key.len() as u64);
-                self.objects.tree.remove(key, number)
+                InternalValue::new_tombstone(key, number)
             }
-        };
-        supervisor.snapshot_tracker.publish(number);
-        memtable_bytes >= cache_size::scaled(INDEX_MEMTABLE_BYTES)
+        });
+        self.is_full_at(memtable_bytes)
+    }
+
+    /// Sealing takes the tree's lock, so the memtable grows a while longer if a merge is about to hold that.
+    fn is_full_at(&self, memtable_bytes: u64) -> bool {
+        let limit = cache_size::scaled(INDEX_MEMTABLE_BYTES);
+        memtable_bytes >= if self.guard.is_finishing.load(Ordering::Acquire) { 2 * limit } else { limit }
     }
 
     /// Applies backpressure when flushes or compactions fall behind. fjall's own inserts do this too, but they also
-    /// write each change to its journal, which is never read.
-    fn await_tables(&self) -> Result<(), IndexError> {
+    /// write each change to its journal, which is never read. Returns the memtable that takes the next changes.
+    fn await_tables(&self) -> Result<Arc<Memtable>, IndexError> {
         loop {
             self.compactor.check()?;
-            let tree = &self.objects.tree;
-            if tree.sealed_memtable_count() < SEALED_MAX && tree.l0_run_count() < UNORDERED_MAX {
-                return Ok(());
+            let view = self.views.current();
+            let runs_max = match self.compactor.damage() {
+                None => UNORDERED_MAX,
+                Some(_)
+                    if self.is_salvaged.load(Ordering::Relaxed) && view.level_0_runs < UNORDERED_MAX_WHILE_DAMAGED =>
+                {
+                    UNORDERED_MAX_WHILE_DAMAGED
+                }
+                Some(damage) => return Err(damage),
+            };
+            if view.sealed_count() < SEALED_MAX && view.level_0_runs < runs_max {
+                return Ok(Arc::clone(&view.active));
             }
+
+            drop(view);
             self.pause.1.wait_for(&mut self.pause.0.lock(), SETTLE_POLL);
         }
     }
@@ -167,7 +280,7 @@ impl FjallIndex {
     /// The tree drops a sealed memtable once its tables are in the synced list, which shows that it is durable. The
     /// highest sequence in the tables does not, because a compaction drops removals, even the newest.
     fn poll_for_flush(&self, poll: Duration, deadline: Instant) -> Result<(), IndexError> {
-        while self.objects.tree.sealed_memtable_count() > 0 {
+        while self.views.current().sealed_count() > 0 {
             self.compactor.check()?;
             let left = deadline.saturating_duration_since(time::mono());
             if left.is_zero() {
@@ -177,33 +290,36 @@ impl FjallIndex {
         }
         Ok(())
     }
+
+    fn value(&self, key: &[u8]) -> Result<Option<lsm_tree::Slice>, IndexError> {
+        let entry = self.views.current().get(key).map_err(|error| from_lsm(&error))?;
+        Ok(entry.filter(|entry| !entry.is_tombstone()).map(|entry| entry.value))
+    }
 }
 
-/// Fails with `Corrupt` if a keyspace's list of tables is missing or damaged.
-///
-/// ```text
-/// current = list number u64 · XXH3-128 of the file v<list number> · 0      all little-endian
-/// ```
-pub(super) fn check_list(keyspace: &Path) -> Result<(), IndexError> {
-    let corrupt = |what: &str| IndexError::Corrupt { detail: format!("{}: {what}", keyspace.display()) };
-    let read = |name: &str| {
-        std::fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
-            IndexError::Corrupt { detail } => corrupt(&format!("its list of tables is missing: {detail}")),
-            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => other,
-        })
-    };
-    let current = read(CURRENT)?;
-    let number = current.get(..8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
-    let checksum = current.get(8..24).and_then(|bytes| bytes.try_into().ok()).map(u128::from_le_bytes);
-    let (Some(number), Some(checksum), Some([0])) = (number, checksum, current.get(24..)) else {
-        return Err(corrupt("the number of its list of tables is damaged"));
-    };
-    // A damaged list changes about half the bits of its hash. A difference of one bit means that only the checksum is
-    // damaged.
-    if (xxhash_rust::xxh3::xxh3_128(&read(&format!("v{number}"))?) ^ checksum).count_ones() > 1 {
-        return Err(corrupt("its list of tables is damaged"));
+fn open_database(dir: &Path, cache_bytes: u64, guard: &Arc<Guard>) -> Result<(Database, Keyspace), IndexError> {
+    let filter: Arc<dyn Factory> = guard.clone();
+    let database = Database::builder(dir)
+        .cache_size(cache_size::scaled(cache_bytes))
+        .worker_threads_unchecked(0)
+        .with_compaction_filter_factories(Arc::new(move |_| Some(Arc::clone(&filter))))
+        .manual_journal_persist(true)
+        .open()
+        .map_err(from_fjall)?;
+    let objects = database.keyspace(KEYSPACE, settings::wanted).map_err(from_fjall)?;
+    Ok((database, objects))
+}
+
+/// Refuses a directory in which fjall would begin anew, and discards fjall's journal.
+fn prepare_to_open(dir: &Path) -> Result<(), IndexError> {
+    std::fs::metadata(dir.join(VERSION_FILE)).map_err(|error| from_io(&error))?;
+    manifest::read_checked(&dir.join(KEYSPACE_DIR))?;
+
+    // An outdated list of names may have no table, and fjall deletes a keyspace that has no name.
+    if Manifest::read(&dir.join(NAMES_DIR))?.tables().next().is_none() {
+        return Err(IndexError::Corrupt { detail: format!("{}: its keyspace has no name", dir.display()) });
     }
-    Ok(())
+    discard_journal(dir).map_err(|error| from_io(&error))
 }
 
 fn discard_journal(dir: &Path) -> io::Result<()> {
@@ -216,64 +332,66 @@ fn discard_journal(dir: &Path) -> io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
+fn visit_all(
+    entries: impl Iterator<Item = lsm_tree::Result<InternalValue>>,
+    visit: &mut Visit<'_>,
+) -> Result<(), IndexError> {
+    for entry in entries {
+        let entry = entry.map_err(|error| from_lsm(&error))?;
+        if visit(&entry.key.user_key, &entry.value).is_break() {
+            break;
+        }
+    }
+    Ok(())
+}
+
 impl Index for FjallIndex {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, IndexError> {
-        Ok(self.objects.get(key).map_err(from_fjall)?.map(|object| object.to_vec()))
+        Ok(self.value(key)?.map(|object| object.to_vec()))
     }
 
     fn get_shared(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let found = self.objects.get(key).map_err(from_fjall)?;
+        let found = self.value(key)?;
         Ok(found.map(|object| if object.len() >= SHARED_BYTES_MIN { object.into() } else { RecordBytes::new(&object) }))
     }
 
     fn get_bulk(&self, key: &[u8]) -> Result<Option<RecordBytes>, IndexError> {
-        let found = self.bulk.get_or_init(BulkReader::new).get(&self.objects.tree, key);
-        Ok(found.map_err(|error| from_fjall(error.into()))?.map(Into::into))
+        let found = self.bulk.get_or_init(BulkReader::new).get(&self.views.current(), key);
+        Ok(found.map_err(|error| from_lsm(&error))?.map(Into::into))
     }
 
     fn apply(&self, changes: &[Change<'_>]) -> Result<(), IndexError> {
-        self.await_tables()?;
+        let mut memtable = self.await_tables()?;
         for change in changes {
-            if self.insert(change.key, change.object.map(RecordBytes::new)) {
+            if self.insert(&memtable, change.key, change.object.map(RecordBytes::new)) {
+                drop(memtable);
                 self.seal();
-                self.await_tables()?;
+                memtable = self.await_tables()?;
             }
         }
         Ok(())
     }
 
     fn apply_shared(&self, changes: &[(&[u8], Option<RecordBytes>)]) -> Result<(), IndexError> {
-        self.await_tables()?;
+        let memtable = self.await_tables()?;
         for (key, object) in changes {
-            self.insert(key, object.clone());
+            self.insert(&memtable, key, object.clone());
         }
         Ok(())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
-        for guard in self.objects.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to))) {
-            let (key, object) = guard.into_inner().map_err(from_fjall)?;
-            if visit(&key, &object).is_break() {
-                break;
-            }
-        }
-        Ok(())
+        visit_all(self.views.current().range(from, to), visit)
     }
 
     fn scan_back(&self, from: &[u8], to: &[u8], visit: &mut Visit<'_>) -> Result<(), IndexError> {
-        for guard in self.objects.range::<&[u8], _>((Bound::Included(from), Bound::Excluded(to))).rev() {
-            let (key, object) = guard.into_inner().map_err(from_fjall)?;
-            if visit(&key, &object).is_break() {
-                break;
-            }
-        }
-        Ok(())
+        visit_all(self.views.current().range(from, to).rev(), visit)
     }
 
     /// Pins a single version of the tree. A snapshot of fjall would also keep every later memtable in memory.
     fn freeze(&self, pending: Vec<(Vec<u8>, Option<RecordBytes>)>) -> FrozenScan {
-        let version = self.objects.tree.get_version_history_lock().latest_version();
-        let next = self.database.supervisor.seqno.get();
+        let view = self.views.current();
+        let next = self.seqno.get();
 
         let on_top = Arc::new(Memtable::new(0));
         for (key, object) in pending {
@@ -282,25 +400,29 @@ impl Index for FjallIndex {
                 None => InternalValue::new_tombstone(key, next),
             });
         }
-
-        Box::new(move |from, to, visit| {
-            let on_top = Some((Arc::clone(&on_top), SeqNo::MAX));
-            for entry in Tree::create_internal_range(version.clone(), &(from..to), next, on_top) {
-                let entry = entry.map_err(|error| from_lsm(&error))?;
-                if visit(&entry.key.user_key, &entry.value).is_break() {
-                    break;
-                }
-            }
-            Ok(())
-        })
+        Box::new(move |from, to, visit| visit_all(view.range_at(from, to, next, Arc::clone(&on_top)), visit))
     }
 
     fn is_full(&self) -> bool {
-        self.objects.tree.active_memtable().size() >= cache_size::scaled(INDEX_MEMTABLE_BYTES)
+        self.is_full_at(self.views.current().active.size())
+    }
+
+    fn has_unsealed_changes(&self) -> bool {
+        !self.views.current().active.is_empty()
+    }
+
+    fn record_position(&self, position: IndexPosition) {
+        self.insert(&self.views.current().active, &END_OF_KEYS, Some(position.encode().into()));
+    }
+
+    fn position(&self) -> Result<Option<IndexPosition>, IndexError> {
+        let view = self.views.current();
+        let entry = view.get(&END_OF_KEYS).map_err(|error| from_lsm(&error))?;
+        Ok(IndexPosition::if_current(entry, view.highest_seqno()))
     }
 
     fn seal(&self) {
-        if self.objects.tree.rotate_memtable().is_some() {
+        if self.has_unsealed_changes() && self.views.rotate() {
             let sealed = self.unsealed_garbage_bytes.swap(0, Ordering::Relaxed);
             self.compactor.garbage_bytes().fetch_add(sealed, Ordering::AcqRel);
             self.compactor.wake();
@@ -308,7 +430,7 @@ impl Index for FjallIndex {
     }
 
     fn last_change(&self) -> Option<u64> {
-        self.objects.tree.get_highest_seqno()
+        self.views.current().highest_seqno()
     }
 
     fn add_garbage(&self, bytes: u64) {
@@ -334,14 +456,17 @@ impl Index for FjallIndex {
 
     fn bytes(&self) -> u64 {
         // Without fjall's journal, whose file is made 64 MiB long and is thrown away.
-        self.objects.disk_space()
+        bytes_of(self.views.current().tables())
     }
 
+    /// Asks the tree, and may wait for its lock: a view can name a list that the engine has just deleted.
     fn files(&self) -> Vec<PathBuf> {
-        let version = self.objects.tree.current_version();
-        let keyspace = &self.objects.tree.tree_config().path;
+        let _not_while_reopening = self.database.lock();
+        let version = self.views.current().tree.current_version();
+        let keyspace = self.dir.join(KEYSPACE_DIR);
+
         let mut files = vec![keyspace.join(CURRENT), keyspace.join(format!("v{}", version.id()))];
-        files.extend(version.iter_tables().map(|table| table.path.to_path_buf()));
+        files.extend(version.iter_tables().map(|table| manifest::table_path(&keyspace, table.id())));
         files
     }
 }
@@ -382,7 +507,7 @@ pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
 pub(crate) fn from_io(error: &io::Error) -> IndexError {
     let detail = error.to_string();
     let kind = error.kind();
-    if [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&kind) {
+    if crate::data_dir::is_disk_full(kind) {
         IndexError::Full { detail }
     } else if [io::ErrorKind::NotFound, io::ErrorKind::UnexpectedEof].contains(&kind) {
         // A missing or truncated file counts as damage.
@@ -393,180 +518,4 @@ pub(crate) fn from_io(error: &io::Error) -> IndexError {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::ops::ControlFlow;
-    use std::time::Duration;
-
-    use fjall::AbstractTree;
-
-    use super::{FjallIndex, INDEX_MEMTABLE_BYTES};
-    use crate::index::{Change, Index};
-    use ringfort_base::time;
-
-    fn all(index: &FjallIndex) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let mut found = Vec::new();
-        index
-            .scan(&[], &[255; 9], &mut |key, object| {
-                found.push((key.to_vec(), object.to_vec()));
-                ControlFlow::Continue(())
-            })
-            .unwrap();
-        found
-    }
-
-    /// fjall's own rotation lets the memtable grow for as long as its worker is busy, and can stall.
-    #[test]
-    fn a_memtable_stays_within_its_limit_however_busy_the_worker_is() {
-        const WRITES: u32 = 400_000;
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        let mut largest = 0;
-        for n in 0..WRITES {
-            // Unordered keys give the compactions work.
-            let key = format!("{:032}", u64::from(n) * 7_919_101 % 1_000_003);
-            index.apply(&[Change { key: key.as_bytes(), object: Some(&[7; 100]) }]).unwrap();
-            largest = largest.max(index.objects.tree.active_memtable().size());
-        }
-        assert!(largest < INDEX_MEMTABLE_BYTES + 1024, "{largest}");
-    }
-
-    #[test]
-    fn bulk_reads_find_the_newest_table_and_leave_the_main_cache_alone() {
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        assert!(index.objects.tree.tree_config().descriptor_table.is_some());
-        for object in [Some(vec![1; 70_000]), Some(vec![2; 70_000]), None] {
-            index.apply(&[Change { key: b"k", object: object.as_deref() }]).unwrap();
-            assert!(index.get_bulk(b"k").unwrap().is_none());
-            index.settle(time::mono() + Duration::from_secs(60)).unwrap();
-            assert!(index.get_bulk(b"k").unwrap().as_deref() == object.as_deref());
-            assert!(object.is_none() || index.objects.tree.tree_config().cache.size() < 70_000);
-        }
-    }
-
-    #[test]
-    fn a_frozen_scan_outlasts_later_writes_and_compactions() {
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        let put = |keys: &[u8], value: u8| {
-            keys.chunks(1).for_each(|key| index.apply(&[Change { key, object: Some(&[value]) }]).unwrap());
-        };
-        let settle = || index.settle(time::mono() + Duration::from_secs(60)).unwrap();
-        put(b"abcd", b'1');
-        settle();
-        put(b"b", b'2');
-        let frozen = index.freeze(vec![(b"c".into(), Some(b"3".to_vec().into())), (b"d".into(), None)]);
-
-        for _ in 0..10 {
-            put(b"abcde", b'9');
-            settle();
-        }
-
-        let mut found = Vec::new();
-        let scanned = frozen(b"a", b"z", &mut |key, object| {
-            found.extend([key, object].concat());
-            ControlFlow::Continue(())
-        });
-        scanned.unwrap();
-        assert_eq!(found, b"a1b2c3");
-    }
-
-    #[test]
-    fn a_settled_index_keeps_no_memtable_in_memory() {
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-        let memtable = std::sync::Arc::downgrade(&index.objects.tree.active_memtable());
-        let deadline = time::mono() + Duration::from_secs(10);
-        index.settle(deadline).unwrap();
-        // The compactor holds it a moment longer.
-        while memtable.strong_count() > 0 {
-            assert!(time::mono() < deadline, "the memtable is still held");
-            std::thread::yield_now();
-        }
-        assert_eq!(all(&index), [(b"a".to_vec(), b"1".to_vec())]);
-    }
-
-    /// Measured without the check: the 103rd random flip here hid keys, and the index opened as if nothing were wrong.
-    #[test]
-    fn a_list_of_tables_with_any_bit_flipped_is_refused() {
-        let parent = tempfile::tempdir().unwrap();
-        let dir = parent.path().join("db");
-        let index = FjallIndex::create(&dir).unwrap();
-        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-        index.settle(time::mono() + Duration::from_secs(10)).unwrap();
-        drop(index);
-        let keyspace = dir.join(super::KEYSPACE_DIR);
-        let refused_when_flipped = |name: &str, byte: usize, bit: u8| {
-            let whole = std::fs::read(keyspace.join(name)).unwrap();
-            let mut flipped = whole.clone();
-            *flipped.get_mut(byte).unwrap() ^= 1 << bit;
-            std::fs::write(keyspace.join(name), &flipped).unwrap();
-            let refused = super::check_list(&keyspace).is_err();
-            std::fs::write(keyspace.join(name), whole).unwrap();
-            refused
-        };
-        let current = std::fs::read(keyspace.join("current")).unwrap();
-        let list = format!("v{}", u64::from_le_bytes(*current.first_chunk().unwrap()));
-        for byte in 0..std::fs::read(keyspace.join(&list)).unwrap().len() {
-            assert!((0..8).all(|bit| refused_when_flipped(&list, byte, bit)), "{list} byte {byte}");
-        }
-        for byte in 0..current.len() {
-            // Bytes 8 to 23 are the checksum. One flipped bit there does not mean that the list is damaged.
-            let checksum = (8..24).contains(&byte);
-            assert!((0..8).all(|bit| refused_when_flipped("current", byte, bit) != checksum), "current byte {byte}");
-        }
-        super::check_list(&keyspace).unwrap();
-    }
-
-    #[test]
-    fn a_removal_that_a_compaction_drops_at_once_is_settled_all_the_same() {
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        // Every fourth table triggers a compaction, which ends long before the next poll.
-        for _ in 0..5 {
-            index.apply(&[Change { key: b"a", object: Some(b"1") }, Change { key: b"a", object: None }]).unwrap();
-            index.seal();
-            index.poll_for_flush(Duration::from_millis(100), time::mono() + Duration::from_secs(10)).unwrap();
-        }
-    }
-
-    #[test]
-    fn an_engine_that_can_write_no_more_tables_is_noticed_at_once_and_says_why() {
-        let parent = tempfile::tempdir().unwrap();
-        let dir = parent.path().join("db");
-        let index = FjallIndex::create(&dir).unwrap();
-        std::fs::remove_dir_all(dir.join(super::KEYSPACE_DIR).join("tables")).unwrap();
-        index.apply(&[Change { key: b"a", object: Some(b"1") }]).unwrap();
-        let error = index.settle(time::mono() + Duration::from_secs(10)).unwrap_err().to_string();
-        assert!(error.contains("No such file"), "{error}");
-    }
-
-    #[test]
-    fn an_empty_index_takes_next_to_no_room() {
-        let parent = tempfile::tempdir().unwrap();
-        let index = FjallIndex::create(&parent.path().join("db")).unwrap();
-        assert!(index.bytes() < 64 * 1024, "{}", index.bytes());
-    }
-
-    #[test]
-    fn what_is_settled_survives_the_loss_of_fjalls_journal_and_later_writes_win() {
-        let parent = tempfile::tempdir().unwrap();
-        let dir = parent.path().join("db");
-        drop(FjallIndex::create(&dir).unwrap());
-        let put = |index: &FjallIndex, key: &[u8], object: &[u8]| {
-            index.apply(&[Change { key, object: Some(object) }]).unwrap();
-        };
-        for round in 0..4_u8 {
-            let index = FjallIndex::open(&dir).unwrap();
-            let before = all(&index);
-            assert_eq!(before.len(), if round == 0 { 0 } else { 2 }, "round {round}: {before:?}");
-            assert_eq!(index.get(b"a").unwrap(), (round > 0).then(|| vec![round - 1]));
-            put(&index, b"a", &[round]);
-            put(&index, b"b", &[round]);
-            assert_eq!(index.get(b"a").unwrap(), Some(vec![round]));
-            index.settle(time::mono() + Duration::from_secs(10)).unwrap();
-            put(&index, b"lost", b"never settled");
-        }
-    }
-}
+mod tests;

@@ -1,9 +1,12 @@
-//! The filter that every compaction of the index runs through. It stops a compaction before the disk is full, and drops
-//! replaced values while a single table is rewritten.
+//! The filter that every compaction of the index runs through. It stops a compaction before the disk is full, drops
+//! replaced values while a single table is rewritten, and syncs the new tables before the engine locks the tree.
 
+use std::fs::File;
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lsm_tree::compaction::filter::Context;
 use lsm_tree::compaction::{CompactionFilter, Factory, ItemAccessor, Verdict};
@@ -11,22 +14,28 @@ use lsm_tree::table::filter::standard_bloom::Builder;
 use lsm_tree::{InternalValue, SeqNo, Table};
 use parking_lot::Mutex;
 
+use crate::index::fjall::KEYSPACE_DIR;
+use crate::index::manifest;
 use crate::space;
 
 /// Free space that a compaction leaves for logs and small files.
 const MARGIN_BYTES: u64 = 8 * 1024 * 1024;
 /// A compaction checks free space each time it has written this much. A smaller one may use the margin.
 const CHECK_EVERY_BYTES: u64 = 1024 * 1024;
+/// See [`Filter::sync_output`]. Syncing a finished table costs next to nothing.
+const SYNCED_FILES_MAX: usize = 8;
 
 pub(super) struct Guard {
     dir: PathBuf,
     /// See [`Guard::dropping_keys_of`].
     newer: AssertUnwindSafe<Mutex<Vec<Table>>>,
+    /// Set when a merge has read all its input. The engine then locks the tree until the result is listed.
+    pub(super) is_finishing: Arc<AtomicBool>,
 }
 
 impl Guard {
     pub(super) fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned(), newer: AssertUnwindSafe(Mutex::default()) }
+        Self { dir: dir.to_owned(), newer: AssertUnwindSafe(Mutex::default()), is_finishing: Arc::default() }
     }
 
     /// Whether the disk has room for a compaction that writes `bytes`.
@@ -61,7 +70,13 @@ impl Factory for Guard {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Filter { dir: self.dir.clone(), newer: self.newer.lock().clone(), unchecked_bytes: 0 })
+        Box::new(Filter {
+            dir: self.dir.clone(),
+            newer: self.newer.lock().clone(),
+            unchecked_bytes: 0,
+            has_large_output: false,
+            is_finishing: Arc::clone(&self.is_finishing),
+        })
     }
 }
 
@@ -69,6 +84,17 @@ struct Filter {
     dir: PathBuf,
     newer: Vec<Table>,
     unchecked_bytes: u64,
+    has_large_output: bool,
+    is_finishing: Arc<AtomicBool>,
+}
+
+impl Filter {
+    /// The merge's last table is among the newest files. Flushes may have added others since.
+    fn sync_output(&self) -> io::Result<()> {
+        let keyspace = self.dir.join(KEYSPACE_DIR);
+        let newest = manifest::table_files(&keyspace)?.into_iter().rev().take(SYNCED_FILES_MAX);
+        newest.map(|id| manifest::table_path(&keyspace, id)).try_for_each(|path| File::open(path)?.sync_data())
+    }
 }
 
 impl CompactionFilter for Filter {
@@ -79,10 +105,21 @@ impl CompactionFilter for Filter {
         self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
         if self.unchecked_bytes >= CHECK_EVERY_BYTES {
             self.unchecked_bytes = 0;
+            self.has_large_output = true;
             if !has_free(&self.dir, MARGIN_BYTES) {
                 return Err(io::Error::from(io::ErrorKind::StorageFull).into());
             }
         }
         Ok(Verdict::Keep)
+    }
+
+    fn finish(self: Box<Self>) {
+        // The engine syncs its last table again under the lock, and gets any error then.
+        if self.has_large_output
+            && let Err(error) = self.sync_output()
+        {
+            tracing::debug!(%error, "the tables of a merge were not synced in advance");
+        }
+        self.is_finishing.store(true, Ordering::Release);
     }
 }

@@ -2,6 +2,7 @@
 //! calls them, so the levels do not change between a choice and its execution. Every step leaves a valid tree on disk.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use std::{fs, io, panic, thread};
@@ -10,9 +11,10 @@ use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDo
 use lsm_tree::table::Writer;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, Result, SeqNo, Table, TableId};
 
-use crate::index::fjall::{CURRENT, UNORDERED_MAX};
-use crate::index::guard;
+use crate::index::fjall::{CURRENT, UNORDERED_MAX, from_lsm};
 use crate::index::guard::Guard;
+use crate::index::view::Views;
+use crate::index::{IndexError, guard};
 
 /// The deepest level. Level 0 takes flushed memtables, and the others fill from the deepest upward.
 const LAST: u8 = 6;
@@ -39,6 +41,7 @@ pub(super) enum Outcome {
 
 pub(super) struct Levels {
     tree: AnyTree,
+    views: Arc<Views>,
     guard: Arc<Guard>,
 }
 
@@ -48,8 +51,8 @@ pub(super) fn bytes_of<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
 }
 
 impl Levels {
-    pub(super) fn new(tree: AnyTree, guard: Arc<Guard>) -> Self {
-        Self { tree, guard }
+    pub(super) fn new(views: Arc<Views>, guard: Arc<Guard>) -> Self {
+        Self { tree: views.current().tree.clone(), views, guard }
     }
 
     /// All tables in the order in which a read searches them: the newest first.
@@ -80,7 +83,9 @@ impl Levels {
     /// Writes the sealed memtables, and returns the new tables.
     pub(super) fn flush(&self) -> Result<Vec<Table>> {
         let first_new = self.tree.next_table_id();
-        self.tree.flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?;
+        if self.tree.flush(&self.tree.get_flush_lock(), NO_SNAPSHOTS)?.is_some() {
+            self.views.refresh();
+        }
         Ok(self.level(0).into_iter().filter(|table| table.id() >= first_new).collect())
     }
 
@@ -126,7 +131,8 @@ impl Levels {
 
     /// Merges all tables into the last level, which also drops tombstones.
     pub(super) fn merge_all(&self, live_bytes: u64) -> Result<Outcome> {
-        self.if_room(live_bytes, || self.with_flushes(|| self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS)))
+        let merge = || self.publish(self.tree.major_compact(TABLE_BYTES, NO_SNAPSHOTS));
+        self.if_room(live_bytes, || self.with_flushes(merge))
     }
 
     /// Merges level 0 into the next used level. If that is too large, level 0 becomes a new level above it. Tables that
@@ -214,7 +220,14 @@ impl Levels {
     }
 
     fn run(&self, strategy: impl CompactionStrategy + 'static) -> Result<()> {
-        self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS)
+        self.publish(self.tree.compact(Arc::new(strategy), NO_SNAPSHOTS))
+    }
+
+    /// Ends a compaction. Readers let go of its input, which deletes those files.
+    fn publish(&self, compacted: Result<()>) -> Result<()> {
+        self.guard.is_finishing.store(false, Ordering::Release);
+        self.views.refresh();
+        compacted
     }
 
     /// Runs a merge or a scan while a second thread flushes. A merge of deep levels can take a minute, and a checkpoint that waited for
@@ -238,25 +251,19 @@ impl Levels {
         })
     }
 
-    /// Runs a compaction that is expected to write `bytes`. If it runs out of room, its unfinished tables are removed.
+    /// Runs a compaction that is expected to write `bytes`. If it fails, its unfinished tables are removed.
     fn if_room(&self, bytes: u64, compact: impl FnOnce() -> Result<()>) -> Result<Outcome> {
         if !self.guard.has_room(bytes) {
             return Ok(Outcome::NoRoom);
         }
         let first_new = self.tree.next_table_id();
-        let error = match compact() {
-            Err(lsm_tree::Error::Io(error))
-                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
-            {
-                error
-            }
-            other => return other.map(|()| Outcome::Done),
-        };
+        let Err(error) = compact() else { return Ok(Outcome::Done) };
+
         let version = self.tree.current_version();
         let dir = &self.tree.tree_config().path;
         // The list on disk may name the new tables already. Then only the next open can tell what is needed.
         if !fs::read(dir.join(CURRENT))?.starts_with(&version.id().to_le_bytes()) {
-            return Err(error.into());
+            return Err(error);
         }
         for id in first_new..self.tree.next_table_id() {
             if version.iter_tables().all(|table| table.id() != id) {
@@ -264,7 +271,7 @@ impl Levels {
                     fs::remove_file(dir.join(lsm_tree::file::TABLES_FOLDER).join(id.to_string()));
             }
         }
-        Ok(Outcome::NoRoom)
+        if matches!(from_lsm(&error), IndexError::Full { .. }) { Ok(Outcome::NoRoom) } else { Err(error) }
     }
 }
 

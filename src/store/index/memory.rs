@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use parking_lot::RwLock;
 
+use crate::index::position::IndexPosition;
 use crate::index::{Change, FrozenScan, Index, IndexError, Visit};
 use crate::journal::writer::RecordBytes;
 
@@ -66,6 +67,16 @@ impl Index for MemoryIndex {
 
     fn is_full(&self) -> bool {
         false
+    }
+
+    fn has_unsealed_changes(&self) -> bool {
+        false
+    }
+
+    fn record_position(&self, _position: IndexPosition) {}
+
+    fn position(&self) -> Result<Option<IndexPosition>, IndexError> {
+        Ok(None)
     }
 
     fn seal(&self) {}

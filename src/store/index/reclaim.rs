@@ -63,14 +63,7 @@ impl Pass {
     pub(super) fn step(&mut self, levels: &Levels) -> Result<Option<Outcome>> {
         if let Some(id) = self.unmeasured.pop() {
             let scan = || levels.with_newer(id).map(|(table, newer)| measure(&table, &newer)).transpose();
-            match levels.with_flushes(|| Ok(scan()))? {
-                Ok(garbage) => self.garbage.extend(garbage.map(|garbage| (id, garbage))),
-                Err(error) => {
-                    // A merge could meet this table too, and its error would stop the index.
-                    tracing::warn!(%error, table = id, "an index table cannot be read; no space is reclaimed");
-                    return Ok(Some(Outcome::NothingToDo));
-                }
-            }
+            self.garbage.extend(levels.with_flushes(scan)?.map(|garbage| (id, garbage)));
             return Ok(None);
         }
         let Some(chosen) = &mut self.chosen else { return self.choose(levels) };

@@ -1,436 +1,282 @@
-//! Rebuilds a damaged index: its tables are copied into a fresh index, and the old one is set aside. Unreadable parts
-//! are recorded as key ranges, in which a missing key is reported as `corrupt`.
+//! Replaces damaged tables by tables with their readable entries, and reports the key ranges that were lost. It writes only
+//! new files. Nothing changes for readers until the caller installs the new list, so it can be interrupted and repeated.
 //!
-//! ```text
-//! index/db            in use          index/db.rebuild    being filled; removed at the next start
-//! index/db.broken-N   set aside       index/db.fresh      filled; replaces db now or at the next start
-//! index/REBUILD       left by a process whose index failed while running
-//! index/chunks        stays in place; a rebuild drops the pointers to damaged chunks
-//! index/unreadable.json   the lost ranges
-//! ```
-//! An initialized node never silently gets an empty index, because the journal lacks the checkpointed data.
+//! A lost entry may have replaced one in an older table. If the damaged table's filter says that it had that key, the new
+//! table gets an empty value for it, which fails its checksum and so reads as damaged. Without a filter, the range is
+//! reported as one that [hides newer values](LostRange::hides_newer).
 
-use std::panic::AssertUnwindSafe;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fs, io};
 
-use fjall::{AbstractTree, SeqNo};
-use lsm_tree::{AnyTree, SequenceNumberCounter, UserKey};
-use serde::{Deserialize, Serialize};
+use lsm_tree::table::filter::standard_bloom::Builder;
+use lsm_tree::{InternalValue, SeqNo, Table, TableId, UserKey, ValueType};
 
-use crate::data_dir;
-use crate::index::chunks::files::{self, ChunkFiles, Pointer};
-use crate::index::chunks::{ChunkedIndex, check};
-use crate::index::fjall::FjallIndex;
-use crate::index::table_check::TableCheck;
-use crate::index::{Change, Index, IndexError, fjall as engine};
-use ringfort_base::{codec, time};
+use crate::index::blocks::{self, Piece};
+use crate::index::fjall::{from_io, from_lsm};
+use crate::index::manifest::{self, ListedTable, Manifest, Run};
+use crate::index::tables::{self, NewTable, TableFiles};
+use crate::index::{END_OF_KEYS, IndexError, guard};
 
-pub(crate) const DB: &str = "db";
-const CHUNKS: &str = "chunks";
-const REBUILD_DIR: &str = "db.rebuild";
-const FRESH: &str = "db.fresh";
-const REBUILD_MARK: &str = "REBUILD";
-const UNREADABLE: &str = "unreadable.json";
+/// The size at which a merge begins its next table, as in the engine's own merges.
+const TABLE_BYTES: u64 = 64 * 1024 * 1024;
+/// So many damaged tables are kept for inspection. A failing disk must not fill up with them.
+const KEPT_TABLES_MAX: usize = 4;
 
-/// Flushing a rebuilt index may take this long; longer means the disk hangs.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Failures in a row. A table's iterator skips a damaged block, but retries an unpartitioned block index for ever.
-const FAILED_BLOCKS_MAX: usize = 4096;
+/// Keys whose entries may be lost.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LostRange {
+    pub keys: Range<Vec<u8>>,
+    /// Whether the values that are left in the range may be outdated. Otherwise only absent keys are in doubt.
+    pub hides_newer: bool,
+}
 
-/// Lost key ranges, each `from..to`.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Unreadable(Vec<(Vec<u8>, Vec<u8>)>);
-
-impl Unreadable {
+impl LostRange {
     #[must_use]
-    pub fn contains(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|(from, to)| from.as_slice() <= key && key < to.as_slice())
-    }
-
-    #[must_use]
-    pub fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
-        self.0.iter().any(|(bad_from, bad_to)| from < bad_to.as_slice() && bad_from.as_slice() < to)
-    }
-
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    #[must_use]
-    pub fn in_words(&self) -> Vec<String> {
-        let words = |(from, to): &(Vec<u8>, Vec<u8>)| format!("{} up to {}", from.escape_ascii(), to.escape_ascii());
-        self.0.iter().map(words).collect()
+    pub fn everything(hides_newer: bool) -> Self {
+        Self { keys: Vec::new()..END_OF_KEYS.to_vec(), hides_newer }
     }
 }
 
-#[derive(Serialize, Deserialize)]
-struct UnreadableFile {
-    ranges: Vec<(String, String)>,
+/// New tables that are on disk, but not listed yet.
+#[derive(Default)]
+pub(super) struct Replacements {
+    /// `None` if nothing of the damaged table was readable.
+    tables: BTreeMap<TableId, Option<ListedTable>>,
+    pub lost: Vec<LostRange>,
 }
 
-pub struct OpenIndex {
-    pub index: ChunkedIndex,
-    pub unreadable: Unreadable,
-    /// Descriptions of the repairs.
-    pub mended: Vec<String>,
-}
-
-/// Creates the empty index of a new node, replacing what an interrupted first start left.
-pub fn create(dir: &Path) -> Result<OpenIndex, IndexError> {
-    remove_dir(&dir.join(DB)).map_err(from_io)?;
-    let index = ChunkedIndex::open(FjallIndex::create(&dir.join(DB))?, &dir.join(CHUNKS))?;
-    sync_dir(dir).map_err(from_io)?;
-    Ok(OpenIndex { index, unreadable: Unreadable::default(), mended: Vec::new() })
-}
-
-/// Opens the index under `dir`, and rebuilds it from its tables if it does not open or failed in the last run.
-/// `Corrupt` means that even the list of tables is unreadable, and only a refill or `doctor --accept-loss` helps. After
-/// `Full` nothing was set aside.
-pub fn open(dir: &Path) -> Result<OpenIndex, IndexError> {
-    remove_dir(&dir.join(REBUILD_DIR)).map_err(from_io)?;
-    if dir.join(FRESH).exists() {
-        put_in_place(dir).map_err(from_io)?;
+impl Replacements {
+    pub fn apply_to(&self, manifest: &mut Manifest) {
+        self.tables.iter().for_each(|(damaged, new)| manifest.replace(*damaged, *new));
     }
-    let mark = dir.join(REBUILD_MARK);
-    let reason = if mark.exists() { fs::read_to_string(&mark).map_err(from_io)? } else { String::new() };
-    let opened = if reason.is_empty() { open_caught(&dir.join(DB)) } else { Err(IndexError::Io { detail: reason }) };
-    let mut mended = Vec::new();
-    let index = match opened {
-        Ok(index) => index,
-        Err(full @ IndexError::Full { .. }) => return Err(full),
-        Err(error) => {
-            mended.push(rebuild(dir, &error)?);
-            open_caught(&dir.join(DB))?
-        }
-    };
-    let unreadable = read_unreadable(dir).map_err(from_io)?;
-    Ok(OpenIndex { index: ChunkedIndex::open(index, &dir.join(CHUNKS))?, unreadable, mended })
 }
 
-/// Makes the next start rebuild the index.
-pub fn ask_for_rebuild(dir: &Path, reason: &str) -> io::Result<()> {
-    data_dir::write_whole(&dir.join(REBUILD_MARK), reason.as_bytes())
+/// Salvages the tables of one keyspace. No merge may run meanwhile.
+pub(super) struct Salvage<'a> {
+    keyspace: PathBuf,
+    files: TableFiles,
+    next_id: &'a mut dyn FnMut() -> TableId,
+    /// The files that were begun, which a failure removes.
+    created: Vec<TableId>,
 }
 
-/// Whether the next start rebuilds the index.
-#[must_use]
-pub fn is_rebuild_requested(dir: &Path) -> bool {
-    dir.join(REBUILD_MARK).exists()
-}
-
-/// Whether the index that an earlier rebuild set aside is still there.
-#[must_use]
-pub fn has_set_aside(dir: &Path) -> bool {
-    aside(dir, 1).exists()
-}
-
-/// Whether the file of any table differs from its checksum. The index must be closed.
-pub fn has_damaged_table(dir: &Path) -> Result<bool, IndexError> {
-    let tree = open_tables(&tables_in_use(dir))?;
-    for table in tree.current_version().iter_tables() {
-        if !TableCheck::new(table).read_to_end()? {
-            return Ok(true);
-        }
+impl<'a> Salvage<'a> {
+    pub fn new(keyspace: &Path, next_id: &'a mut dyn FnMut() -> TableId) -> Self {
+        Self { keyspace: keyspace.to_owned(), files: TableFiles::new(keyspace), next_id, created: Vec::new() }
     }
-    Ok(false)
-}
 
-/// An index with a damaged block still opens, so its files are checked too.
-fn open_and_check(dir: &Path) -> Result<(), IndexError> {
-    drop(open(dir)?);
-    if has_damaged_table(dir)? {
-        rebuild(dir, &IndexError::Corrupt { detail: "a table does not match its checksum".to_owned() })?;
+    /// Writes a replacement for each damaged table of a list.
+    pub fn replace(mut self, manifest: &Manifest, damaged: &BTreeSet<TableId>) -> Result<Replacements, IndexError> {
+        let replaced = self.replace_all(manifest, damaged);
+        self.clean_up_after(replaced)
     }
-    Ok(())
-}
 
-/// Accepts the loss of unreadable data and returns descriptions of it. Unreadable keys become absent. An index
-/// whose tables cannot be listed is replaced by an empty one. If the disk is only full or failing, it fails and
-/// discards nothing.
-pub fn accept_loss(dir: &Path) -> Result<Vec<String>, IndexError> {
-    let mut lost = Vec::new();
-    match open_and_check(dir) {
-        Ok(()) => {}
-        Err(error @ IndexError::Corrupt { .. }) => {
-            lost.push(format!("the whole index ({error}); only what the journal still holds is left"));
-            let unmarked = fs::remove_file(dir.join(REBUILD_MARK));
-            let aside = unmarked.or_else(unless_missing).and_then(|()| set_aside(dir)).map_err(from_io)?;
-            fs::rename(dir.join(CHUNKS), aside.join(CHUNKS)).or_else(unless_missing).map_err(from_io)?;
-            drop(create(dir)?);
-        }
-        Err(error @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled)) => return Err(error),
+    /// Merges all table files into a new last level, for a keyspace whose list is lost. Anything may be missing from it.
+    pub fn merge_files(mut self) -> Result<Manifest, IndexError> {
+        let merged = self.merge_all();
+        self.clean_up_after(merged)
     }
-    let unreadable = read_unreadable(dir).map_err(from_io)?;
-    lost.extend(unreadable.in_words());
-    if !unreadable.is_empty() {
-        fs::remove_file(dir.join(UNREADABLE)).map_err(from_io)?;
-    }
-    Ok(lost)
-}
 
-/// fjall panics on some kinds of damage, which must not end the process.
-fn open_caught(dir: &Path) -> Result<FjallIndex, IndexError> {
-    std::panic::catch_unwind(AssertUnwindSafe(|| FjallIndex::open(dir)))
-        .unwrap_or_else(|_panic| Err(IndexError::Corrupt { detail: "the storage engine panicked at opening".into() }))
-}
-
-/// Fills a fresh index from the tables of the old one and swaps it in.
-fn rebuild(dir: &Path, why: &IndexError) -> Result<String, IndexError> {
-    let fresh = FjallIndex::create(&dir.join(REBUILD_DIR))?;
-    let (kept, unreadable) = copy_tables(dir, &fresh)?;
-    fresh.settle(time::mono() + SETTLE_TIMEOUT)?;
-    drop(fresh);
-    let mut all = read_unreadable(dir).map_err(from_io)?;
-    all.0.extend(unreadable.0);
-    write_unreadable(dir, &all).map_err(from_io)?;
-    // After this rename, any later start continues with the fresh index.
-    fs::rename(dir.join(REBUILD_DIR), dir.join(FRESH)).and_then(|()| sync_dir(dir)).map_err(from_io)?;
-    let aside = put_in_place(dir).map_err(from_io)?;
-    Ok(format!(
-        "the index could not be used ({why}); {kept} keys were read from its tables into a new one, {} ranges could \
-         not be read; the old one is kept as {}",
-        all.0.len(),
-        aside.display()
-    ))
-}
-
-/// Sets the old index aside and moves the fresh one in. Safe to repeat after an interruption.
-fn put_in_place(dir: &Path) -> io::Result<PathBuf> {
-    let aside = set_aside(dir)?;
-    fs::remove_file(dir.join(REBUILD_MARK)).or_else(unless_missing)?;
-    fs::rename(dir.join(FRESH), dir.join(DB))?;
-    sync_dir(dir)?;
-    Ok(aside)
-}
-
-fn aside(dir: &Path, number: u32) -> PathBuf {
-    dir.join(format!("db.broken-{number}"))
-}
-
-fn set_aside(dir: &Path) -> io::Result<PathBuf> {
-    let name = |number| aside(dir, number);
-    let free = (1..).map(name).find(|path| !path.exists()).unwrap_or_else(|| name(0));
-    if dir.join(DB).exists() {
-        fs::rename(dir.join(DB), &free)?;
-    }
-    Ok(free)
-}
-
-fn remove_dir(dir: &Path) -> io::Result<()> {
-    fs::remove_dir_all(dir).or_else(unless_missing)
-}
-
-fn unless_missing(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
-}
-
-fn from_io(error: io::Error) -> IndexError {
-    engine::from_io(&error)
-}
-
-fn copy_tables(dir: &Path, fresh: &FjallIndex) -> Result<(u64, Unreadable), IndexError> {
-    let chunks = ChunkFiles::open(&dir.join(CHUNKS))?.pin();
-    let mut kept = 0;
-    let mut damaged = Vec::new();
-
-    let mut unreadable = walk_tables(&dir.join(DB).join(engine::KEYSPACE_DIR), &mut |key, stored| {
-        match Pointer::decode(key, stored).map_or(Ok(()), |pointer| check::verify(&chunks, key, pointer)) {
-            Err(IndexError::Corrupt { .. }) => damaged.push((key.to_vec(), [key, &[0]].concat())),
-            verified => {
-                verified.and_then(|()| fresh.apply(&[Change { key, object: Some(stored) }]))?;
-                kept += 1;
+    fn clean_up_after<T>(&self, result: Result<T, IndexError>) -> Result<T, IndexError> {
+        if result.is_err() {
+            for id in &self.created {
+                let _or_at_the_next_open = fs::remove_file(self.files.path(*id));
             }
         }
-        Ok(())
-    })?;
-
-    unreadable.0.extend(damaged);
-    Ok((kept, unreadable))
-}
-
-/// Visits every entry of the index under `dir` without opening it for use. Returns the unreadable ranges, including
-/// those already recorded. Fails if the list of tables is unreadable.
-pub fn walk(dir: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
-    let mut all = read_unreadable(dir).map_err(from_io)?;
-    let chunks = ChunkFiles::open(&dir.join(CHUNKS))?.pin();
-    let unreadable = walk_tables(&tables_in_use(dir), &mut |key, stored| match Pointer::decode(key, stored) {
-        Some(pointer) => visit(key, &files::read(&chunks, pointer)?),
-        None => visit(key, stored),
-    })?;
-
-    all.0.extend(unreadable.0);
-    Ok(all)
-}
-
-fn tables_in_use(dir: &Path) -> PathBuf {
-    dir.join(if dir.join(FRESH).exists() { FRESH } else { DB }).join(engine::KEYSPACE_DIR)
-}
-
-/// Called with each key and object of a walk.
-pub type Walk<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), IndexError> + 'a;
-
-fn open_tables(tables: &Path) -> Result<AnyTree, IndexError> {
-    engine::check_list(tables)?;
-    let open =
-        || lsm_tree::Config::new(tables, SequenceNumberCounter::default(), SequenceNumberCounter::default()).open();
-    std::panic::catch_unwind(AssertUnwindSafe(open))
-        .map_err(|_panic| IndexError::Corrupt { detail: "the list of tables cannot be read".into() })?
-        .map_err(|error| engine::from_lsm(&error))
-}
-
-/// Reads the newest entries one partition at a time. A damaged partition is read from both ends, and the range between its
-/// first and last damaged block key by key.
-fn walk_tables(tables: &Path, visit: &mut Walk<'_>) -> Result<Unreadable, IndexError> {
-    let tree = open_tables(tables)?;
-    let entries = |from: &[u8], to: &[u8]| {
-        tree.range::<Vec<u8>, _>(from.to_vec()..to.to_vec(), SeqNo::MAX, None).map(lsm_tree::Guard::into_inner)
-    };
-
-    let mut unreadable = Unreadable::default();
-    for partition in 0..=u8::MAX {
-        let mut from = vec![partition];
-        let mut to = partition.checked_add(1).map_or_else(|| vec![u8::MAX; 2048], |next| vec![next]);
-
-        let mut failure = None;
-        for (key, object) in entries(&from, &to).map_while(|entry| entry.map_err(|error| failure = Some(error)).ok()) {
-            visit(&key, &object)?;
-            from = [&key, &[0][..]].concat();
-        }
-        let Some(error) = failure else { continue };
-
-        if unreadable.is_empty() {
-            tracing::warn!(%error, partition, "a part of an index table cannot be read");
-        }
-        for (key, object) in entries(&from, &to).rev().map_while(Result::ok) {
-            visit(&key, &object)?;
-            to = key.to_vec();
-        }
-        walk_damaged_range(&tree, &from, &to, visit)?;
-        unreadable.0.push((from, to));
+        result
     }
-    Ok(unreadable)
-}
 
-/// One block of a sparse table can span many keys of other tables. A lookup still finds those, and fails only if the
-/// damaged block may have a newer version.
-fn walk_damaged_range(tree: &AnyTree, from: &[u8], to: &[u8], visit: &mut Walk<'_>) -> Result<(), IndexError> {
-    for table in tree.current_version().iter_tables() {
-        let mut failures = 0;
-        for entry in table.range(UserKey::from(from)..UserKey::from(to)) {
-            let Ok(entry) = entry else {
-                failures += 1;
-                if failures == FAILED_BLOCKS_MAX {
-                    break;
+    fn replace_all(&mut self, manifest: &Manifest, damaged: &BTreeSet<TableId>) -> Result<Replacements, IndexError> {
+        let mut replacements = Replacements::default();
+        let mut opened = BTreeMap::new();
+        for listed in manifest.tables() {
+            match self.files.open(*listed) {
+                Ok(table) => _ = opened.insert(listed.id, table),
+                Err(_) if damaged.contains(&listed.id) => {}
+                Err(error) => return Err(error),
+            }
+        }
+
+        // From the oldest run on, so that the tables below a damaged one are readable.
+        let runs: Vec<&Run> = manifest.runs().collect();
+        let mut older = Vec::new();
+        for (depth, run) in runs.iter().enumerate().rev() {
+            let newer = runs.iter().take(depth).copied().flatten().filter_map(|listed| opened.get(&listed.id));
+            let newer: Vec<Table> = newer.cloned().collect();
+            let mut readable = Vec::new();
+
+            for (position, listed) in run.iter().enumerate() {
+                let table = opened.get(&listed.id);
+                if !damaged.contains(&listed.id) {
+                    readable.extend(table.cloned());
+                    continue;
                 }
-                continue;
-            };
-            failures = 0;
 
-            if let Ok(Some(newest)) = tree.get_internal_entry(&entry.key.user_key, SeqNo::MAX)
-                && newest.key.seqno == entry.key.seqno
-                && !newest.is_tombstone()
-            {
-                visit(&newest.key.user_key, &newest.value)?;
+                let bounds = table.map_or_else(|| between_neighbours(run, position, &opened), range_of);
+                let context = Context { table, bounds, newer: &newer, older: &older };
+                let new = self.copy(listed.id, &context, &mut replacements.lost)?;
+                readable.extend(new.map(|new| self.files.open(new)).transpose()?);
+                replacements.tables.insert(listed.id, new);
             }
+            older.extend(readable);
         }
-    }
-    Ok(())
-}
-
-fn read_unreadable(dir: &Path) -> io::Result<Unreadable> {
-    let text = match fs::read(dir.join(UNREADABLE)) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Unreadable::default()),
-        Err(error) => return Err(error),
-    };
-    let file: UnreadableFile = serde_json::from_slice(&text).map_err(io::Error::other)?;
-    let decode = |text: &str| codec::from_base64url(text).ok_or(io::ErrorKind::InvalidData);
-    let mut ranges = Vec::new();
-    for (from, to) in &file.ranges {
-        ranges.push((decode(from)?, decode(to)?));
-    }
-    Ok(Unreadable(ranges))
-}
-
-fn write_unreadable(dir: &Path, unreadable: &Unreadable) -> io::Result<()> {
-    if unreadable.is_empty() {
-        return Ok(());
-    }
-    let ranges = unreadable.0.iter().map(|(from, to)| (codec::base64url(from), codec::base64url(to))).collect();
-    let text = serde_json::to_vec_pretty(&UnreadableFile { ranges }).map_err(io::Error::other)?;
-    data_dir::write_whole(&dir.join(UNREADABLE), &text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn accepting_a_damaged_block_drops_only_its_keys_and_uncovers_no_older_value() {
-        let dir = tempfile::tempdir().unwrap();
-        let keys = || (0..2000_u32).map(u32::to_be_bytes);
-        let index = create(dir.path()).unwrap().index;
-        for version in [1, 2] {
-            keys().for_each(|key| index.apply(&[Change { key: &key, object: Some(&[version; 1000]) }]).unwrap());
-            index.settle(time::mono() + SETTLE_TIMEOUT).unwrap();
-        }
-        let newest = index.files().into_iter().find(|path| path.parent().unwrap().ends_with("tables")).unwrap();
-        drop(index);
-        assert!(!has_damaged_table(dir.path()).unwrap());
-
-        let mut bytes = fs::read(&newest).unwrap();
-        let at = bytes.len() / 3;
-        bytes[at] ^= 1;
-        fs::write(newest, bytes).unwrap();
-        assert_eq!(accept_loss(dir.path()).unwrap().len(), 1);
-        assert!(!has_damaged_table(dir.path()).unwrap());
-
-        let index = open(dir.path()).unwrap().index;
-        let left: Vec<_> = keys().filter_map(|key| index.get(&key).unwrap()).collect();
-        assert!((1980..2000).contains(&left.len()) && left.iter().all(|object| *object == [2; 1000]));
+        Ok(replacements)
     }
 
-    #[test]
-    fn a_rebuild_keeps_every_key_that_a_lookup_could_read() {
-        for damaged_version in [1, 2, 3] {
-            let dir = tempfile::tempdir().unwrap();
-            let keys = || (0..3000_u32).map(u32::to_be_bytes);
-            let index = create(dir.path()).unwrap().index;
-            let mut damaged = None;
-            for (version, step) in [(1, 1), (2, 25), (3, 2)] {
-                let before = index.files();
-                for key in keys().step_by(step) {
-                    index.apply(&[Change { key: &key, object: Some(&[version; 1000]) }]).unwrap();
+    /// Copies the readable entries of one table, and adds its holes to `lost`.
+    fn copy(
+        &mut self,
+        id: TableId,
+        context: &Context<'_>,
+        lost: &mut Vec<LostRange>,
+    ) -> Result<Option<ListedTable>, IndexError> {
+        let file = blocks::read_file(&self.files.path(id)).map_err(|error| from_io(&error))?;
+        let mut new = self.create()?;
+        let mut next_key = context.bounds.start.clone();
+        let mut is_after_hole = false;
+
+        for piece in blocks::pieces(&file) {
+            let entries = match piece {
+                Piece::Entries(entries) if context.is_plausible(&entries, &next_key) => entries,
+                Piece::Entries(_) | Piece::Hole => {
+                    is_after_hole = true;
+                    continue;
                 }
-                index.settle(time::mono() + SETTLE_TIMEOUT).unwrap();
-
-                let is_new = |path: &PathBuf| path.parent().unwrap().ends_with("tables") && !before.contains(path);
-                damaged = damaged.or(index.files().into_iter().find(is_new).filter(|_| version == damaged_version));
-            }
-            drop(index);
-
-            let damaged = damaged.unwrap();
-            let mut bytes = fs::read(&damaged).unwrap();
-            for at in [bytes.len() / 8, bytes.len() / 3] {
-                bytes[at] ^= 1;
-            }
-            fs::write(damaged, bytes).unwrap();
-
-            let read_all = || {
-                let index = open(dir.path()).unwrap().index;
-                keys().map(|key| index.get(&key).ok().flatten().map(|object| object[0])).collect::<Vec<_>>()
             };
-            let before = read_all();
-            assert!(before.contains(&None));
-            accept_loss(dir.path()).unwrap();
-            assert!(read_all() == before, "damage in table {damaged_version}");
+
+            for entry in entries {
+                if std::mem::take(&mut is_after_hole) {
+                    lost.extend(context.cover_hole(next_key..entry.key.user_key.to_vec(), &mut new)?);
+                }
+                next_key = successor(&entry.key.user_key);
+                new.write(entry)?;
+            }
+        }
+
+        if is_after_hole {
+            lost.extend(context.cover_hole(next_key..context.bounds.end.clone(), &mut new)?);
+        }
+        new.finish()
+    }
+
+    fn merge_all(&mut self) -> Result<Manifest, IndexError> {
+        let mut inputs = Vec::new();
+        for id in manifest::table_files(&self.keyspace).map_err(|error| from_io(&error))? {
+            match self.files.open_unlisted(id) {
+                Ok(table) if table.iter().all(|entry| entry.is_ok()) => inputs.push(table),
+                Ok(_) | Err(_) => {
+                    let bounds = Vec::new()..successor(&END_OF_KEYS);
+                    let context = Context { table: None, bounds, newer: &[], older: &[] };
+                    let copy = self.copy(id, &context, &mut Vec::new())?;
+                    inputs.extend(copy.map(|copy| self.files.open(copy)).transpose()?);
+                }
+            }
+        }
+
+        let mut run = Run::new();
+        let mut new = self.create()?;
+        for entry in tables::newest_values(&inputs) {
+            if new.bytes() >= TABLE_BYTES {
+                run.extend(std::mem::replace(&mut new, self.create()?).finish()?);
+            }
+            new.write(entry?)?;
+        }
+        run.extend(new.finish()?);
+        Ok(Manifest::of_last_level(run))
+    }
+
+    fn create(&mut self) -> Result<NewTable, IndexError> {
+        let id = (self.next_id)();
+        self.created.push(id);
+        self.files.create(id)
+    }
+}
+
+/// What is known about a damaged table.
+struct Context<'a> {
+    /// `None` if it does not open.
+    table: Option<&'a Table>,
+    /// Its keys lie in this range.
+    bounds: Range<Vec<u8>>,
+    newer: &'a [Table],
+    older: &'a [Table],
+}
+
+impl Context<'_> {
+    /// The search for the next block after a damaged header could find a block that is only the content of a value.
+    fn is_plausible(&self, entries: &[InternalValue], next_key: &[u8]) -> bool {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return false };
+        let key = &*first.key.user_key;
+        let is_in_order = next_key <= key && *last.key.user_key < *self.bounds.end;
+
+        let is_unknown_to = |table: &Table| matches!(table.get(key, SeqNo::MAX, Builder::get_hash(key)), Ok(None));
+        is_in_order && !self.table.is_some_and(is_unknown_to)
+    }
+
+    /// Keeps the older values that a hole may have replaced from coming back. `None` if the hole held no key.
+    fn cover_hole(&self, keys: Range<Vec<u8>>, new: &mut NewTable) -> Result<Option<LostRange>, IndexError> {
+        let keys = keys.start..keys.end.min(END_OF_KEYS.to_vec());
+        if keys.is_empty() {
+            return Ok(None);
+        }
+
+        let range = UserKey::from(&keys.start)..UserKey::from(&keys.end);
+        let mut older_entries = self.older.iter().flat_map(|table| table.range(range.clone()));
+        let Some(table) = self.table else {
+            let hides_newer = older_entries.next().is_some();
+            return Ok(Some(LostRange { keys, hides_newer }));
+        };
+
+        let mut replaced = BTreeMap::<UserKey, SeqNo>::new();
+        for entry in older_entries {
+            let entry = entry.map_err(|error| from_lsm(&error))?;
+            let key = entry.key.user_key;
+
+            // A lookup fails only if the filter has the key, and so leads to the damaged block.
+            let was_in_hole = table.get(&key, SeqNo::MAX, Builder::get_hash(&key)).is_err();
+            if was_in_hole && !matches!(guard::find(self.newer, &key), Ok(Some(_))) {
+                let seqno = replaced.entry(key).or_default();
+                *seqno = entry.key.seqno.max(*seqno);
+            }
+        }
+
+        for (key, seqno) in replaced {
+            new.write(InternalValue::from_components(key, [], seqno + 1, ValueType::Value))?;
+        }
+        Ok(Some(LostRange { keys, hides_newer: false }))
+    }
+}
+
+fn range_of(table: &Table) -> Range<Vec<u8>> {
+    table.metadata.key_range.min().to_vec()..successor(table.metadata.key_range.max())
+}
+
+/// The keys between the nearest tables of the same run that open.
+fn between_neighbours(run: &Run, position: usize, opened: &BTreeMap<TableId, Table>) -> Range<Vec<u8>> {
+    let before = run.iter().take(position).rev().find_map(|listed| opened.get(&listed.id));
+    let after = run.iter().skip(position + 1).find_map(|listed| opened.get(&listed.id));
+
+    let start = before.map_or_else(Vec::new, |table| range_of(table).end);
+    start..after.map_or_else(|| successor(&END_OF_KEYS), |table| range_of(table).start)
+}
+
+fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Links damaged tables into `dir` for inspection, because the next open deletes them.
+pub(super) fn keep_for_inspection(keyspace: &Path, damaged: &BTreeSet<TableId>, dir: &Path) {
+    for id in damaged {
+        let path = manifest::table_path(keyspace, *id);
+        let kept = fs::create_dir_all(dir).and_then(|()| {
+            let has_room = fs::read_dir(dir)?.count() < KEPT_TABLES_MAX;
+            if has_room && path.exists() { fs::hard_link(&path, dir.join(format!("table-{id}"))) } else { Ok(()) }
+        });
+
+        if let Err(error) = kept {
+            tracing::warn!(%error, table = id, "a damaged table cannot be kept for inspection");
         }
     }
 }

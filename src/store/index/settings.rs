@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use super::fjall::{KEYSPACE, NAMES_DIR};
+use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
 
 /// The block cache takes one part in so many of the memory. It is there for filters and block indexes, which need about
 /// 2 MiB for a million small keys. Values come from the kernel's page cache, which takes all free memory.
@@ -22,6 +22,7 @@ const CACHE_BYTES_MAX: u64 = 1 << 30;
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
 /// A temporary empty database whose settings are copied.
 const TEMPLATE_DIR: &str = "template";
+const LOCK_FILE: &str = "lock";
 
 pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
     let memory = memory.unwrap_or(0);
@@ -48,14 +49,37 @@ pub(super) fn are_wanted(stored: &KeyspaceCreateOptions) -> bool {
 /// fjall stores the settings when it creates a keyspace, and has no call to change them. So the closed index swaps that record
 /// with the one of an empty database, in one step. Each table describes its own layout, and gets the new one when it is compacted.
 pub(super) fn replace(dir: &Path) -> io::Result<()> {
-    let template = dir.join(TEMPLATE_DIR);
-    remove_leftover(dir);
-    let empty = Database::builder(&template).worker_threads_unchecked(0).open();
-    empty.and_then(|empty| empty.keyspace(KEYSPACE, wanted).map(drop)).map_err(io::Error::other)?;
+    let template = create_template(dir)?;
     renameat_with(CWD, template.join(NAMES_DIR), CWD, dir.join(NAMES_DIR), RenameFlags::EXCHANGE)?;
     File::open(dir.join(NAMES_DIR).join(".."))?.sync_all()?;
     remove_leftover(dir);
     Ok(())
+}
+
+/// Replaces all files of a closed database but those of its keyspace. After an interruption it does not open, and this is
+/// repeated.
+pub(super) fn recreate(dir: &Path) -> io::Result<()> {
+    let template = create_template(dir)?;
+    if dir.join(NAMES_DIR).exists() {
+        fs::remove_dir_all(dir.join(NAMES_DIR))?;
+    }
+
+    // The names come last, because without them fjall is never called. It would delete the keyspace as unknown.
+    for name in [LOCK_FILE, VERSION_FILE, NAMES_DIR] {
+        let path = dir.join(name);
+        fs::rename(template.join(name), &path)?;
+        path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())?;
+    }
+    remove_leftover(dir);
+    Ok(())
+}
+
+fn create_template(dir: &Path) -> io::Result<PathBuf> {
+    let template = dir.join(TEMPLATE_DIR);
+    remove_leftover(dir);
+    let empty = Database::builder(&template).worker_threads_unchecked(0).open();
+    empty.and_then(|empty| empty.keyspace(KEYSPACE, wanted).map(drop)).map_err(io::Error::other)?;
+    Ok(template)
 }
 
 pub(super) fn remove_leftover(dir: &Path) {

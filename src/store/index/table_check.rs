@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use lsm_tree::Table;
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::index::IndexError;
 use crate::index::fjall::from_io;
+use crate::index::manifest::ListedTable;
 
 const PAGE_BYTES: usize = 1024 * 1024;
 /// Direct I/O needs a buffer that is aligned to the device's blocks.
@@ -21,30 +22,34 @@ const ALIGNMENT: usize = 4096;
 
 #[derive(Clone)]
 pub struct TableCheck {
-    /// It keeps the file from being deleted.
-    table: Table,
+    path: PathBuf,
+    listed: ListedTable,
+    /// Keeps a merge from deleting the file.
+    _pinned: Option<Table>,
     offset: u64,
     hasher: Box<Xxh3Default>,
 }
 
 impl TableCheck {
     pub(super) fn new(table: &Table) -> Self {
-        Self { table: table.clone(), offset: 0, hasher: Box::default() }
+        Self { _pinned: Some(table.clone()), ..Self::of_file(table.path.to_path_buf(), ListedTable::of(table)) }
+    }
+
+    pub(super) fn of_file(path: PathBuf, listed: ListedTable) -> Self {
+        Self { path, listed, _pinned: None, offset: 0, hasher: Box::default() }
     }
 
     #[must_use]
     pub fn id(&self) -> u64 {
-        self.table.id()
+        self.listed.id
     }
 
     /// Reads the next page. Returns its size, and the check unless it has ended. Fails with `Corrupt` if the file is damaged.
     pub fn read_page(mut self) -> Result<(u64, Option<Self>), IndexError> {
         let page =
-            read_uncached(&self.table.path, self.offset, PAGE_BYTES).map_err(|error| {
-                match Errno::from_io_error(&error) {
-                    Some(Errno::IO) => self.damaged(error),
-                    _ => from_io(&error),
-                }
+            read_uncached(&self.path, self.offset, PAGE_BYTES).map_err(|error| match Errno::from_io_error(&error) {
+                Some(Errno::IO) => self.damaged(error),
+                _ => from_io(&error),
             })?;
         let length = page.len();
         self.hasher.update(&page);
@@ -52,7 +57,7 @@ impl TableCheck {
 
         if length > 0 {
             Ok((length as u64, Some(self)))
-        } else if self.hasher.digest128() == self.table.checksum().into_u128() {
+        } else if self.hasher.digest128() == self.listed.checksum {
             Ok((0, None))
         } else {
             Err(self.damaged("its checksum does not match"))
@@ -72,7 +77,7 @@ impl TableCheck {
     }
 
     fn damaged(&self, cause: impl std::fmt::Display) -> IndexError {
-        IndexError::Corrupt { detail: format!("{}: {cause}", self.table.path.display()) }
+        IndexError::Corrupt { detail: format!("{}: {cause}", self.path.display()) }
     }
 }
 

@@ -92,15 +92,19 @@ pub fn examine<D: Disk>(disk: &D, replay: &mut Replay<'_>) -> Result<(Superblock
     Ok((superblock, report))
 }
 
-/// The owner of the journal in a directory, or `None` if there is no journal. Changes nothing.
-pub fn owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalError> {
+/// The superblock of the journal in a directory, or `None` if there is no journal. Changes nothing.
+pub fn read_superblock<D: Disk>(disk: &D) -> Result<Option<Superblock>, JournalError> {
     let names = disk.list().map_err(JournalError::io("listing the journal"))?;
     if !names.iter().any(|name| name == superblock::NAME) {
         return Ok(None);
     }
     let file = disk.open(superblock::NAME).map_err(JournalError::io("opening the superblock"))?;
-    let superblock::Found { superblock, .. } = superblock::read(&file)?;
-    Ok(Some((superblock.cluster, superblock.node)))
+    Ok(Some(superblock::read(&file)?.superblock))
+}
+
+/// The owner of the journal in a directory, or `None` if there is no journal. Changes nothing.
+pub fn owner<D: Disk>(disk: &D) -> Result<Option<(ClusterId, NodeId)>, JournalError> {
+    Ok(read_superblock(disk)?.map(|superblock| (superblock.cluster, superblock.node)))
 }
 
 /// Removes files whose creation was interrupted, and returns the remaining names.
@@ -125,10 +129,15 @@ fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -
         }
         disk.remove(name).map_err(JournalError::io("removing an unfinished segment"))?;
     }
+    create_at(disk, sizes, birth, 1)
+}
+
+/// Creates a journal in an empty directory. Its groups are numbered from `first_group`.
+pub fn create_at<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, first_group: u64) -> Result<Log<D>, JournalError> {
     let no_space = |source| JournalError::NoSpace { source };
     let current = log::prepare(&*disk, birth.tag, 1, sizes.first_segment).map_err(no_space)?;
     let chain = ringfort_base::checksum::sha256_16(&[b"ringfort journal", &birth.tag.to_le_bytes()]);
-    let start = Position { segment: 1, offset: format::SEGMENT_HEADER_BYTES as u64, group: 1, chain };
+    let start = Position { segment: 1, offset: format::SEGMENT_HEADER_BYTES as u64, group: first_group, chain };
     let superblock = Superblock {
         sequence: 1,
         cluster: birth.cluster,
@@ -136,7 +145,7 @@ fn create<D: Disk>(disk: Arc<D>, sizes: Sizes, birth: Birth, names: &[String]) -
         generation: birth.generation,
         tag: birth.tag,
         proven: start,
-        durable_group: 0,
+        durable_group: first_group - 1,
         clean: false,
     };
     let superblock_file = superblock::create(&*disk, &superblock)?;
@@ -283,6 +292,11 @@ impl<D: Disk> Scan<'_, D> {
             );
             return Err(JournalError::corrupt(place, reason));
         }
+        if self.report.groups == 0 && !self.superblock.clean && self.ends_before(bytes, start) {
+            let reason = "it ends before the checkpoint, as an older copy does: acked records may be missing";
+            return Err(JournalError::corrupt(place, reason));
+        }
+
         let here = bytes.get(start..).unwrap_or_default();
         match format::decode_header(self.superblock.tag, here) {
             // A valid header with the wrong number or chain was not written after the preceding group.
@@ -291,6 +305,15 @@ impl<D: Disk> Scan<'_, D> {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Whether a segment has only zeros after a group that ends before `offset`. Other damage to the groups before the
+    /// checkpoint is harmless.
+    fn ends_before(&self, bytes: &[u8], offset: usize) -> bool {
+        let last = headers(self.superblock.tag, bytes, 0).last();
+        let end = last
+            .map_or(format::SEGMENT_HEADER_BYTES, |(at, header)| at + format::group_bytes(header.body_len as usize));
+        end < offset && is_zero(bytes, end as u64)
     }
 
     /// Plans the repair of the last segment: zero the unfinished group and rewrite the rest.

@@ -1,7 +1,6 @@
-//! Reads every intact group of a corrupt journal, without changing it. `doctor --accept-loss` uses this on a node that
-//! has no peers to refill from.
+//! Reads every intact group of a journal, also before its checkpoint and after damage. It changes nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::disk;
@@ -9,14 +8,21 @@ use crate::disk::{Disk, DiskFile};
 use crate::journal::superblock::Superblock;
 use crate::journal::{JournalError, format, recovery, superblock};
 
+/// Records by group number.
+type Groups = BTreeMap<u64, Vec<Vec<u8>>>;
+
 #[derive(Debug)]
 pub struct Salvage {
     /// `None` if both copies are damaged.
     pub superblock: Option<Superblock>,
     /// The records of every intact group, by group number.
-    pub groups: BTreeMap<u64, Vec<Vec<u8>>>,
+    pub groups: Groups,
     /// Group numbers that are missing between the checkpoint and the last known group.
     pub missing: Vec<u64>,
+    /// The records of damaged groups, as far as their lengths can be followed. Any of them may be damaged.
+    pub remnants: Groups,
+    /// Whether a segment is shorter than its header says, and no later one has a group.
+    pub has_cut_segment: bool,
 }
 
 /// Searches every segment for intact groups. The tag comes from the superblock or, failing that, from a segment's
@@ -26,26 +32,80 @@ pub fn read<D: Disk>(disk: &Arc<D>) -> Result<Salvage, JournalError> {
     let superblock =
         disk.open(superblock::NAME).ok().and_then(|file| superblock::read(&file).ok()).map(|found| found.superblock);
     let mut groups = BTreeMap::new();
-    for name in disk.list().map_err(io())?.iter().filter(|name| format::parse_segment_name(name).is_some()) {
-        let file = disk.open(name).map_err(io())?;
+    let mut remnants = BTreeMap::new();
+    let mut has_cut_segment = false;
+
+    let numbers: BTreeSet<_> =
+        disk.list().map_err(io())?.iter().filter_map(|it| format::parse_segment_name(it)).collect();
+    for number in numbers {
+        let file = disk.open(&format::segment_name(number)).map_err(io())?;
         let len = usize::try_from(file.size().map_err(io())?).unwrap_or(usize::MAX);
         let bytes = disk::read_exact_at(&file, 0, len).map_err(io())?;
-        let tag = superblock.map(|known| known.tag).or_else(|| tag_of(&bytes));
-        let Some(tag) = tag else { continue };
-        for (at, header) in recovery::headers(tag, &bytes, 0) {
-            if let Some(group) = bytes.get(at..).and_then(|bytes| format::decode_group(tag, bytes)) {
-                groups.insert(header.group, group.records.iter().map(|record| record.to_vec()).collect());
-            }
+
+        let groups_before = groups.len();
+        if let Some(tag) = superblock.map(|known| known.tag).or_else(|| tag_of(&bytes)) {
+            read_segment(tag, &bytes, &mut groups, &mut remnants);
         }
+        let is_cut = size_of_segment(&bytes).is_none_or(|size| size > bytes.len() as u64);
+        has_cut_segment = is_cut || (has_cut_segment && groups.len() == groups_before);
     }
+
     let first = superblock.map_or(1, |known| known.proven.group);
     let durable = superblock.map_or(0, |known| known.durable_group);
     let last = groups.last_key_value().map_or(0, |(group, _)| *group).max(durable);
     let missing = (first..=last).filter(|group| !groups.contains_key(group)).collect();
-    Ok(Salvage { superblock, groups, missing })
+    Ok(Salvage { superblock, groups, missing, remnants, has_cut_segment })
 }
 
-/// The tag in a segment's header, unchecked: a wrong one only finds nothing.
+fn read_segment(tag: u64, bytes: &[u8], groups: &mut Groups, remnants: &mut Groups) {
+    // Where the previous group ends.
+    let mut expected = format::SEGMENT_HEADER_BYTES;
+
+    for (at, header) in recovery::headers(tag, bytes, 0) {
+        // The group before this one has lost its header. If more are missing, their records cannot be told apart.
+        let body = bytes.get(expected + format::GROUP_HEADER_BYTES..at);
+        if let Some(body) = body.filter(|_| header.group > 1 && !groups.contains_key(&(header.group - 1))) {
+            remnants.entry(header.group - 1).or_insert_with(|| records_in(body));
+        }
+
+        let here = bytes.get(at..).unwrap_or_default();
+        let len = format::group_bytes(header.body_len as usize);
+        if let Some(group) = format::decode_group(tag, here) {
+            groups.insert(header.group, group.records.iter().map(|record| record.to_vec()).collect());
+        } else {
+            let body = here.get(format::GROUP_HEADER_BYTES..len.min(here.len())).unwrap_or_default();
+            let mut records = records_in(body);
+            records.resize(header.records as usize, Vec::new());
+            remnants.insert(header.group, records);
+        }
+        expected = at + len;
+    }
+}
+
+/// Splits an unverified body into records. What cannot be split is one empty record.
+fn records_in(mut body: &[u8]) -> Vec<Vec<u8>> {
+    let mut records = Vec::new();
+    while let Some((len, rest)) = body.split_first_chunk::<{ format::RECORD_HEADER_BYTES }>() {
+        let split = rest.split_at_checked(u32::from_le_bytes(*len) as usize).filter(|(record, _)| !record.is_empty());
+        let (record, rest) = split.unwrap_or_default();
+        records.push(record.to_vec());
+        body = rest;
+    }
+    records
+}
+
+/// The size in a segment's header, unchecked.
+fn size_of_segment(bytes: &[u8]) -> Option<u64> {
+    Some(u64::from_le_bytes(*bytes.get(24..)?.first_chunk()?))
+}
+
+/// The tag in the header of the segment's first group if that is intact, or else in the segment's own header. A wrong one
+/// only finds nothing.
 fn tag_of(bytes: &[u8]) -> Option<u64> {
-    Some(u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?))
+    let u64_at = |at: usize| Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
+    let first_group = bytes.get(format::SEGMENT_HEADER_BYTES..)?;
+
+    let of_group =
+        u64_at(format::SEGMENT_HEADER_BYTES + 40).filter(|tag| format::decode_header(*tag, first_group).is_some());
+    of_group.or_else(|| u64_at(8))
 }

@@ -5,33 +5,40 @@
 //! [0: u64]                         → version · the indexes, each with the partitions that are built
 //! [id of the index: u64][position] → [partition: u8]
 //! ```
-//! All of it is derived from the objects. So a tree that is missing or damaged is thrown away and built again.
+//! All of it is derived from the objects. So a tree that is missing, damaged or outdated is thrown away and built again, and
+//! so is an index in which the scrub misses a row (`check`).
 
+mod check;
 pub(crate) mod indexer;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 use ringfort_base::codec::Blob;
-use ringfort_base::id::PartitionId;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::cluster::merkle::Leaves;
 use ringfort_proto::kv::index::{self, Candidates, IndexResponse, Search};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::rows::{Partitions, Way};
 
 use super::Store;
-use super::scan::end_of_bucket;
 use crate::disk::Disk;
 use crate::index::fjall::FjallIndex;
-use crate::index::{Index, IndexError};
+use crate::index::table_check::TableCheck;
+use crate::index::{END_OF_KEYS, Index, IndexError};
 
 /// The most rows that one search reads, including those of other partitions or prefixes.
 const LOOKED_AT_MAX: usize = 50_000;
 /// Limits the total size of the positions in one response.
 const ANSWER_BYTES_MAX: usize = 512 * 1024;
+/// A value with fewer elements counts only with its own size.
+const CHARGED_ELEMENTS_MIN: usize = 64;
+/// With this weight of a row, a full overlay stands for two million rows, which take seconds.
+const ROW_CHARGE_BYTES: usize = 32;
 
 /// The indexes by id, each with the partitions that are built.
 type Built = BTreeMap<u64, (index::Index, Partitions)>;
@@ -43,7 +50,13 @@ pub struct Fields {
     built: Mutex<Built>,
     /// The indexes in the control state, until the indexer picks them up.
     wanted: Mutex<Option<Vec<index::Index>>>,
+    /// The buckets that have an index.
+    buckets: RwLock<BTreeSet<BucketId>>,
     is_damaged: AtomicBool,
+    /// Keys whose rows the scrub has not found, until the indexer has checked them again.
+    suspects: Mutex<Vec<IndexKey>>,
+    /// The indexes that were built again because they lacked a row.
+    mismatches: AtomicU64,
     /// Why the tree was last discarded. Cleared when the rebuild completes.
     failure: Mutex<Option<String>>,
 }
@@ -62,6 +75,34 @@ impl Fields {
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().clone()
+    }
+
+    /// How often an index was built again because it lacked a row.
+    #[must_use]
+    pub fn mismatches(&self) -> u64 {
+        self.mismatches.load(Ordering::Relaxed)
+    }
+
+    /// What a record counts toward the limit of the overlay. An index on a list makes a row of each element, so a small value
+    /// can cause much work. The commas in a value bound the number of its elements.
+    pub(super) fn charge(&self, key: &IndexKey, record: &[u8]) -> usize {
+        if record.len() < CHARGED_ELEMENTS_MIN * 2 || !self.buckets.read().contains(&key.bucket()) {
+            return record.len();
+        }
+
+        let elements = record.iter().filter(|byte| **byte == b',').take(index::ELEMENTS_MAX).count();
+        let row_bytes = if elements < CHARGED_ELEMENTS_MIN { 0 } else { ROW_CHARGE_BYTES + key.as_bytes().len() / 8 };
+        record.len().max(elements * row_bytes)
+    }
+
+    pub(super) fn table_checks(&self) -> Vec<TableCheck> {
+        self.tree.read().as_ref().map_or_else(Vec::new, |tree| tree.table_checks(&[], &END_OF_KEYS))
+    }
+
+    /// Has the indexer build the tree again.
+    fn report_damage(&self, error: &dyn std::fmt::Display) {
+        *self.failure.lock() = Some(error.to_string());
+        self.is_damaged.store(true, Ordering::Release);
     }
 
     /// Bytes on disk.
@@ -116,15 +157,18 @@ impl<D: Disk, I: Index> Store<D, I> {
         self.progress.wake();
     }
 
+    /// Throws away a damaged tree of field indexes, and builds it again.
+    pub fn rebuild_fields(&self, cause: &dyn std::fmt::Display) {
+        self.shared.fields.report_damage(cause);
+        self.progress.wake();
+    }
+
     /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
     #[must_use]
     pub fn search(&self, search: &Search) -> IndexResponse {
         let fields = &self.shared.fields;
         let bucket = search.index.bucket;
-        let is_lost = |partition: &PartitionId| {
-            let from = IndexKey::in_partition(*partition, bucket, &[]);
-            self.shared.unreadable.overlaps(from.as_bytes(), &end_of_bucket(*partition, bucket))
-        };
+        let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL);
         let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
         if !lost.is_empty() {
             return IndexResponse::Without(lost);
@@ -141,11 +185,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         match found {
             Ok(found) if is_kept => return IndexResponse::Found(found),
             Ok(_) => {}
-            Err(error) => {
-                *fields.failure.lock() = Some(error.to_string());
-                fields.is_damaged.store(true, Ordering::Release);
-                self.progress.wake();
-            }
+            Err(error) => self.rebuild_fields(&error),
         }
         IndexResponse::Building(search.partitions)
     }

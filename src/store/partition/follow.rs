@@ -21,7 +21,7 @@ use ringfort_base::limits::INDEX_STALL_EXIT;
 use ringfort_base::{allocator, time};
 use ringfort_proto::kv::key::IndexKey;
 
-/// Journal bytes between checkpoints. This keeps replay to about a second.
+/// Bytes of the journal, or of rows of field indexes, between checkpoints. This keeps replay to about a second.
 const CHECKPOINT_BYTES: u64 = 64 * 1024 * 1024;
 /// A pause leads to a checkpoint only if so many bytes were written or freed. The journal makes the rest durable, and small
 /// tables wear the disk.
@@ -202,7 +202,6 @@ impl<I: Index> writer::Follower for Follower<I> {
                 forget(&self.shared, &IndexKey::of_record(key), Reason::Refused, |sequence| {
                     before < sequence && sequence <= last
                 });
-                self.shared.overlay_bytes.fetch_sub(record.len(), Ordering::Relaxed);
             }
         }
     }
@@ -227,6 +226,8 @@ fn forget<I>(shared: &Shared<I>, key: &IndexKey, reason: Reason, gone: impl Fn(S
             partition.applied += 1;
             partition.recent.put(key, object);
         }
+        let charged_bytes = entries.iter().filter(|entry| gone(entry.sequence)).map(|entry| entry.charged_bytes).sum();
+        shared.overlay_bytes.fetch_sub(charged_bytes, Ordering::Relaxed);
         entries.retain(|entry| !gone(entry.sequence));
         if entries.is_empty() {
             partition.overlay.remove(key);
@@ -326,7 +327,7 @@ impl<I: Index> IndexWriter<I> {
             if !queue.held
                 && ((queue.settle_wanted.take_if(|up_to| *up_to <= applied).is_some() && self.is_unproven())
                     || std::mem::take(&mut queue.is_forced)
-                    || self.bytes_since_proof >= CHECKPOINT_BYTES
+                    || self.bytes_since_proof.max(self.fields.unflushed_bytes()) >= CHECKPOINT_BYTES
                     || self.are_removals_due())
             {
                 return Work::Settle;
@@ -361,16 +362,16 @@ impl<I: Index> IndexWriter<I> {
 
     fn apply(&mut self, batch: &Batch) -> Result<(), IndexError> {
         let mut changes = Vec::with_capacity(batch.records.len());
-        let mut overlay_bytes = 0;
         for bytes in &batch.records {
             if let Some((key, _)) = record::decode(bytes).as_ref().and_then(Record::change) {
                 changes.push((key, record::object_in(bytes)));
-                overlay_bytes += bytes.len();
             }
         }
         keep_newest(&mut changes);
 
-        self.fields.follow(&self.shared.index, &Change::all_of(&changes), false)?;
+        // The rows of one batch can take longer than the watchdog allows for a step.
+        let on_progress = || self.progress.lock().busy_since = Some(time::mono());
+        self.fields.follow(&self.shared.index, &Change::all_of(&changes), false, &on_progress)?;
         self.shared.summaries.apply(
             &self.shared.index,
             &changes,
@@ -382,7 +383,6 @@ impl<I: Index> IndexWriter<I> {
         for (key, _) in &changes {
             forget(&self.shared, &IndexKey::of_record(key), Reason::Applied, |sequence| sequence <= batch.last);
         }
-        self.shared.overlay_bytes.fetch_sub(overlay_bytes, Ordering::Relaxed);
         self.bytes_since_proof += batch.bytes;
         (self.applied, self.has_worked) = (batch.behind, true);
         self.progress.lock().applied = batch.last;
@@ -392,7 +392,7 @@ impl<I: Index> IndexWriter<I> {
 
     fn checkpoint(&mut self) -> Result<(), IndexError> {
         self.fields.settle()?;
-        self.shared.summaries.seal(&self.shared.index)?;
+        self.shared.summaries.seal(&self.shared.index, self.fields.list_number())?;
         self.shared.index.wait_for_flush(time::mono() + INDEX_STALL_EXIT)?;
 
         self.proven = self.applied;

@@ -88,7 +88,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     /// Small copies may use the disk's reserve. One file would use all of it, and then not even a delete could be stored.
-    fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
+    pub(super) fn check_space(&self, object: &Object, kind: Kind) -> Result<(), StoreError> {
         if self.is_short_of_space() && kind == Kind::Lww && object.approx_size() >= CHUNK_BYTES {
             return Err(StoreError::NoSpace);
         }

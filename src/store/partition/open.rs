@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use parking_lot::RwLock;
@@ -11,21 +11,21 @@ use parking_lot::RwLock;
 use super::fields::indexer::Indexer;
 use crate::damage::Damage;
 use crate::disk::{Disk, FsDisk};
+use crate::gaps::Gaps;
 use crate::index::chunks::ChunkedIndex;
-use crate::index::salvage::Unreadable;
-use crate::index::{Change, Index, IndexError, salvage};
+use crate::index::directory::{self, OpenIndex};
+use crate::index::{Index, IndexError};
 use crate::journal::log::Log;
-use crate::journal::writer::{Journal, OnPoison, RecordBytes};
+use crate::journal::writer::{Journal, OnPoison};
 use crate::journal::{JournalError, Position, Report, Sizes, recovery};
-use crate::partition::follow::{Follower, IndexWriter, Progress, keep_newest};
-use crate::partition::record::Record;
-use crate::partition::summaries::{Before, Summaries};
+use crate::partition::follow::{Follower, IndexWriter, Progress};
+use crate::partition::replay::Replay;
+use crate::partition::summaries::{self, Before, Summaries};
 use crate::partition::{Shared, Store, empty_partitions, record};
 use ringfort_base::id::{ClusterId, Incarnation, NodeId};
 use ringfort_base::limits::FIRST_SEGMENT_BYTES;
 use ringfort_base::rng;
 use ringfort_proto::kv::causal::Actor;
-use ringfort_proto::kv::key::IndexKey;
 
 /// The size of each segment after the first: about a second of writing at full speed. It is filled in the background.
 const SEGMENT_BYTES: u64 = 32 * 1024 * 1024;
@@ -70,19 +70,38 @@ pub fn check_owner(journals: &[PathBuf], cluster: ClusterId, node: NodeId) -> Re
     Ok(())
 }
 
+/// The first group that the journal in `dir` replays. `None` if its superblock is unreadable, which opening it reports.
+#[must_use]
+pub fn checkpoint_of(dir: &Path) -> Option<u64> {
+    recovery::read_superblock(&FsDisk::new(dir.to_owned())).ok()?.map(|superblock| superblock.proven.group)
+}
+
 pub fn open_dir(
     journal: &Path,
     index: &Path,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(DiskStore, Report), OpenError> {
-    let opened = if owner.newborn { salvage::create(index)? } else { salvage::open(index)? };
-    let disk = Arc::new(FsDisk::new(journal.to_owned()));
-    let summaries = Summaries::open(Some(&index.join(salvage::DB)), &opened.index)?;
-    let fields = Indexer::open(Some(index.join(FIELDS_DIR)))?;
-    let (store, mut report) =
-        open_with(disk, SIZES, (opened.index, fields, summaries), opened.unreadable, owner, on_poison)?;
-    report.mended.extend(opened.mended);
+    let OpenIndex { index: tree, gaps, repairs } =
+        if owner.newborn { directory::create(index)? } else { directory::open(index, checkpoint_of(journal))? };
+
+    let db = index.join(directory::DB);
+    let recorded = tree.position()?;
+    let next_group =
+        summaries::exact_position(&db, tree.last_change())?.or(recorded.map(|position| position.next_group));
+    let parts = Parts {
+        summaries: Summaries::open(Some(&db), &tree)?,
+        fields: Indexer::open(Some(index.join(FIELDS_DIR)), recorded.map_or(0, |position| position.fields_list))?,
+        index: tree,
+        gaps,
+        next_group,
+    };
+
+    let (store, mut report) = open_with(Arc::new(FsDisk::new(journal.to_owned())), SIZES, parts, owner, on_poison)?;
+    if !repairs.is_empty() {
+        store.damage().note_repair();
+    }
+    report.mended.extend(repairs);
     Ok((store, report))
 }
 
@@ -91,43 +110,32 @@ pub fn open<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
     index: I,
-    unreadable: Unreadable,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
     let summaries = Summaries::open(None, &index)?;
-    open_with(disk, sizes, (index, Indexer::open(None)?, summaries), unreadable, owner, on_poison)
+    let parts = Parts { index, fields: Indexer::open(None, 0)?, summaries, gaps: Gaps::default(), next_group: None };
+    open_with(disk, sizes, parts, owner, on_poison)
+}
+
+/// The index and its derived data, before the replay.
+struct Parts<I> {
+    index: I,
+    fields: Indexer,
+    summaries: Summaries,
+    gaps: Gaps,
+    /// The first group that the index may lack, if it is known.
+    next_group: Option<u64>,
 }
 
 fn open_with<D: Disk, I: Index>(
     disk: Arc<D>,
     sizes: Sizes,
-    (index, mut fields, summaries): (I, Indexer, Summaries),
-    unreadable: Unreadable,
+    Parts { index, mut fields, summaries, gaps, next_group }: Parts<I>,
     owner: Owner,
     on_poison: OnPoison,
 ) -> Result<(Store<D, I>, Report), OpenError> {
     let io = |doing| move |source| OpenError::Io { doing, source };
-    let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
-    let birth = recovery::Birth { cluster: owner.cluster, node: owner.node, generation: 0, tag };
-    let birth = owner.newborn.then_some(birth);
-    let (mut log, report) = recovery::open(disk, sizes, birth, &mut |records, behind| {
-        replay(&index, &mut fields, &summaries, records, behind.group - 1).map_err(JournalError::from)
-    })?;
-    let superblock = *log.superblock();
-    if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
-        return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
-    }
-    summaries.end_replay(log.position().group)?;
-
-    let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
-    // With a full disk the node serves reads, but creates no versions until an incarnation is on disk.
-    let burnt = match begin_life(&mut log, incarnation) {
-        Err(JournalError::NoSpace { .. }) => true,
-        begun => begun.map(|()| false)?,
-    };
-    summaries.apply(&index, &[], |_| Before::Unknown, Some(log.position().group))?;
-
     let shared = Arc::new(Shared {
         summaries,
         damage: Damage::default(),
@@ -137,19 +145,45 @@ fn open_with<D: Disk, I: Index>(
         partitions: empty_partitions(),
         overlay_bytes: AtomicUsize::new(0),
         index,
-        unreadable,
-        burnt: AtomicBool::new(burnt),
+        gaps,
+        burnt: AtomicBool::new(false),
         adrift: AtomicBool::new(false),
         enlarged_caches: Vec::new().into(),
         is_short_of_space: AtomicBool::new(false),
     });
+
+    let mut replay = Replay::new(&shared, &mut fields, &disk);
+    if let Some(superblock) = recovery::read_superblock(&*disk)? {
+        if (superblock.cluster, superblock.node) != (owner.cluster, owner.node) {
+            return Err(OpenError::Foreign { cluster: superblock.cluster, node: superblock.node });
+        }
+        replay.reach_checkpoint(&superblock, next_group)?;
+    }
+
+    let tag = rng::nonzero_u64().map_err(io("asking for randomness"))?;
+    let birth = recovery::Birth { cluster: owner.cluster, node: owner.node, generation: 0, tag };
+    let birth = owner.newborn.then_some(birth);
+    let (mut log, mut report) = recovery::open(Arc::clone(&disk), sizes, birth, &mut |records, behind| {
+        replay.group(records, behind.group - 1)
+    })?;
+    report.mended.extend(replay.finish(log.position().group)?);
+    let proven = log.superblock().proven;
+
+    let incarnation = Incarnation(rng::nonzero_u64().map_err(io("asking for randomness"))?);
+    // With a full disk the node serves reads, but creates no versions until an incarnation is on disk.
+    match begin_life(&mut log, incarnation) {
+        Err(JournalError::NoSpace { .. }) => shared.burnt.store(true, Ordering::Release),
+        begun => begun?,
+    }
+    shared.summaries.apply(&shared.index, &[], |_| Before::Unknown, Some(log.position().group))?;
+
     let progress = Arc::new(Progress::default());
     let applied = log.position();
     let follower = Follower { shared: Arc::clone(&shared), progress: Arc::clone(&progress) };
     let journal = Arc::new(Journal::spawn("journal", log, follower, on_poison).map_err(io("starting a thread"))?);
-    follow(&shared, &progress, &journal, fields, applied, superblock.proven).map_err(io("starting a thread"))?;
+    follow(&shared, &progress, &journal, fields, applied, proven).map_err(io("starting a thread"))?;
     let actor = Actor { node: owner.node, incarnation };
-    Ok((Store { shared, journal, progress, actor: RwLock::new(actor) }, report))
+    Ok((Store { shared, journal, disk, progress, actor: RwLock::new(actor) }, report))
 }
 
 /// An incarnation must be on disk before its first dot.
@@ -186,51 +220,4 @@ fn follow<D: Disk, I: Index>(
     };
     thread::Builder::new().name("index".to_owned()).spawn(move || writer.run())?;
     Ok(())
-}
-
-/// Applies a journal group to the index again. Groups come in journal order, so the last version wins and replay is
-/// idempotent.
-fn replay<I: Index>(
-    index: &I,
-    fields: &mut Indexer,
-    summaries: &Summaries,
-    records: &[&[u8]],
-    group: u64,
-) -> Result<(), ReplayError> {
-    let mut decoded = Vec::with_capacity(records.len());
-    let mut changes = Vec::with_capacity(records.len());
-    for bytes in records {
-        decoded.push(record::decode(bytes).ok_or(ReplayError::UnknownRecord)?);
-    }
-    for (key, object) in decoded.iter().filter_map(Record::change) {
-        if IndexKey::parse(key).is_none() {
-            return Err(ReplayError::UnknownRecord);
-        }
-        changes.push((key, object.map(RecordBytes::new)));
-    }
-    keep_newest(&mut changes);
-
-    fields.follow(index, &Change::all_of(&changes), true).map_err(ReplayError::Index)?;
-    summaries.replay(index, &changes, group, record::is_start_of_older_release(&decoded)).map_err(ReplayError::Index)
-}
-
-#[derive(Debug, thiserror::Error)]
-enum ReplayError {
-    #[error("a record is of a kind that this release does not know; it was written by a newer one")]
-    UnknownRecord,
-    #[error(transparent)]
-    Index(IndexError),
-}
-
-impl From<ReplayError> for JournalError {
-    fn from(error: ReplayError) -> Self {
-        match error {
-            ReplayError::UnknownRecord => {
-                Self::Corrupt { place: "a journal record".to_owned(), reason: error.to_string() }
-            }
-            ReplayError::Index(index) => {
-                Self::Io { doing: "replaying into the index", source: std::io::Error::other(index) }
-            }
-        }
-    }
 }

@@ -24,7 +24,7 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Like [`Self::read`], for a large value that should stay out of the main cache.
     pub fn read_bulk(&self, key: &IndexKey) -> Result<Option<Arc<Object>>, StoreError> {
-        if self.shared.lock(key.partition()).overlay.contains_key(key) {
+        if !self.shared.gaps.is_empty() || self.shared.lock(key.partition()).overlay.contains_key(key) {
             return self.read(key);
         }
         match self.shared.index.get_bulk(key.as_bytes()) {
@@ -70,10 +70,39 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// [`Self::newest`] under the partition's lock.
     pub(super) fn newest_in(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Object>, StoreError> {
+        self.unless_lost(key, || self.stored_in(partition, key))
+    }
+
+    /// Like [`Self::newest_in`], also for a key in a gap.
+    pub(super) fn stored_in(&self, partition: &Partition, key: &IndexKey) -> Result<Option<Object>, StoreError> {
         self.decode(key, in_memory(partition, key, Sequence::MAX).map_or_else(|| self.read_index(key), Ok)?)
     }
 
+    /// Refuses a result that a gap puts in doubt. The gap is checked before and after the read: it is recorded before its
+    /// keys vanish, and closed after they are back.
+    fn unless_lost<T>(
+        &self,
+        key: &IndexKey,
+        read: impl FnOnce() -> Result<Option<T>, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
+        let gaps = &self.shared.gaps;
+        let doubt = || (gaps.contains(key.as_bytes()), gaps.hides_newer(key.as_bytes()));
+
+        let before = doubt();
+        let found = read()?;
+        let is_lost = |(may_be_missing, may_be_outdated)| may_be_outdated || (may_be_missing && found.is_none());
+        if is_lost(before) || is_lost(doubt()) {
+            let detail = "the part of the index it would be in is lost".to_owned();
+            return Err(StoreError::Corrupt { detail });
+        }
+        Ok(found)
+    }
+
     fn sealed_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<RecordBytes>, StoreError> {
+        self.unless_lost(key, || self.stored_up_to(key, limit))
+    }
+
+    fn stored_up_to(&self, key: &IndexKey, limit: Sequence) -> Result<Option<RecordBytes>, StoreError> {
         let partition = self.shared.lock(key.partition());
         if let Some(found) = in_memory(&partition, key, limit) {
             return Ok(found);
@@ -92,16 +121,9 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     pub(super) fn read_index(&self, key: &IndexKey) -> Result<Option<RecordBytes>, StoreError> {
-        let Some(bytes) =
-            self.shared.index.get_shared(key.as_bytes()).map_err(|error| self.noted(key, error.into()))?
-        else {
-            // In a lost range of the index, a missing key may have existed.
-            if self.shared.unreadable.contains(key.as_bytes()) {
-                let detail = "the part of the index it would be in is lost".to_owned();
-                return Err(self.noted(key, StoreError::Corrupt { detail }));
-            }
-            return Ok(None);
-        };
+        let found = self.shared.index.get_shared(key.as_bytes()).map_err(|error| self.noted(key, error.into()))?;
+        let Some(bytes) = found else { return Ok(None) };
+
         codec::verify(key.as_bytes(), &bytes).map_err(|error| self.undecodable(key, &error))?;
         Ok(Some(bytes))
     }
@@ -116,7 +138,10 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 
     fn noted(&self, key: &IndexKey, error: StoreError) -> StoreError {
-        self.shared.damage.note(key.partition(), &error);
+        // Damage in a gap is known already.
+        if !self.shared.gaps.contains(key.as_bytes()) {
+            self.shared.damage.note(key.partition(), &error);
+        }
         error
     }
 }

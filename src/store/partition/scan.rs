@@ -4,10 +4,10 @@
 use std::ops::{Bound, ControlFlow, Range};
 
 use crate::disk::Disk;
-use crate::index::{FrozenScan, Index, IndexError, Visit};
+use crate::gaps::Gap;
+use crate::index::{END_OF_KEYS, FrozenScan, Index, IndexError, Visit};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::KEY_BYTES_MAX;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 
@@ -95,7 +95,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    /// Visits the entries of one bucket after `after` without decoding them. It does not report lost ranges.
+    /// Visits the entries of one bucket after `after` without decoding them. It does not report gaps.
     pub fn scan_keys(
         &self,
         partition: PartitionId,
@@ -120,11 +120,18 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.map_err(StoreError::from).and(visited).inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
-    pub(super) fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
-        if self.shared.unreadable.overlaps(from, to) {
+    fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
+        if self.shared.gaps.overlaps(from, to) {
             return Err(StoreError::Corrupt { detail: format!("a part of partition {partition} is lost") });
         }
         Ok(())
+    }
+
+    /// Visits the entries that are left in a gap, without decoding them.
+    pub fn scan_gap(&self, gap: &Gap, visit: &mut Visit<'_>) -> Result<(), StoreError> {
+        let mut in_gap =
+            |key: &[u8], sealed: &[u8]| if gap.contains(key) { visit(key, sealed) } else { ControlFlow::Continue(()) };
+        Ok(self.shared.index.scan(&gap.keys().start, &gap.keys().end, &mut in_gap)?)
     }
 
     /// Visits a partition's entries without decoding them, for integrity checks.
@@ -153,13 +160,9 @@ fn whole(
     bad.map_or(Ok(()), Err)
 }
 
-pub(super) fn misfiled(key: &[u8]) -> String {
-    format!("a key is filed under a partition that is not its own: {key:02x?}")
-}
-
 /// The exclusive upper bound of a partition's keys.
 pub(crate) fn end_of_partition(partition: PartitionId) -> Vec<u8> {
-    partition.0.checked_add(1).map_or_else(|| vec![u8::MAX; KEY_BYTES_MAX * 2], |next| vec![next])
+    partition.0.checked_add(1).map_or_else(|| END_OF_KEYS.to_vec(), |next| vec![next])
 }
 
 /// The exclusive upper bound of a bucket's keys in a partition.

@@ -1,5 +1,5 @@
 //! Keeps the [`Summary`] of each partition and the due index in step with the index. Every change of the index passes
-//! through `Summaries::apply`. Both are caches: the scrub rebuilds them when they are missing or in doubt.
+//! through [`Summaries`]. Both are caches: the scrub rebuilds them when they are missing or in doubt.
 //!
 //! They are saved with their journal position before each memtable is sealed, so the tables are never ahead of them. A replay
 //! up to that position therefore restores exactly the index that they describe, and only later groups are counted.
@@ -9,15 +9,16 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use self::due::{DueIndex, Rows};
 use self::saved::{Saved, SummaryFile};
 use self::scrub::{Pass, Scan};
+use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
 use crate::journal::writer::RecordBytes;
 use ringfort_base::id::{BucketId, PartitionId};
-use ringfort_base::limits::{PARTITIONS, SETTLED_AFTER};
+use ringfort_base::limits::{INDEX_STALL_EXIT, PARTITIONS, SETTLED_AFTER};
 use ringfort_base::{codec, time};
 use ringfort_proto::cluster::summary::{Footprint, Summary, Totals};
 use ringfort_proto::kv::key::IndexKey;
@@ -63,7 +64,15 @@ struct Published {
 struct Writer {
     /// The first journal group that the summaries do not include.
     next_group: u64,
+    /// What the index itself holds. During a replay it may be behind the summaries.
+    position: IndexPosition,
     scan: Option<Scan>,
+}
+
+/// Keeps every other writer out of the index during a repair.
+pub(super) struct Repairing<'a> {
+    summaries: &'a Summaries,
+    writer: MutexGuard<'a, Writer>,
 }
 
 pub struct Summaries {
@@ -87,11 +96,11 @@ impl Summaries {
             freed_bytes: AtomicU64::new(0),
         };
 
-        // Tables with later changes were written by an older release, or by `doctor`.
+        // Tables with later changes were written by an older release.
         match this.file.read().filter(|saved| index.last_change() <= saved.last_change) {
             Some(saved) if this.due.open(saved.due_garbage_bytes, &saved.due_unflushed.0) => {
                 index.restore_garbage(saved.garbage_bytes);
-                *this.writer.get_mut() = Writer { next_group: saved.next_group, scan: saved.scan };
+                *this.writer.get_mut() = Writer { next_group: saved.next_group, scan: saved.scan, ..Writer::default() };
                 this.published.get_mut().summaries = saved.summaries.into_owned();
                 this.published.get_mut().pass = saved.pass;
             }
@@ -151,7 +160,9 @@ impl Summaries {
         }
 
         index.apply_shared(changes)?;
-        writer.next_group = next_group.unwrap_or(writer.next_group);
+        if let Some(next_group) = next_group {
+            (writer.next_group, writer.position.next_group) = (next_group, next_group);
+        }
         self.count(writer, index, &deltas)?;
         if index.is_full() { self.save_and_seal(writer, index) } else { Ok(()) }
     }
@@ -194,6 +205,20 @@ impl Summaries {
         self.or_discard(writer, self.due.write(&rows))
     }
 
+    /// Sets the position of the index before the replay.
+    pub(super) fn begin_replay(&self, position: IndexPosition) {
+        self.writer.lock().position = position;
+    }
+
+    /// The first journal group that the summaries do not include.
+    pub(super) fn next_group(&self) -> u64 {
+        self.writer.lock().next_group
+    }
+
+    pub(super) fn begin_repair(&self) -> Repairing<'_> {
+        Repairing { summaries: self, writer: self.writer.lock() }
+    }
+
     /// Applies a journal group at the start. `is_foreign` if a release that keeps no summaries has written it.
     pub(super) fn replay(
         &self,
@@ -211,6 +236,7 @@ impl Summaries {
         if is_counted || (writer.scan.is_none() && self.published.read().summaries.is_empty()) {
             index.apply_shared(changes)?;
             writer.next_group = writer.next_group.max(group + 1);
+            writer.position.next_group = group + 1;
             return if index.is_full() { self.save_and_seal(&mut writer, index) } else { Ok(()) };
         }
 
@@ -224,12 +250,18 @@ impl Summaries {
         if writer.continues_at(next_group) { Ok(()) } else { self.discard(&mut writer) }
     }
 
-    /// Saves the summaries, and starts the flush of all changes so far.
-    pub(super) fn seal(&self, index: &impl Index) -> Result<(), IndexError> {
-        self.save_and_seal(&mut self.writer.lock(), index)
+    /// Saves the summaries, and starts the flush of all changes so far. `fields_list` is [`IndexPosition::fields_list`].
+    pub(super) fn seal(&self, index: &impl Index, fields_list: u64) -> Result<(), IndexError> {
+        let writer = &mut *self.writer.lock();
+        writer.position.fields_list = fields_list;
+        self.save_and_seal(writer, index)
     }
 
     fn save_and_seal(&self, writer: &mut Writer, index: &impl Index) -> Result<(), IndexError> {
+        // Otherwise an idle node would write a table at each checkpoint, which a full disk would fail.
+        if index.has_unsealed_changes() {
+            index.record_position(writer.position);
+        }
         self.save(writer, index)?;
         self.freed_bytes.store(0, Ordering::Relaxed);
         index.seal();
@@ -282,6 +314,64 @@ impl Summaries {
     }
 }
 
+impl Repairing<'_> {
+    /// The first journal group that the index lacks.
+    pub fn next_group(&self) -> u64 {
+        self.writer.position.next_group
+    }
+
+    /// Durably writes objects that the index has lost. They are not counted, because all derived data still includes them.
+    pub fn rewrite(
+        &mut self,
+        index: &impl Index,
+        objects: BTreeMap<&[u8], Option<RecordBytes>>,
+    ) -> Result<(), IndexError> {
+        if objects.is_empty() {
+            return Ok(());
+        }
+
+        for change in objects {
+            index.apply_shared(&[change])?;
+            if index.is_full() {
+                self.summaries.save_and_seal(&mut self.writer, index)?;
+            }
+        }
+        self.flush(index)
+    }
+
+    /// Makes all changes durable, with the position.
+    pub fn flush(&mut self, index: &impl Index) -> Result<(), IndexError> {
+        index.record_position(self.writer.position);
+        self.summaries.save_and_seal(&mut self.writer, index)?;
+        index.wait_for_flush(time::mono() + INDEX_STALL_EXIT / 2)
+    }
+
+    /// Makes the scrub read its partition from the start, because keys that it has counted may be lost.
+    pub fn restart_scrub(&mut self) {
+        self.writer.scan = None;
+    }
+
+    /// Drops all summaries.
+    pub fn discard(&mut self) -> Result<(), IndexError> {
+        self.summaries.discard(&mut self.writer)
+    }
+
+    pub fn invalidate(&mut self, partition: PartitionId) {
+        self.summaries.invalidate(&mut self.writer, partition);
+    }
+}
+
+/// The journal position of the summaries that are saved in `dir`, if they describe an index with this last change.
+pub(crate) fn exact_position(dir: &Path, last_change: Option<u64>) -> Result<Option<u64>, IndexError> {
+    let saved = SummaryFile::new(Some(dir))?.read();
+    Ok(saved.filter(|saved| saved.last_change == last_change).map(|saved| saved.next_group))
+}
+
+/// Makes the next start rebuild the summaries in `dir`.
+pub(crate) fn remove_saved(dir: &Path) -> Result<(), IndexError> {
+    SummaryFile::new(Some(dir))?.remove()
+}
+
 impl Writer {
     /// A checkpoint of the journal may skip one empty group.
     fn continues_at(&self, group: u64) -> bool {
@@ -306,7 +396,7 @@ fn read_footprint(index: &impl Index, key: &IndexKey) -> Result<Option<Footprint
 }
 
 /// Verifies an entry of the index.
-pub(super) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
+pub(crate) fn footprint(key: &[u8], sealed: &[u8]) -> Result<Footprint, IndexError> {
     codec::verify(key, sealed).and_then(|()| Footprint::of_verified(sealed)).map_err(|error| IndexError::Corrupt {
         detail: format!("key {}: {error}", IndexKey::of_record(key).user_key().escape_ascii()),
     })

@@ -10,7 +10,6 @@ use ringfort_proto::message::Sealed;
 
 use crate::disk::{Disk, DiskFile, FsDisk};
 use crate::index::memory::MemoryIndex;
-use crate::index::salvage::Unreadable;
 use crate::index::{Change, Index};
 use crate::journal::Sizes;
 use crate::partition::open::{Owner, SIZES};
@@ -106,7 +105,7 @@ impl Rig {
         let disk = Arc::new(GatedDisk(FsDisk::new(self.dir.path().to_owned()), Arc::clone(&self.gate)));
         let owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn };
         let on_poison = Box::new(|error: &_| panic!("{error}"));
-        open::open(disk, sizes, index, Unreadable::default(), owner, on_poison).unwrap().0
+        open::open(disk, sizes, index, owner, on_poison).unwrap().0
     }
 }
 

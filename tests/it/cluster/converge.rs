@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use ringfort::base::id::{BucketId, PartitionId};
 use ringfort::proto::cluster::ring::partition_of;
-use ringfort::store::index::{Change, Index, salvage};
+use ringfort::store::index::{Change, Index, directory};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -79,7 +79,7 @@ async fn quiet(cluster: &Cluster, size: &Size) {
 
 /// Takes all rows of these partitions out of a stopped node's index; how many there were.
 fn lose(cluster: &Cluster, node: usize, partitions: &[PartitionId]) -> usize {
-    let index = salvage::open(&cluster.data(node).join("index")).unwrap().index;
+    let index = directory::open(&cluster.data(node).join("index"), None).unwrap().index;
     let mut keys = Vec::new();
     for partition in partitions {
         let end = partition.0.checked_add(1).map_or(vec![255; 2000], |next| vec![next]);

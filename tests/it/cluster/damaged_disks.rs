@@ -1,18 +1,21 @@
-//! Damage on one or two disks: the scrub, the rebuild, the doctor and the refill.
+//! Damage on one or two disks: the scrub, the salvage, the doctor and the refill.
 
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
-use crate::support::copies::{cluster, convergence, equal, is_ready, neighbours, put, restart, stop, total, write};
+use crate::support::copies::{cluster, equal, is_ready, neighbours, put, restart, stop, total, write};
 use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
 use crate::support::timing::{TIMEOUT, eventually_within, poll_fast, until};
 use crate::support::{self, Ask, call, damage, eventually, files};
+
+const DAMAGED_KEY: usize = 123;
 
 fn accept_loss(cluster: &Cluster, node: usize) {
     let output = damage::doctor(&cluster.data(node), &["--accept-loss"], "accept loss\n");
@@ -22,24 +25,45 @@ fn accept_loss(cluster: &Cluster, node: usize) {
 /// Fills the tables of the first node, and flips a bit in one after a read has cached its blocks.
 async fn damage_a_table(cluster: &mut Cluster) {
     write(cluster, &[0], 0..300, 2000).await;
+    damage::outgrow_the_first_segment(&cluster.client(0)).await;
     stop(cluster, 0).await;
     restart(cluster, &[0]).await;
     until("a list", async || call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await.status == 200).await;
 
-    flip_a_bit(cluster, 0);
+    flip_a_bit(cluster, 0, DAMAGED_KEY);
 }
 
-fn flip_a_bit(cluster: &Cluster, node: usize) {
-    flip_a_bit_in(&cluster.data(node).join("index/db/keyspaces/1/tables"));
+/// In the value of this key of `write`.
+fn flip_a_bit(cluster: &Cluster, node: usize, key: usize) {
+    let value = format!("{key}.").repeat(8);
+    let find = |table: PathBuf| {
+        let at = std::fs::read(&table).unwrap().windows(value.len()).position(|window| window == value.as_bytes())?;
+        Some((table, at))
+    };
+    let (table, at) = damage::tables(&cluster.data(node)).into_iter().find_map(find).unwrap();
+    flip_at(&table, at);
 }
 
-fn flip_a_bit_in(dir: &std::path::Path) {
-    let tables = dir.read_dir().unwrap().map(Result::unwrap);
-    let largest = tables.max_by_key(|table| table.metadata().unwrap().len()).unwrap().path();
-    let bytes = std::fs::read(&largest).unwrap();
-    let at = bytes.len() / 3;
-    let file = std::fs::File::options().write(true).open(largest).unwrap();
-    file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+fn flip_at(path: &Path, at: usize) {
+    let byte = std::fs::read(path).unwrap()[at];
+    std::fs::File::options().write(true).open(path).unwrap().write_all_at(&[byte ^ 1], at as u64).unwrap();
+}
+
+async fn until_salvaged(cluster: &Cluster, node: usize) {
+    let client = cluster.client(node);
+    until("a salvage", async || metric(&client, "ringfort_salvaged_tables_total").await > 0).await;
+}
+
+/// Waits until a node has lost no key, and all copies are equal.
+async fn until_refilled(cluster: &Cluster, node: usize) {
+    let client = cluster.client(node);
+    until("a refill", async || metric(&client, "ringfort_unreadable_partitions").await == 0).await;
+    equal(cluster).await;
+    until_alarm(&client, "scrub_failed", false).await;
+}
+
+async fn worker_pid(cluster: &Cluster, node: usize) -> Value {
+    call(&cluster.client(node), "GET", "/v1/status", &[], "").await.json()["worker_pid"].take()
 }
 
 async fn damaged_lone_node() -> Cluster {
@@ -54,8 +78,14 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
     let cluster = damaged_lone_node().await;
     cluster.cut("clock=86500");
     until_alarm(&cluster.client(0), "scrub_failed", true).await;
-    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-    eventually("a refused rebuild", async || log().find("the cluster cannot do without this machine")).await;
+    until_advised(&cluster, 0, "restore these buckets from a backup").await;
+
+    let status_of = async |key| call(&cluster.client(0), "GET", &format!("/v1/kv/t/k{key}"), &[], "").await.status;
+    let mut refused = Vec::new();
+    for key in 0..300 {
+        refused.extend((status_of(key).await != 200).then_some(key));
+    }
+    assert!(refused.contains(&DAMAGED_KEY) && refused.len() <= 3, "only the keys of one block: {refused:?}");
 
     stop(&cluster, 0).await;
     accept_loss(&cluster, 0);
@@ -64,67 +94,95 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_replaces_a_damaged_table_by_itself() {
+async fn two_members_replace_their_damaged_tables_without_a_restart() {
     let mut cluster = cluster().await;
     damage_a_table(&mut cluster).await;
+    stop(&cluster, 1).await;
+    restart(&mut cluster, &[1]).await;
+    flip_a_bit(&cluster, 1, 234);
+    let workers = [worker_pid(&cluster, 0).await, worker_pid(&cluster, 1).await];
+
     cluster.cut("clock=86500");
+    for node in [0, 1] {
+        until_salvaged(&cluster, node).await;
+    }
+    for node in [0, 1] {
+        until_refilled(&cluster, node).await;
+    }
 
-    let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * TIMEOUT, "a rebuild", async || set_aside.exists().then_some(())).await;
-    cluster.ready(0).await;
-    equal(&cluster).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 900);
-    until_alarm(&cluster.client(0), "scrub_failed", false).await;
-
-    let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.json().to_string();
-    assert!(audit.contains("to restart and rebuild its damaged index"), "{audit}");
+    assert_eq!([worker_pid(&cluster, 0).await, worker_pid(&cluster, 1).await], workers);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
-    let cluster = cluster().await;
+    let mut cluster = cluster().await;
     let client = cluster.client(0);
     let chunk_bytes = async || metric(&client, "ringfort_file_chunk_bytes").await;
     cluster.bucket("firmware", json!({ "kind": "file" })).await;
     let image = files::noise(3 * files::MIB);
     files::put(&client, files::FILE, &image).await;
     until("the chunks in their file", async || chunk_bytes().await >= 3 << 20).await;
+    stop(&cluster, 0).await;
+    restart(&mut cluster, &[0]).await;
 
-    flip_a_bit_in(&cluster.data(0).join("index/chunks"));
+    // The journal no longer has the first chunks.
+    let chunks = cluster.data(0).join("index/chunks").read_dir().unwrap().map(|file| file.unwrap().path());
+    flip_at(&chunks.max_by_key(|file| file.metadata().unwrap().len()).unwrap(), 1000);
     assert!(files::get(&client, files::FILE).await.body == image, "the other owners have it");
     cluster.cut("clock=86500");
-    let set_aside = cluster.data(0).join("index/db.broken-1");
-    eventually_within(2 * TIMEOUT, "a rebuild", async || set_aside.exists().then_some(())).await;
-    cluster.ready(0).await;
-    equal(&cluster).await;
-    until_alarm(&client, "scrub_failed", false).await;
+    until_alarm(&client, "scrub_failed", true).await;
+    until_refilled(&cluster, 0).await;
 
     assert_eq!(call(&client, "DELETE", files::FILE, &[], "").await.status, 204);
     until("the space", async || chunk_bytes().await < 256 << 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_keeps_serving_if_a_peer_has_damage_that_no_scrub_has_found() {
+async fn a_damaged_member_serves_its_other_keys_while_a_peer_is_down() {
     let mut cluster = cluster().await;
     damage_a_table(&mut cluster).await;
-    stop(&cluster, 1).await;
-    restart(&mut cluster, &[1]).await;
-
-    // The rebuild waits while a node is down, and the second node is damaged after its scrub.
+    stop(&cluster, 0).await;
     stop(&cluster, 2).await;
-    let last_pass = async || Some(convergence(&cluster, 1).await?["scrub"]["last_pass"].take());
-    let first = last_pass().await.unwrap();
-    cluster.cut("clock=86500");
-    eventually("a pass", async || last_pass().await.filter(|pass| *pass != first)).await;
-    flip_a_bit(&cluster, 1);
-    restart(&mut cluster, &[2]).await;
+    restart(&mut cluster, &[0]).await;
 
-    let log = || std::fs::read_to_string(cluster.dir.path().join("log")).unwrap();
-    until("two refused rebuilds", async || log().matches("has damaged data too").count() >= 2).await;
-    for node in 0..3 {
-        assert!(!cluster.data(node).join("index/db.broken-1").exists());
-        cluster.ready(node).await;
+    // The failed read starts the salvage before the daily scrub.
+    let path = format!("/v1/kv/t/k{DAMAGED_KEY}");
+    assert_ne!(call(&cluster.client(1), "GET", &path, &[], "").await.status, 200);
+    until_salvaged(&cluster, 0).await;
+    put(&cluster, "t/new", 1).await;
+    for key in ["k7", "k290", "new"] {
+        assert_eq!(call(&cluster.client(1), "GET", &format!("/v1/kv/t/{key}"), &[], "").await.status, 200, "{key}");
     }
+
+    restart(&mut cluster, &[2]).await;
+    assert_eq!(call(&cluster.client(0), "PUT", &path, &[], "another owner takes it").await.status, 200);
+    until_refilled(&cluster, 0).await;
+    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 903);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_lost_its_newest_table_brings_no_older_value_back() {
+    let mut cluster = cluster().await;
+    write(&cluster, &[0], 0..100, 2000).await;
+    stop(&cluster, 0).await;
+    let older = damage::tables(&cluster.data(0));
+    restart(&mut cluster, &[0]).await;
+
+    put(&cluster, "t/k1", 1).await;
+    assert!(call(&cluster.client(0), "DELETE", "/v1/kv/t/k2", &[], "").await.status < 300);
+    damage::outgrow_the_first_segment(&cluster.client(0)).await;
+    stop(&cluster, 0).await;
+    for table in damage::tables(&cluster.data(0)).iter().filter(|table| !older.contains(table)) {
+        std::fs::remove_file(table).unwrap();
+    }
+
+    restart(&mut cluster, &[0]).await;
+    until_alarm(&cluster.client(0), "scrub_failed", true).await;
+    until_refilled(&cluster, 0).await;
+    let local =
+        async |key| call(&cluster.client(0), "GET", &format!("/v1/kv/t/{key}?consistency=local"), &[], "").await;
+    assert_eq!((local("k1").await.text(), local("k2").await.status), ("v", 404));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -146,29 +204,13 @@ async fn a_member_recovers_what_the_doctor_has_dropped_before_it_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_read_starts_the_repair_before_the_daily_scrub() {
-    let mut cluster = cluster().await;
-    damage_a_table(&mut cluster).await;
-    stop(&cluster, 0).await;
-    restart(&mut cluster, &[0]).await;
-    call(&cluster.client(0), "GET", "/v1/kv/t?limit=500", &[], "").await;
-
-    // The index also rebuilds itself after a failure of its own, but only the scrub's rebuild is audited.
-    eventually_within(2 * TIMEOUT, "a rebuild", async || {
-        let audit = call(&cluster.client(1), "GET", "/v1/audit", &[], "").await;
-        audit.text().find("to restart and rebuild its damaged index")
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_members_that_have_accepted_a_loss_do_not_wait_for_each_other() {
     let mut cluster = cluster().await;
     write(&cluster, &[0], 0..300, 2000).await;
     equal(&cluster).await;
     for node in [0, 1] {
         stop(&cluster, node).await;
-        flip_a_bit(&cluster, node);
+        flip_a_bit(&cluster, node, DAMAGED_KEY);
         accept_loss(&cluster, node);
     }
 
@@ -320,24 +362,22 @@ async fn two_voters_that_have_lost_their_journals_stay_members_after_the_control
     assert!(audit.contains("recovers from incomplete copies"), "{audit}");
 }
 
-/// The alarm takes minutes. `tests/run --converge` runs its test.
+/// The grace for a renamed file takes half a minute. `tests/run --converge` runs its test.
 mod long {
     use super::*;
-    use crate::support::site;
-
-    const TIMEOUT: Duration = Duration::from_secs(600);
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_removed_bucket_that_cannot_be_deleted_raises_an_alarm() {
-        let mut cluster = damaged_lone_node().await;
-        stop(&cluster, 0).await;
-        restart(&mut cluster, &[0]).await;
+    async fn a_member_whose_journal_is_deleted_while_it_runs_restarts_and_recovers() {
+        let cluster = cluster().await;
+        write(&cluster, &[0], 0..100, 10).await;
+        std::fs::remove_file(cluster.data(0).join("journal/superblock")).unwrap();
 
-        let client = cluster.client(0);
-        assert!(call(&client, "DELETE", "/v1/buckets/t", &[], "").await.status < 300);
-        eventually_within(TIMEOUT, "the alarm", async || {
-            site::has_alarm(&client, "cleanup_failing").await.then_some(())
-        })
-        .await;
+        let audit =
+            async || call(&cluster.client(1), "GET", "/v1/audit", &[], "").await.text().find("recover its missing");
+        eventually_within(2 * TIMEOUT, "a restart", audit).await;
+        until("a new journal", async || cluster.data(0).join("journal.lost-1").exists()).await;
+        cluster.ready(0).await;
+        equal(&cluster).await;
+        assert_eq!(total(&cluster, "ringfort_stored_keys").await, 300);
     }
 }

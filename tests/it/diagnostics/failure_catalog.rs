@@ -286,6 +286,9 @@ async fn disks_that_fail_are_named_with_their_cause() {
         .await;
     assert!(flip_bits_of_the_index(&data) > 0, "there are tables");
     cluster.start_again(VICTIM);
+    cluster.ready(VICTIM).await;
+    // Without a read, only the daily scrub would meet the damage.
+    call(&cluster.client(VICTIM), "GET", "/v1/kv/t?limit=1000", &[], "").await;
     told.look("bit-in-index", &client, &since, Some(NUMBER)).await;
     told.all_were();
 }

@@ -12,10 +12,11 @@ use ringfort::store::index::fjall::FjallIndex;
 use ringfort::store::index::{Change, Index};
 use ringfort::store::partition::StoreError;
 use ringfort::store::partition::open::{self, Owner};
+use serde_json::{Value, json};
 
-use crate::support::damage::{accept_loss, doctor, text};
+use crate::support::damage::{accept_loss, doctor, outgrow_the_first_segment, text};
 use crate::support::wire::{self, Random, Readings, Wire};
-use crate::support::{Ask, Node, TIMEOUT, timing};
+use crate::support::{Ask, Node, TIMEOUT, call, timing};
 
 /// The first bucket made.
 const BUCKET: BucketId = BucketId(1);
@@ -205,12 +206,13 @@ async fn a_flip_in_the_journal_is_refused_and_named_and_costs_only_what_it_hit()
     node.kill();
     let segment = data.join("journal/000000000001.seg");
     let bytes = std::fs::read(&segment).unwrap();
-    let hit = bytes.windows(9).position(|window| window == key(150).as_bytes()).unwrap();
+    let start_of_value = format!("{}|", key(150));
+    let hit = bytes.windows(10).position(|window| window == start_of_value.as_bytes()).unwrap();
     flip(&segment, hit as u64 * 8);
     refuses(&data, "000000000001.seg");
     let marks = std::fs::read(data.join("journal/marks")).unwrap();
     let given_up = accept_loss(&data, "000000000001.seg");
-    assert!(given_up.contains("journal group"), "{given_up}");
+    assert!(given_up.contains(&format!("lost: the last write of key `{}` in bucket `k`", key(150))), "{given_up}");
     assert_eq!(std::fs::read(data.join("journal/marks")).unwrap(), marks, "they are not lost with it");
     node = Node::start(&data).await;
     let audit = node.owner().ask(Method::GET, "/v1/audit").await.map_err(|failure| failure.message).unwrap();
@@ -284,6 +286,7 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
     let data = dir.path().join("node");
     let damaged = dir.path().join("damaged");
     let (mut node, token, keys) = small_node(&data, 50).await;
+    outgrow_the_first_segment(&node.owner()).await;
     node.stop();
     for missing in ["index", "index/db", "index/db/keyspaces/0", "index/db/keyspaces/1", "index/db/keyspaces/1/current"]
     {
@@ -294,8 +297,8 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
         } else {
             std::fs::remove_file(path).unwrap();
         }
-        if missing == "index/db/keyspaces/0" {
-            // Names only: the tables are there, and enough for a rebuild.
+        if missing.ends_with("/0") || missing.ends_with("/current") {
+            // The tables are there, and enough for a repair.
             node = Node::start(&damaged).await;
             assert_eq!(wire::read_all(&node, &token, "k", &keys).await.right, keys.len());
             node.stop();
@@ -303,7 +306,9 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
         }
         refuses(&damaged, "keyspaces/1");
         let given_up = accept_loss(&damaged, "cannot be read");
-        assert!(given_up.contains("the whole index"), "{missing}: {given_up}");
+        // The Merkle trees, if they are left, tell how many keys there were.
+        let count = if missing.ends_with("/1") { "up to 50" } else { "an unknown number of" };
+        assert!(given_up.contains(&format!("{count} keys of bucket `k`")), "{missing}: {given_up}");
         node = Node::start(&damaged).await;
         let readings = wire::read_all(&node, &token, "k", &keys).await;
         assert_eq!(readings.absent, keys.len(), "{missing}");
@@ -311,6 +316,44 @@ async fn a_missing_index_is_refused_where_the_journal_no_longer_has_what_it_held
         assert_eq!(wire.put("k", &keys[0]).await.unwrap().0, 200);
         node.stop();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_of_the_journal_strands_no_job_and_a_repeated_one_reports_the_same_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("node");
+    let (mut node, _, _) = small_node(&data, 0).await;
+    let owner = node.owner();
+    assert!(call(&owner, "PUT", "/v1/buckets/jobs", &[], r#"{"kind":"queue"}"#).await.status < 300);
+    assert_eq!(call(&owner, "POST", "/v1/queue/jobs/take", &[], "").await.status, 200);
+    node.stop();
+
+    node = Node::start(&data).await;
+    assert_eq!(call(&owner, "PUT", "/v1/kv/k/unrelated", &[], "to be damaged").await.status, 200);
+    for job in 0..10 {
+        assert!(call(&owner, "POST", "/v1/queue/jobs", &[], format!("job {job}")).await.status < 300);
+    }
+    node.kill();
+    let segment = data.join("journal/000000000001.seg");
+    let hit = std::fs::read(&segment).unwrap().windows(13).position(|window| window == b"to be damaged").unwrap();
+    flip(&segment, hit as u64 * 8);
+
+    // As if the first repair had been killed before its last step.
+    let lost = || serde_json::from_slice::<Value>(&doctor(&data, &["--accept-loss", "--json"], "accept loss\n").stdout);
+    let first = lost().unwrap()["lost"].take();
+    std::fs::rename(data.join("repair.lost-1"), data.join("repair.json")).unwrap();
+    assert_eq!(lost().unwrap()["lost"], first);
+    assert_eq!(first[0], json!({ "kind": "key", "bucket": "k", "part_of": null, "key": "unrelated" }));
+
+    Node::start(&data).await.stop();
+    let _node = Node::start(&data).await;
+    let mut taken = 0;
+    timing::until("all jobs", async || {
+        let jobs = call(&owner, "POST", "/v1/queue/jobs/take?limit=64&lease=1h", &[], "").await.json();
+        taken += jobs["jobs"].as_array().map_or(0, Vec::len);
+        taken == 10
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -332,7 +375,7 @@ async fn a_lost_identity_is_refused_and_costs_no_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rebuild_that_is_killed_between_its_renames_goes_on() {
+async fn a_rebuild_that_an_older_release_left_between_its_renames_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("node");
     let (mut node, token, keys) = small_node(&data, 50).await;
@@ -359,6 +402,7 @@ async fn a_damaged_object_answers_corrupt_until_its_loss_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("node");
     let (mut node, token, keys) = small_node(&data, 50).await;
+    outgrow_the_first_segment(&node.owner()).await;
     node.stop();
     let bad = key(7);
     {

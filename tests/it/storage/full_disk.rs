@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::support::disk::{RESERVE, SmallDisk, has_alarm};
 use crate::support::timing::poll_fast;
 use crate::support::wire::{self, Readings, Wire};
-use crate::support::{Ask, BINARY, Node, call, eventually, timing};
+use crate::support::{Ask, BINARY, Node, call, copies, damage, eventually, timing};
 
 /// Writers that go on whatever they are told, until asked to stop; they return what was acked.
 async fn write_on(node: &Node, token: &str, stop: &Arc<AtomicBool>) -> Vec<tokio::task::JoinHandle<Vec<String>>> {
@@ -64,7 +64,10 @@ async fn roomless() -> Roomless {
         assert_eq!(wire.put("k", key).await.unwrap().0, 200);
     }
     node.stop();
-    std::fs::write(data.join("index/REBUILD"), "a test asks for it").unwrap();
+
+    // The salvage of a table needs room.
+    let table = damage::tables(&data).pop().unwrap();
+    damage::cut(&table, table.metadata().unwrap().len() - 1);
     disk.fill(0);
     node = Node::spawn(&data, &[], &[RESERVE]);
     Roomless { node, disk, dir, token, keys }
@@ -212,7 +215,7 @@ mod root {
         timing::until("a start fails", async || node.log().contains("status=exit status: 75")).await;
         disk.make_room();
         timing::until("the node is ready", async || node.is_ready().await).await;
-        assert!(node.log().contains("keys were read from its tables"), "{}", node.log());
+        assert!(node.log().contains("were replaced by what is readable"), "{}", node.log());
         let all_there = Readings { right: keys.len(), ..Readings::default() };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
     }
@@ -240,6 +243,26 @@ mod root {
         eprintln!("ready {:.1} s after there was room", began.elapsed().as_secs_f64());
         let all_there = Readings { right: keys.len(), ..Readings::default() };
         assert_eq!(wire::read_all(&node, &token, "k", &keys).await, all_there);
+    }
+
+    /// Needs root: it mounts a file system.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_starts_and_serves_reads_on_a_disk_without_a_byte_left() {
+        let mut cluster = copies::cluster().await;
+        copies::put(&cluster, "t/k", 3).await;
+        copies::equal(&cluster).await;
+        copies::stop(&cluster, 2).await;
+
+        let disk = SmallDisk::new(cluster.dir.path(), 192);
+        let link = disk.data();
+        damage::copy(&cluster.data(2).join("."), &link.join("."));
+        std::fs::remove_dir_all(cluster.data(2)).unwrap();
+        std::fs::rename(link, cluster.data(2)).unwrap();
+        disk.fill(0);
+
+        cluster.start_again(2);
+        let is_read = async || call(&cluster.client(0), "GET", "/v1/kv/t/k?r=3", &[], "").await.status == 200;
+        timing::until("a read that needs this member", is_read).await;
     }
 
     /// Needs root: it attaches strace to a running process.

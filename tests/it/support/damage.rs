@@ -6,7 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::support::BINARY;
+use ringfort::cli::client::Client;
+
+use crate::support::timing::until;
+use crate::support::{BINARY, call};
 
 pub fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
@@ -17,6 +20,28 @@ fn segments(data: &Path) -> Vec<PathBuf> {
     let mut segments: Vec<_> = files.filter(|path| path.extension().is_some_and(|end| end == "seg")).collect();
     segments.sort();
     segments
+}
+
+/// The tables of the index, the smallest first.
+pub fn tables(data: &Path) -> Vec<PathBuf> {
+    let files = fs::read_dir(data.join("index/db/keyspaces/1/tables")).unwrap();
+    let mut tables: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+    tables.sort_by_key(|path| path.metadata().unwrap().len());
+    tables
+}
+
+pub fn cut(path: &Path, len: u64) {
+    fs::File::options().write(true).open(path).unwrap().set_len(len).unwrap();
+}
+
+/// Writes more than the journal's first segment holds. After the next checkpoint, earlier writes are only in the index.
+pub async fn outgrow_the_first_segment(client: &Client) {
+    until("a bucket", async || call(client, "PUT", "/v1/buckets/padding", &[], "{}").await.status < 300).await;
+    for bytes in [600_000, 600_000, 1] {
+        let put = async || call(client, "PUT", "/v1/kv/padding/k", &[], "p".repeat(bytes)).await.status == 200;
+        until("a write", put).await;
+    }
+    assert!(call(client, "DELETE", "/v1/buckets/padding", &[], "").await.status < 300);
 }
 
 /// In the middle of what was written last.

@@ -19,6 +19,7 @@ const PAGE_KEYS: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CheckId {
     Table(u64),
+    FieldTable(u64),
     Chunks(PartitionId, BucketId),
 }
 
@@ -26,6 +27,8 @@ pub enum CheckId {
 #[derive(Clone)]
 pub enum DiskCheck {
     Table(TableCheck),
+    /// A table of the field indexes.
+    FieldTable(TableCheck),
     Chunks(ChunkCheck),
 }
 
@@ -56,22 +59,24 @@ impl DiskCheck {
     pub fn id(&self) -> CheckId {
         match self {
             Self::Table(check) => CheckId::Table(check.id()),
+            Self::FieldTable(check) => CheckId::FieldTable(check.id()),
             Self::Chunks(check) => CheckId::Chunks(check.cursor.partition(), check.cursor.bucket()),
         }
     }
 
-    /// Verifies the next page. Returns the bytes read, and the remaining check if there are more pages. Fails with
-    /// `Corrupt` if the data is damaged.
-    pub fn read_page(self) -> Result<(u64, Option<Self>), IndexError> {
+    /// Verifies the next page, and adds the keys of damaged chunks to `damaged`. Returns the bytes read, and the remaining
+    /// check if there are more pages. Fails with `Corrupt` if a table is damaged.
+    pub(crate) fn read_page(self, damaged: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
         match self {
             Self::Table(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Table))),
-            Self::Chunks(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
+            Self::FieldTable(check) => check.read_page().map(|(bytes, rest)| (bytes, rest.map(Self::FieldTable))),
+            Self::Chunks(check) => check.read_page(damaged).map(|(bytes, rest)| (bytes, rest.map(Self::Chunks))),
         }
     }
 }
 
 impl ChunkCheck {
-    fn read_page(self) -> Result<(u64, Option<Self>), IndexError> {
+    fn read_page(self, damaged: &mut Vec<Vec<u8>>) -> Result<(u64, Option<Self>), IndexError> {
         let mut page = Vec::new();
         let mut next = None;
         let end = end_of_bucket(self.cursor.partition(), self.cursor.bucket());
@@ -86,23 +91,21 @@ impl ChunkCheck {
 
         let mut bytes = 0;
         for (key, pointer) in page.into_iter().flatten() {
-            verify(&self.files, &key, pointer)?;
+            if !is_intact(&self.files, &key, pointer)? {
+                damaged.push(key);
+            }
             bytes += pointer.bytes();
         }
         Ok((bytes, next.map(|cursor| Self { cursor, ..self })))
     }
 }
 
-/// Reads the object at `pointer` from the disk. Fails with `Corrupt` if it is missing or fails its checksum.
-pub(in crate::index) fn verify(files: &PinnedFiles, key: &[u8], pointer: Pointer) -> Result<(), IndexError> {
-    let damaged = |cause: &dyn std::fmt::Display| IndexError::Corrupt {
-        detail: format!("index/chunks/{}-{}: {cause}", pointer.file.bucket.0, pointer.file.number),
-    };
-
-    let file = files.get(&pointer.file).ok_or_else(|| damaged(&"the file is missing"))?;
+/// Whether the disk has the object at `pointer`, with a matching checksum.
+fn is_intact(files: &PinnedFiles, key: &[u8], pointer: Pointer) -> Result<bool, IndexError> {
+    let Some(file) = files.get(&pointer.file) else { return Ok(false) };
     match read_uncached(&file.path, pointer.offset, pointer.len as usize) {
-        Ok(object) => codec::verify(key, &object).map_err(|error| damaged(&error)),
-        Err(error) if files::is_damage(&error) => Err(damaged(&error)),
+        Ok(object) => Ok(codec::verify(key, &object).is_ok()),
+        Err(error) if files::is_damage(&error) => Ok(false),
         Err(error) => Err(from_io(&error)),
     }
 }

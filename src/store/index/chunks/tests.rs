@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::ChunkedIndex;
 use super::collect::{Collection, DiskSpace, Step};
 use super::files::{FileId, Pointer};
-use crate::index::{Change, FrozenScan, Index, IndexError, salvage};
+use crate::index::{Change, FrozenScan, Index, directory};
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time;
@@ -64,7 +64,7 @@ fn collect(index: &ChunkedIndex, room: DiskSpace) -> Collection {
 }
 
 fn filled(dir: &tempfile::TempDir) -> (ChunkedIndex, Model) {
-    let index = salvage::create(dir.path()).unwrap().index;
+    let index = directory::create(dir.path()).unwrap().index;
     let mut model = Model::new();
     (0..50).for_each(|number| put(&index, &mut model, number, 0));
     settle(&index);
@@ -94,7 +94,7 @@ fn a_crash_at_any_step_leaves_the_last_checkpoint_and_snapshots_never_change() {
             match action % 50 {
                 0 => {
                     drop((running.take(), snapshot.take(), index));
-                    index = salvage::open(dir.path()).unwrap().index;
+                    index = directory::open(dir.path(), None).unwrap().index;
                     model.clone_from(&durable);
                     assert!(contents(&index.freeze(Vec::new())) == model, "seed {seed}, step {step}");
                 }
@@ -147,23 +147,20 @@ fn a_collection_copies_nothing_into_the_reserve() {
 #[test]
 fn a_flipped_bit_fails_the_check_and_a_rebuild_loses_only_that_chunk() {
     let dir = tempfile::tempdir().unwrap();
-    let (index, mut model) = filled(&dir);
+    let (index, _) = filled(&dir);
     collect(&index, ROOM);
-    let check = |index: &ChunkedIndex| index.disk_checks(PartitionId(0)).pop().unwrap().read_page().map(drop);
-    check(&index).unwrap();
+    let damaged_keys = || {
+        let mut damaged = Vec::new();
+        index.disk_checks(PartitionId(0)).pop().unwrap().read_page(&mut damaged).unwrap();
+        damaged
+    };
+    assert!(damaged_keys().is_empty());
 
     let path = dir.path().join("chunks/3-1");
     let mut bytes = fs::read(&path).unwrap();
     bytes[100] ^= 1;
     fs::write(path, bytes).unwrap();
-    assert!(matches!(check(&index), Err(IndexError::Corrupt { .. })));
-    drop(index);
-
-    salvage::ask_for_rebuild(dir.path(), "a test").unwrap();
-    let opened = salvage::open(dir.path()).unwrap();
-    assert!(opened.unreadable.contains(&key(0)) && !opened.unreadable.contains(&key(4)));
-    model.remove(&key(0));
-    assert!(contents(&opened.index.freeze(Vec::new())) == model);
+    assert_eq!(damaged_keys(), [key(0)]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{Pass, measure};
 use crate::index::guard::Guard;
 use crate::index::levels::{Levels, Outcome, bytes_of};
+use crate::index::view::Views;
 
 const KEYS: u64 = 200;
 
@@ -33,7 +34,7 @@ impl Rig {
     fn with_filter(dir: &Path, filter: Arc<dyn Factory>, guard: Arc<Guard>) -> Self {
         let config = Config::new(dir, SequenceNumberCounter::default(), SequenceNumberCounter::default());
         let tree = config.with_compaction_filter_factory(Some(filter)).open().unwrap();
-        Self { levels: Levels::new(tree.clone(), guard), tree, model: BTreeMap::new(), written: 0 }
+        Self { levels: Levels::new(Arc::new(Views::new(&tree)), guard), tree, model: BTreeMap::new(), written: 0 }
     }
 
     /// Stores `words` random words, or removes the key if that is 0.
@@ -161,7 +162,7 @@ fn a_small_share_of_garbage_is_reclaimed_only_when_space_is_short() {
 }
 
 #[test]
-fn a_table_that_cannot_be_read_ends_the_pass_and_not_the_index() {
+fn a_pass_reports_a_table_that_cannot_be_read() {
     let dir = tempfile::tempdir().unwrap();
     let mut rig = Rig::open(dir.path());
     for (level, words) in [(6, 100), (5, 2000), (0, 0)] {
@@ -172,7 +173,9 @@ fn a_table_that_cannot_be_read_ends_the_pass_and_not_the_index() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    assert_eq!(rig.pass(false), Outcome::NothingToDo);
+
+    let mut pass = Pass::begin(&rig.levels, false);
+    assert!((0..3).any(|_| pass.step(&rig.levels).is_err()));
 }
 
 /// Holds a merge at its first value.
@@ -213,7 +216,7 @@ fn a_flush_does_not_wait_for_a_long_merge() {
             rig.flush_to(0);
         }
 
-        let levels = Levels::new(rig.tree.clone(), guard);
+        let levels = Levels::new(Arc::new(Views::new(&rig.tree)), guard);
         let merging = thread::Builder::new().spawn(move || merge(&levels).unwrap()).unwrap();
         gate.reached.wait();
         (0..KEYS / 2).for_each(|key| rig.set(key, key % 2));

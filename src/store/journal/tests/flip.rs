@@ -287,3 +287,20 @@ fn salvage_does_without_a_superblock() {
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
 }
+
+#[test]
+fn an_older_segment_that_ends_before_the_checkpoint_is_refused() {
+    let disk = MemoryDisk::default();
+    let name = format::segment_name(1);
+    let mut log = open(&disk, SIZES).unwrap().log;
+    commit(&mut log, &[b"first".to_vec()]);
+    let older = disk.bytes(&name);
+
+    commit(&mut log, &[b"second".to_vec()]);
+    log.prove(log.position()).unwrap();
+    commit(&mut log, &[b"acknowledged".to_vec()]);
+    drop(log);
+
+    disk.put(&name, older);
+    assert!(matches!(open(&disk, SIZES), Err(JournalError::Corrupt { .. })));
+}

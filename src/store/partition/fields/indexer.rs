@@ -30,6 +30,8 @@ const LIST: [u8; 8] = [0; 8];
 /// Objects or rows per step. This bounds how long writes wait.
 const STEP: usize = 2000;
 const STEP_BYTES: usize = 4 * 1024 * 1024;
+/// What a row takes in memory besides its position, roughly.
+const ROW_OVERHEAD_BYTES: usize = 64;
 /// The delay after the tree fails or an object cannot be read.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
@@ -61,9 +63,22 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
     fs::remove_dir_all(dir).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
+/// Removes a closed tree durably, if there is one.
+pub(crate) fn remove_tree(dir: &Path) -> Result<(), IndexError> {
+    if !dir.exists() {
+        return Ok(());
+    }
+
+    let aside = dir.with_extension("old");
+    let removed = remove_dir(&aside).and_then(|()| fs::rename(dir, &aside));
+    let synced = removed.and_then(|()| dir.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all()));
+    synced.and_then(|()| remove_dir(&aside)).map_err(|error| from_io(&error))
+}
+
 impl Indexer {
-    /// Fails if an unusable tree cannot be removed.
-    pub(crate) fn open(dir: Option<PathBuf>) -> Result<Self, IndexError> {
+    /// A tree whose list of tables has a number below `list_number_min` is an older copy. Fails if an unusable tree cannot be
+    /// removed.
+    pub(crate) fn open(dir: Option<PathBuf>, list_number_min: u64) -> Result<Self, IndexError> {
         let shared = Default::default();
         let wanted = Default::default();
         let kept = Default::default();
@@ -74,6 +89,7 @@ impl Indexer {
             Self { shared, dir, wanted, kept, cursor, skipped, sweep_from, retry_at: None, unflushed_bytes: 0 };
         let Some(dir) = indexer.dir.clone().filter(|dir| dir.exists()) else { return Ok(indexer) };
         let tree = std::panic::catch_unwind(|| FjallIndex::open(&dir)).ok().and_then(Result::ok);
+        let tree = tree.filter(|tree| tree.list_number() >= list_number_min);
         match tree.and_then(|tree| Some((read_list(&tree)?, tree))) {
             Some((built, tree)) => {
                 *indexer.shared.tree.write() = Some(tree);
@@ -90,6 +106,7 @@ impl Indexer {
         for (id, (index, _)) in &built {
             self.kept.entry(index.bucket).or_default().push((*id, index.clone()));
         }
+        *self.shared.buckets.write() = self.kept.keys().copied().collect();
         self.sweep_from = (!built.is_empty()).then(|| row(1, &[]));
         self.cursor.take_if(|(id, _)| !built.contains_key(id));
         *self.shared.built.lock() = built;
@@ -100,11 +117,7 @@ impl Indexer {
         self.publish(Built::new());
         (*self.shared.tree.write(), self.unflushed_bytes) = (None, 0);
         self.shared.is_damaged.store(false, Ordering::Release);
-        let Some(dir) = self.dir.as_ref().filter(|dir| dir.exists()) else { return Ok(()) };
-        let aside = dir.with_extension("old");
-        let removed = remove_dir(&aside).and_then(|()| fs::rename(dir, &aside));
-        let synced = removed.and_then(|()| dir.parent().map_or(Ok(()), |parent| fs::File::open(parent)?.sync_all()));
-        synced.and_then(|()| remove_dir(&aside)).map_err(|error| from_io(&error))
+        self.dir.as_deref().map_or(Ok(()), remove_tree)
     }
 
     /// A failure of this tree must not stop the main index.
@@ -134,35 +147,60 @@ impl Indexer {
             .map_or(Ok(()), |tree| tree.apply(&[Change { key: &LIST, object: Some(&list) }]))
     }
 
-    /// Updates the rows for changes that `objects` is about to receive. The last change of a key wins.
+    /// Updates the rows for changes that `objects` is about to receive. Their keys must be distinct. The rows are written in
+    /// steps, so that their memory stays bounded, and `on_progress` is called after each.
     pub(crate) fn follow(
         &mut self,
         objects: &impl Index,
         changes: &[Change<'_>],
         is_replay: bool,
+        on_progress: &dyn Fn(),
     ) -> Result<(), IndexError> {
-        if self.kept.is_empty() {
-            return Ok(());
+        let mut changes = changes.iter();
+        while changes.len() > 0 && !self.kept.is_empty() {
+            let mut rows = Rows::new();
+            let mut bytes = 0;
+            while bytes < STEP_BYTES
+                && let Some(change) = changes.next()
+            {
+                bytes += self.add_rows(&mut rows, objects, change, is_replay);
+            }
+
+            let written = self.write(&rows);
+            self.or_discard(written)?;
+            on_progress();
         }
-        let mut rows = Rows::new();
-        let mut seen = BTreeSet::new();
-        for change in changes.iter().rev() {
-            let key = IndexKey::of_record(change.key);
-            let Some(indexes) = self.kept.get(&key.bucket()).filter(|_| seen.insert(change.key)) else { continue };
-            // An unreadable old version leaves stale rows. They are harmless, because a query reads each key again.
-            let old = objects.get(change.key).ok().flatten();
-            let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
-            for (id, index) in indexes {
-                let [old, new] = [&old, &new]
-                    .map(|it| it.as_ref().map(|it| index.positions(key.user_key(), it)).unwrap_or_default());
-                rows.extend(old.difference(&new).map(|position| (row(*id, position), None)));
-                // In a replay, the main index may have got further than this tree.
-                let added = new.iter().filter(|position| is_replay || !old.contains(*position));
-                rows.extend(added.map(|position| (row(*id, position), Some([key.partition().0]))));
+        Ok(())
+    }
+
+    /// Adds the rows that one change causes, and returns their size in memory.
+    fn add_rows(&self, rows: &mut Rows, objects: &impl Index, change: &Change<'_>, is_replay: bool) -> usize {
+        let key = IndexKey::of_record(change.key);
+        let Some(indexes) = self.kept.get(&key.bucket()) else { return 0 };
+
+        // An unreadable old version leaves stale rows. They are harmless, because a query reads each key again.
+        let old = objects.get(change.key).ok().flatten();
+        let [old, new] = [old.as_deref(), change.object].map(|bytes| Object::decode(&key, bytes?).ok());
+
+        let mut bytes = 0;
+        for (id, index) in indexes {
+            let [old, new] =
+                [&old, &new].map(|it| it.as_ref().map(|it| index.positions(key.user_key(), it)).unwrap_or_default());
+            let removed = old.difference(&new).map(|position| (position, None));
+            // In a replay, the main index may have got further than this tree.
+            let added = new.iter().filter(|position| is_replay || !old.contains(*position));
+
+            for (position, value) in removed.chain(added.map(|position| (position, Some([key.partition().0])))) {
+                bytes += position.len() + ROW_OVERHEAD_BYTES;
+                rows.insert(row(*id, position), value);
             }
         }
-        let written = self.write(&rows);
-        self.or_discard(written)
+        bytes
+    }
+
+    /// See [`Self::open`].
+    pub(crate) fn list_number(&self) -> u64 {
+        self.shared.tree.read().as_ref().map_or(0, FjallIndex::list_number)
     }
 
     pub(crate) fn unflushed_bytes(&self) -> u64 {
@@ -189,13 +227,20 @@ impl Indexer {
     /// When [`Self::step`] next has work. Without disk space it neither builds nor sweeps.
     pub(crate) fn due(&self, has_room: bool) -> Option<Instant> {
         let is_told = self.shared.wanted.lock().is_some() || self.shared.is_damaged.load(Ordering::Acquire);
-        if is_told || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some()) {
+        let has_suspects = !self.shared.suspects.lock().is_empty();
+        if is_told || has_suspects || has_room && (self.sweep_from.is_some() || self.next_unbuilt().is_some()) {
             return Some(time::mono());
         }
         self.retry_at.filter(|_| has_room)
     }
 
     pub(crate) fn step(&mut self, objects: &impl Index) -> Result<(), IndexError> {
+        let suspects = std::mem::take(&mut *self.shared.suspects.lock());
+        if !suspects.is_empty() {
+            let checked = self.check_again(objects, &suspects);
+            return self.or_discard(checked);
+        }
+
         let wanted = self.shared.wanted.lock().take();
         let done = if self.shared.is_damaged.load(Ordering::Acquire) {
             tracing::warn!(error = self.shared.failure(), "the indexes on fields are damaged; they are built again");
@@ -214,6 +259,27 @@ impl Indexer {
             self.sweep()
         };
         self.or_discard(done)
+    }
+
+    /// Builds each index again that lacks a row of one of these keys.
+    fn check_again(&mut self, objects: &impl Index, keys: &[IndexKey]) -> Result<(), IndexError> {
+        for key in keys {
+            // The scrub reports an unreadable object itself.
+            let Ok(Some(sealed)) = objects.get_shared(key.as_bytes()) else { continue };
+
+            for index in self.shared.built_in(key.partition()).iter().filter(|index| index.bucket == key.bucket()) {
+                if self.shared.has_rows(index, key, &sealed)? {
+                    continue;
+                }
+
+                tracing::error!(bucket = key.bucket().0, "an index on a field lacks rows; it is built again");
+                self.shared.mismatches.fetch_add(1, Ordering::Relaxed);
+                *self.shared.failure.lock() = Some("the scrub has found that an index lacks rows".to_owned());
+                self.shared.built.lock().entry(index.id()).and_modify(|(_, built)| *built = Partitions::default());
+                self.write_list()?;
+            }
+        }
+        Ok(())
     }
 
     fn adopt(&mut self) -> Result<(), IndexError> {

@@ -28,7 +28,7 @@ struct Bench {
 
 impl Bench {
     fn open(dir: &Path, objects: &Arc<MemoryIndex>) -> Self {
-        Self { indexer: Indexer::open(Some(dir.join("fields"))).unwrap(), objects: Arc::clone(objects) }
+        Self { indexer: Indexer::open(Some(dir.join("fields")), 0).unwrap(), objects: Arc::clone(objects) }
     }
 
     fn write(&mut self, key: &str, value: Option<&str>, is_replay: bool) {
@@ -40,7 +40,7 @@ impl Bench {
                 .encode(&index_key)
         });
         let changes = [Change { key: index_key.as_bytes(), object: object.as_deref() }];
-        self.indexer.follow(&*self.objects, &changes, is_replay).unwrap();
+        self.indexer.follow(&*self.objects, &changes, is_replay, &|| ()).unwrap();
         self.objects.apply(&changes).unwrap();
     }
 

@@ -1,19 +1,20 @@
 //! The scrub reads a partition page by page, verifies each object and computes the summary anew. It then checks the kept
-//! summary, or supplies a missing one. Writes behind its cursor update its result, so it holds no snapshot between pages and
+//! summary, or supplies a missing one. It also narrows the partition's gaps, and looks up the rows that each object should
+//! have in the field indexes. Writes behind its cursor update its result, so it holds no snapshot between pages and
 //! resumes after a restart. The caller chooses the partition and the pace.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::due::Rows;
 use super::{Delta, Summaries, Writer, footprint};
 use crate::disk::Disk;
-use crate::index::chunks::check::DiskCheck;
+use crate::gaps::Gaps;
 use crate::index::{FrozenScan, Index, IndexError};
-use crate::partition::open::DiskStore;
-use crate::partition::scan::{end_of_partition, misfiled};
-use crate::partition::{Store, StoreError};
+use crate::partition::scan::end_of_partition;
+use crate::partition::{Shared, Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::time::WallTime;
 use ringfort_proto::cluster::summary::Summary;
@@ -45,11 +46,20 @@ pub(super) struct Scan {
     /// While a page is read: the changes ahead of the cursor that its snapshot lacks.
     #[serde(skip)]
     during_page: Option<Vec<Delta>>,
+    /// Whether it has passed over a damaged object.
+    #[serde(skip)]
+    has_skipped: bool,
 }
 
 impl Scan {
     pub(super) fn new(partition: PartitionId) -> Self {
-        Self { partition, cursor: vec![partition.0], summary: Summary::default(), during_page: None }
+        Self {
+            partition,
+            cursor: vec![partition.0],
+            summary: Summary::default(),
+            during_page: None,
+            has_skipped: false,
+        }
     }
 
     pub(super) fn follow(&mut self, delta: &Delta) {
@@ -70,12 +80,17 @@ pub enum Outcome {
     Unfinished,
     Verified,
     Rebuilt,
+    /// Its gaps are narrowed. The summary is dropped, so that the next scan counts what is left.
+    Narrowed,
     /// The disk does not hold what was written. The summary is dropped, so that the next scan also restores the due index.
     Mismatch,
 }
 
+#[derive(Default)]
 struct Page {
     objects: Vec<Delta>,
+    /// The keys of damaged objects.
+    damaged: Vec<Vec<u8>>,
     bytes: u64,
     /// The first key of the next page.
     next: Option<Vec<u8>>,
@@ -121,6 +136,7 @@ impl Summaries {
         &self,
         writer: &mut Writer,
         page: Page,
+        gaps: &Gaps,
         exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<Outcome, IndexError> {
         // A write has met damage meanwhile, so the scan starts over.
@@ -129,6 +145,8 @@ impl Summaries {
         let is_rebuild = self.read(scan.partition, |_| ()).is_none();
         let mut changes = scan.during_page.take().unwrap_or_default();
         changes.retain(|delta| page.next.as_deref().is_none_or(|next| delta.key.as_bytes() < next));
+
+        scan.has_skipped |= !page.damaged.is_empty();
 
         let mut rows = Rows::default();
         for delta in page.objects.iter().chain(&changes) {
@@ -142,12 +160,31 @@ impl Summaries {
             return Err(error);
         }
 
-        let Some(cursor) = page.next else { return Ok(self.end_scan(scan, exists)) };
+        let Some(cursor) = page.next else { return self.end_scan(scan, gaps, exists) };
         writer.scan = Some(Scan { cursor, ..scan });
         Ok(Outcome::Unfinished)
     }
 
-    fn end_scan(&self, Scan { partition, summary, .. }: Scan, exists: &dyn Fn(BucketId) -> bool) -> Outcome {
+    fn end_scan(&self, scan: Scan, gaps: &Gaps, exists: &dyn Fn(BucketId) -> bool) -> Result<Outcome, IndexError> {
+        let Scan { partition, summary, has_skipped, .. } = scan;
+        if !gaps.unverified().contains(partition) {
+            return Ok(self.compare(partition, summary, exists));
+        }
+
+        let Some(written) = self.read(partition, Summary::clone) else {
+            gaps.give_up_verifying([partition].into_iter().collect())?;
+            return Ok(self.compare(partition, summary, exists));
+        };
+        gaps.verify(partition, &written, &summary)?;
+        if written.agrees_with(&summary, |_| true) && !has_skipped {
+            return Ok(self.compare(partition, summary, exists));
+        }
+
+        self.published.write().summaries.remove(&partition);
+        Ok(Outcome::Narrowed)
+    }
+
+    fn compare(&self, partition: PartitionId, summary: Summary, exists: &dyn Fn(BucketId) -> bool) -> Outcome {
         let mut published = self.published.write();
         let outcome = match published.summaries.remove(&partition) {
             None => Outcome::Rebuilt,
@@ -168,27 +205,61 @@ impl Summaries {
     }
 }
 
+impl<I: Index> Shared<I> {
+    fn scrub_page<D: Disk>(
+        &self,
+        disk: &Arc<D>,
+        partition: PartitionId,
+        exists: &dyn Fn(BucketId) -> bool,
+        on_object: &mut dyn FnMut(&IndexKey, &[u8]),
+    ) -> Result<(Outcome, u64), IndexError> {
+        let (snapshot, from) = self.summaries.begin_page(&self.index, partition);
+        let page = read_page(&snapshot, &from, &end_of_partition(partition), on_object);
+
+        // The summary stays, because it tells what a damaged table held.
+        let page = page.inspect_err(|error| {
+            self.damage.note(partition, &error.clone().into());
+            self.summaries.writer.lock().scan = None;
+        })?;
+        let bytes = page.bytes;
+
+        let newly_damaged: Vec<_> = page.damaged.iter().filter(|key| !self.gaps.contains(key)).cloned().collect();
+        if !newly_damaged.is_empty() {
+            // The next call reads the page again.
+            self.repair_objects(disk, &newly_damaged)?;
+            return Ok((Outcome::Unfinished, bytes));
+        }
+        Ok((self.summaries.end_page(&mut self.summaries.writer.lock(), page, &self.gaps, exists)?, bytes))
+    }
+
+    /// Narrows all unverified gaps without a pause. The index must hold what the summaries describe.
+    pub(in crate::partition) fn verify_gaps<D: Disk>(&self, disk: &Arc<D>) -> Result<(), IndexError> {
+        self.summaries.writer.lock().scan = None;
+        self.gaps.give_up_verifying(self.summaries.missing())?;
+
+        for partition in self.gaps.unverified().iter() {
+            while self.scrub_page(disk, partition, &|_| true, &mut |_, _| ())?.0 == Outcome::Unfinished {}
+        }
+        Ok(())
+    }
+}
+
 impl<D: Disk, I: Index> Store<D, I> {
     /// Scrubs the next page of a partition, and returns the bytes read. An unfinished scan of another partition is dropped.
-    /// After damage the partition has no summary. Only one thread may call this.
+    /// Damaged objects are repaired or become gaps, and a damaged table fails it. Only one thread may call this.
     pub fn scrub_page(
         &self,
         partition: PartitionId,
         exists: &dyn Fn(BucketId) -> bool,
     ) -> Result<(Outcome, u64), StoreError> {
-        let summaries = &self.shared.summaries;
-        let (snapshot, from) = summaries.begin_page(&self.shared.index, partition);
+        let mut rows = self.shared.fields.begin_check(partition);
+        let scrubbed =
+            self.shared.scrub_page(&self.disk, partition, exists, &mut |key, sealed| rows.check(key, sealed));
 
-        let to = end_of_partition(partition);
-        let page = self.refuse_lost(partition, &from, &to).and_then(|()| Ok(read_page(&snapshot, &from, &to)?));
-
-        let writer = &mut *summaries.writer.lock();
-        let page = page.inspect_err(|error| {
-            self.shared.damage.note(partition, error);
-            summaries.invalidate(writer, partition);
-        })?;
-        let bytes = page.bytes;
-        Ok((summaries.end_page(writer, page, exists)?, bytes))
+        if rows.finish() {
+            self.progress.wake();
+        }
+        Ok(scrubbed?)
     }
 
     /// Saves the scrub's progress, which otherwise waits for the next flush.
@@ -198,17 +269,13 @@ impl<D: Disk, I: Index> Store<D, I> {
     }
 }
 
-impl DiskStore {
-    /// A check for each table that may hold keys of this partition, and for the chunks of each bucket. Blocks.
-    #[must_use]
-    pub fn disk_checks(&self, partition: PartitionId) -> Vec<DiskCheck> {
-        self.shared.index.disk_checks(partition)
-    }
-}
-
-fn read_page(snapshot: &FrozenScan, from: &[u8], to: &[u8]) -> Result<Page, IndexError> {
-    let mut page = Page { objects: Vec::new(), bytes: 0, next: None };
-    let mut verified = Ok(());
+fn read_page(
+    snapshot: &FrozenScan,
+    from: &[u8],
+    to: &[u8],
+    on_object: &mut dyn FnMut(&IndexKey, &[u8]),
+) -> Result<Page, IndexError> {
+    let mut page = Page::default();
 
     snapshot(from, to, &mut |stored, sealed| {
         if page.bytes >= PAGE_BYTES {
@@ -217,10 +284,14 @@ fn read_page(snapshot: &FrozenScan, from: &[u8], to: &[u8]) -> Result<Page, Inde
         }
         page.bytes += (stored.len() + sealed.len()) as u64;
 
-        let key = IndexKey::parse(stored).ok_or_else(|| IndexError::Corrupt { detail: misfiled(stored) });
-        let object = key.and_then(|key| Ok(Delta { key, old: None, new: Some(footprint(stored, sealed)?) }));
-        verified = object.map(|object| page.objects.push(object));
-        if verified.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        match (IndexKey::parse(stored), footprint(stored, sealed)) {
+            (Some(key), Ok(footprint)) => {
+                on_object(&key, sealed);
+                page.objects.push(Delta { key, old: None, new: Some(footprint) });
+            }
+            (None, _) | (_, Err(_)) => page.damaged.push(stored.to_vec()),
+        }
+        ControlFlow::Continue(())
     })?;
-    verified.map(|()| page)
+    Ok(page)
 }

@@ -17,6 +17,7 @@ use crate::index::{Change, Index};
 use crate::journal::recovery;
 use crate::partition::open::{DiskStore, Owner, SIZES, open_dir};
 use crate::partition::{Decision, Pending, record};
+use crate::repair::journal::JournalRepair;
 use ringfort_base::codec::{self, Blob};
 use ringfort_base::id::{BucketId, ClusterId, Incarnation, NodeId, PartitionId};
 use ringfort_base::time;
@@ -88,15 +89,7 @@ impl Rig {
 
     fn restart(self, meanwhile: impl FnOnce(&Path)) -> Self {
         let Self { store, dir } = self;
-        store.close();
-        let shared = Arc::clone(&store.shared);
-        drop(store);
-
-        // The threads hold the index a moment longer.
-        while Arc::strong_count(&shared) > 1 {
-            thread::yield_now();
-        }
-        drop(shared);
+        store.close_and_wait();
 
         meanwhile(dir.path());
         Self::open(dir, false)
@@ -178,7 +171,7 @@ fn summaries_match_a_scan_through_writes_merges_purges_and_crashes() {
                 // The tables get ahead of the journal's checkpoint.
                 3 => shared
                     .summaries
-                    .seal(&shared.index)
+                    .seal(&shared.index, 0)
                     .and_then(|()| shared.index.wait_for_flush(time::mono() + TIMEOUT))
                     .unwrap(),
                 // The file gets ahead of the tables, or the due index ahead of the file.
@@ -288,6 +281,10 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
             0 => {
                 fs::remove_dir_all(dir.join("journal")).unwrap();
                 fs::rename(dir.join("earlier"), dir.join("journal")).unwrap();
+
+                let (journal, index) = (dir.join("journal"), dir.join("index"));
+                let owner = Owner { cluster: ClusterId(1), node: NodeId(1), newborn: false };
+                JournalRepair::plan(&journal, &index).unwrap().unwrap().install(&journal, &index, owner).unwrap();
             }
             1 => fs::write(&file, outdated).unwrap(),
             2 => fs::write(&file, "damaged").unwrap(),

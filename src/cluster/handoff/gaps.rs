@@ -1,0 +1,253 @@
+//! Refills the gaps of this node's index (`store::gaps`) from the other owners, while the node serves all other keys.
+//!
+//! A lost key takes no part in any quorum here, so nothing changes it meanwhile. As after a larger loss (`durability`), it
+//! comes from N-W+1 other owners, because one of those has every acknowledged write. A bucket with no other owner keeps its gaps
+//! until an operator accepts the loss.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::handoff::Handoff;
+use crate::handoff::pull::Transfer;
+use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::limits::{HANDOFF_BUSY_PAUSE, OPERATION_BUDGET};
+use ringfort_base::tick;
+use ringfort_proto::cluster::merkle::Scope;
+use ringfort_proto::cluster::ring::sources::Sources;
+use ringfort_proto::control::Bucket;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::gaps::{Extent, Gap};
+use ringfort_store::partition::StoreError;
+use ringfort_store::partition::salvage::Refill;
+
+const TICK: Duration = Duration::from_secs(2);
+/// Refilled gaps are closed in batches of this size, because each batch rewrites their file.
+const CLOSE_EVERY: usize = 32;
+
+impl Handoff {
+    /// Refills gaps until the node stops.
+    pub async fn run_gap_refills(self: Arc<Self>) {
+        let mut refiller = Refiller { handoff: Arc::clone(&self), prepared: Vec::new() };
+        let keep_refilling = async {
+            loop {
+                tick::next(TICK).await;
+                if !self.store.gaps().is_empty()
+                    && let Err(error) = refiller.round().await
+                {
+                    tracing::debug!(%error, "lost keys are not refilled yet");
+                }
+            }
+        };
+
+        tokio::select! {
+            () = self.stopping.begun() => {}
+            () = keep_refilling => {}
+        }
+    }
+}
+
+struct Refiller {
+    handoff: Arc<Handoff>,
+    /// The gaps for which [`Self::prepare`] has run.
+    prepared: Vec<Gap>,
+}
+
+impl Refiller {
+    async fn round(&mut self) -> Result<(), NodeError> {
+        let mut gaps = self.handoff.store.gaps().all();
+        gaps.retain(|gap| gap.extent != Extent::Unverified);
+
+        // With an outdated list of buckets, the gap of a new one would be closed as if it had been removed.
+        self.handoff.control.group.catch_up().await?;
+
+        for batch in gaps.chunks(CLOSE_EVERY) {
+            let mut closed = Vec::new();
+            for gap in batch {
+                closed.push((gap.clone(), self.refill(gap, &gaps).await?));
+            }
+
+            let store = Arc::clone(&self.handoff.store);
+            worker::block("closing gaps", move || Ok(store.close_gaps(&closed)?)).await?;
+        }
+
+        if self.handoff.store.gaps().is_empty() {
+            tracing::info!("no key is lost on this node any more");
+        }
+        Ok(())
+    }
+
+    /// Refills one gap as far as possible. Returns the buckets in which it stays.
+    async fn refill(&mut self, gap: &Gap, all: &[Gap]) -> Result<Vec<BucketId>, NodeError> {
+        let view = self.handoff.control.view();
+        let me = self.handoff.cluster.who.node;
+        let assignment = view.assignment(gap.partition());
+        let mut kept = Vec::new();
+
+        for bucket in view.state.buckets.values() {
+            let Some(part) = gap.in_bucket(bucket.id) else { continue };
+
+            // A node that is no owner needs no source: it only drops what is left.
+            let sources = assignment.refill(me, &[bucket.numbers]);
+            let is_owner = assignment.is_owner(me, bucket.numbers);
+            let has_sources = !sources.from().is_empty() && sources.enough(&self.handoff.cluster.live());
+            if is_owner && !has_sources {
+                kept.push(bucket.id);
+                continue;
+            }
+
+            self.prepare(gap, all).await?;
+            let transfer = Transfer::new(&self.handoff, &view, gap.partition());
+            let is_complete = !is_owner || assignment.is_elsewhere(me, bucket.numbers);
+            let fill = Fill { transfer, gap: part, bucket, sources, is_complete };
+            if fill.run().await?.is_none() {
+                kept.push(bucket.id);
+            }
+        }
+        Ok(kept)
+    }
+
+    /// Runs once for gaps that appear together.
+    async fn prepare(&mut self, gap: &Gap, all: &[Gap]) -> Result<(), NodeError> {
+        if self.prepared.iter().any(|prepared| prepared.includes(gap)) {
+            return Ok(());
+        }
+
+        // A write that this node acknowledged before the loss may still be on its way to the sources.
+        tokio::time::sleep(OPERATION_BUDGET).await;
+        // An actor must know all that it ever wrote to a key.
+        self.handoff.store.renew().await?;
+        self.prepared = all.to_vec();
+        Ok(())
+    }
+}
+
+/// The refill of one gap in one bucket. Its steps return `None` if too few sources could read it.
+struct Fill<'a> {
+    transfer: Transfer,
+    gap: Gap,
+    bucket: &'a Bucket,
+    sources: Sources,
+    /// See [`Refill::is_complete`].
+    is_complete: bool,
+}
+
+impl Fill<'_> {
+    async fn run(&self) -> Result<Option<()>, NodeError> {
+        let mut listed = BTreeSet::new();
+        for source in self.sources.from() {
+            if !self.sources.enough(&listed) && self.take_keys_of(source).await?.is_some() {
+                listed.insert(source);
+            }
+        }
+
+        if self.sources.enough(&listed) { self.replace_leftovers().await } else { Ok(None) }
+    }
+
+    /// Fetches each lost key that a source holds in another version than this node.
+    async fn take_keys_of(&self, source: NodeId) -> Result<Option<()>, NodeError> {
+        let partition = self.gap.partition();
+        let scope = Scope { buckets: [self.bucket.id].into(), leaves: self.gap.leaves };
+        let mut after = None;
+
+        loop {
+            // The sum of no keys. A source that agrees has none left.
+            let range = Box::new(RangeSum { scope: scope.clone(), after: after.take(), until: None, sum: 0 });
+            let response = self.transfer.ask(source, Request::Range { partition, range }).await;
+            let (digests, more) = match response.map(|frame| frame.response) {
+                Some(Response::Received) => return Ok(Some(())),
+                Some(Response::Digests { digests, more }) => (digests, more),
+                Some(_) | None => return Ok(None),
+            };
+
+            after = digests.last().map(|(key, _)| key.clone());
+            let keys = digests.iter().filter_map(|(key, _)| key.get()).collect();
+            if self.store(self.lost_without_match(keys, digests).await?).await?.is_none() {
+                return Ok(None);
+            }
+            if !more {
+                return Ok(Some(()));
+            }
+        }
+    }
+
+    /// Replaces or removes the damaged and outdated objects that no source has listed.
+    async fn replace_leftovers(&self) -> Result<Option<()>, NodeError> {
+        let mut after = None;
+        loop {
+            let mut keys = self.transfer.handoff.page_of_keys(self.gap.partition(), self.bucket.id, after).await?;
+            let Some(last) = keys.last().cloned() else { return Ok(Some(())) };
+            after = Some(last);
+
+            keys.retain(|key| self.gap.contains(key.as_bytes()));
+            if keys.is_empty() {
+                continue;
+            }
+            let Some(digests) = self.transfer.fetch_digests(&self.sources, &keys).await else { return Ok(None) };
+            if self.store(self.lost_without_match(keys, digests).await?).await?.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// The lost keys of the gap whose local object has none of these fingerprints.
+    async fn lost_without_match(
+        &self,
+        mut keys: Vec<IndexKey>,
+        digests: Vec<(WireKey, u64)>,
+    ) -> Result<Vec<IndexKey>, NodeError> {
+        keys.retain(|key| self.gap.contains(key.as_bytes()));
+        let store = Arc::clone(&self.transfer.handoff.store);
+
+        worker::block("refilling lost keys", move || {
+            keys.retain(|key| store.is_lost(key));
+            for (key, fingerprint) in digests {
+                let position = key.get().and_then(|key| keys.binary_search(&key).ok());
+                if let Some(at) = position.filter(|at| keys.get(*at).is_some_and(|key| store.stores(key, fingerprint)))
+                {
+                    keys.remove(at);
+                }
+            }
+            Ok(keys)
+        })
+        .await
+    }
+
+    /// Durably stores the merged copies of the sources.
+    async fn store(&self, mut keys: Vec<IndexKey>) -> Result<Option<()>, NodeError> {
+        let kind = self.bucket.definition.kind;
+        let is_complete = self.is_complete;
+
+        while !keys.is_empty() {
+            let Some(mut copies) = self.transfer.fetch_copies(&self.sources, &keys, kind).await else {
+                return Ok(None);
+            };
+            let page: Vec<_> = keys.iter().take(copies.covered).cloned().collect();
+
+            let store = Arc::clone(&self.transfer.handoff.store);
+            let submit = move || {
+                let mut pendings = Vec::new();
+                for key in &page {
+                    let refill = Refill { object: copies.merged.remove(key), kind, floor: copies.floor, is_complete };
+                    match store.refill(key, refill) {
+                        Err(StoreError::Busy) => break,
+                        stored => pendings.push(stored?),
+                    }
+                }
+                Ok(pendings)
+            };
+            let pendings = worker::block("refilling lost keys", submit).await?;
+
+            if keys.drain(..pendings.len()).len() == 0 {
+                tokio::time::sleep(HANDOFF_BUSY_PAUSE).await;
+            }
+            for pending in pendings.into_iter().flatten() {
+                pending.durable().await?;
+            }
+        }
+        Ok(Some(()))
+    }
+}

@@ -1,0 +1,183 @@
+//! What a repair gives up, in terms of buckets and keys. Each loss is on disk before the step that causes it, so a repair that
+//! is interrupted and repeated still reports all of them.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::doctor::{bucket_name, user_key};
+use ringfort_base::time;
+use ringfort_proto::control::{Bucket, State};
+use ringfort_proto::kv::key::{self, IndexKey};
+use ringfort_store::data_dir;
+use ringfort_store::gaps::{Extent, Gap};
+use ringfort_store::repair::journal::LostWrites;
+
+/// The report of a repair that has not ended, in the data directory.
+const UNFINISHED: &str = "repair.json";
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+pub enum Loss {
+    /// The last write of this key. It is absent, or has an older value.
+    Key { bucket: String, part_of: Option<String>, key: String },
+    /// Keys of a bucket whose names are unknown.
+    Keys {
+        bucket: String,
+        /// The user's bucket that an internal one belongs to.
+        part_of: Option<String>,
+        partitions: BTreeSet<u8>,
+        /// At most so many are absent. `None` if that is unknown.
+        missing: Option<u64>,
+        /// Whether keys may have older values, and deleted ones may be back.
+        may_be_outdated: bool,
+    },
+    /// Writes to any bucket in this time.
+    Writes { after: Option<String>, before: Option<String> },
+    /// A part of the control state.
+    Control { text: String },
+}
+
+impl Loss {
+    pub(super) fn of_key(state: &State, key: &IndexKey) -> Self {
+        let bucket = bucket_name(state, key.as_bytes());
+        Self::Key { part_of: part_of(state, &bucket), bucket, key: user_key(key.as_bytes()) }
+    }
+
+    /// The times are widened to whole seconds, because a write gets its version a moment before its place in the journal.
+    pub(super) fn of_writes(lost: LostWrites) -> Self {
+        Self::Writes {
+            after: lost.after_ms.map(|ms| time::rfc3339((ms / 1000).saturating_sub(1) * 1000)),
+            before: lost.before_ms.map(|ms| time::rfc3339((ms / 1000 + 2) * 1000)),
+        }
+    }
+
+    /// One loss for each bucket that has gaps. Those of single keys are left to [`Self::of_key`].
+    pub(super) fn of_gaps(state: &State, gaps: &[Gap]) -> Vec<Self> {
+        let of_bucket = |(name, bucket): (&String, &Bucket)| {
+            let ranges = gaps.iter().filter(|gap| gap.extent != Extent::OneKey);
+            let parts: Vec<_> = ranges.filter_map(|gap| gap.in_bucket(bucket.id)).collect();
+            let missing = |gap: &Gap| if let Extent::Missing(count) = gap.extent { Some(count) } else { None };
+
+            (!parts.is_empty()).then(|| Self::Keys {
+                bucket: name.clone(),
+                part_of: part_of(state, name),
+                partitions: parts.iter().map(|gap| gap.partition().0).collect(),
+                missing: parts.iter().map(missing).sum(),
+                may_be_outdated: parts.iter().any(|gap| gap.hides_newer),
+            })
+        };
+        state.buckets.iter().filter_map(of_bucket).collect()
+    }
+}
+
+/// The name of an internal bucket that belongs to another ends with that one's id.
+fn part_of(state: &State, name: &str) -> Option<String> {
+    let (_, id) = name.rsplit_once(['.', '-']).filter(|_| key::is_internal_bucket(name))?;
+    state.user_buckets().find(|(_, bucket)| bucket.id.0.to_string() == id).map(|(name, _)| name.clone())
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let described = |bucket: &str, part_of: &Option<String>| match part_of {
+            Some(owner) => format!("`{bucket}`, a part of `{owner}`"),
+            None => format!("`{bucket}`"),
+        };
+
+        match self {
+            Self::Key { bucket, part_of, key } => {
+                write!(f, "the last write of key `{key}` in bucket {}", described(bucket, part_of))
+            }
+            Self::Keys { bucket, part_of, partitions, missing, may_be_outdated } => {
+                let count = missing.map_or_else(|| "an unknown number of".to_owned(), |count| format!("up to {count}"));
+                write!(
+                    f,
+                    "{count} keys of bucket {}, in {} of its 256 partitions",
+                    described(bucket, part_of),
+                    partitions.len()
+                )?;
+                if *may_be_outdated {
+                    f.write_str("; other keys there may have older values, and deleted ones may be back")?;
+                }
+                Ok(())
+            }
+            Self::Writes { after: Some(after), before: Some(before) } => {
+                write!(f, "possibly further writes to any bucket between {after} and {before}")
+            }
+            Self::Writes { after: Some(after), before: None } => {
+                write!(f, "possibly writes to any bucket after {after}")
+            }
+            Self::Writes { after: None, before: Some(before) } => {
+                write!(f, "possibly writes to any bucket before {before}, since the index was last saved")
+            }
+            Self::Writes { after: None, before: None } => {
+                f.write_str("possibly writes to any bucket since the index was last saved")
+            }
+            Self::Control { text } => f.write_str(text),
+        }
+    }
+}
+
+/// The result of `ringfort doctor --accept-loss`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairReport {
+    pub lost: Vec<Loss>,
+    /// What was done besides, and what happens next.
+    pub notes: Vec<String>,
+}
+
+/// The report of a repair that is under way.
+pub(super) struct Ledger {
+    path: PathBuf,
+    report: RepairReport,
+}
+
+impl Ledger {
+    /// Continues the report of an interrupted repair, if there is one.
+    pub fn open(data: &Path) -> io::Result<Self> {
+        let path = data.join(UNFINISHED);
+        let report = match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or_else(|error| RepairReport {
+                lost: Vec::new(),
+                notes: vec![format!("an interrupted repair may have given up more; its report is damaged: {error}")],
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => RepairReport::default(),
+            Err(error) => return Err(error),
+        };
+        Ok(Self { path, report })
+    }
+
+    pub fn is_unfinished(data: &Path) -> bool {
+        data.join(UNFINISHED).exists()
+    }
+
+    /// Adds losses durably. A repeated step finds the same ones again.
+    pub fn record(&mut self, losses: impl IntoIterator<Item = Loss>) -> io::Result<()> {
+        let known = self.report.lost.len();
+        for loss in losses {
+            if !self.report.lost.iter().take(known).any(|earlier| *earlier == loss) {
+                self.report.lost.push(loss);
+            }
+        }
+        data_dir::write_whole(&self.path, &serde_json::to_vec_pretty(&self.report)?)
+    }
+
+    pub fn note(&mut self, note: String) {
+        self.report.notes.push(note);
+    }
+
+    pub fn loss_count(&self) -> usize {
+        self.report.lost.len()
+    }
+
+    /// Ends the repair. The report stays in the data directory under another name.
+    pub fn finish(mut self) -> io::Result<RepairReport> {
+        self.record([])?;
+        let kept = data_dir::set_aside(&self.path)?;
+
+        self.note(format!("this report is kept as {}", kept.display()));
+        Ok(self.report)
+    }
+}

@@ -1,0 +1,296 @@
+//! The keys that the storage index may have lost. They answer `corrupt` until other owners have refilled them, or an operator
+//! has accepted the loss. All other keys are served as usual.
+//!
+//! A salvage knows only the range of a lost block or table, so its gaps begin *unverified*. The partition's summary still
+//! describes what was written. The scrub compares the two, and narrows the gaps to the buckets and Merkle leaves that differ.
+//!
+//! ```text
+//! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
+//! ```
+//! Releases before 0.6.0 write and read only `ranges`.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
+
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+
+use crate::data_dir;
+use crate::index::IndexError;
+use crate::index::fjall::from_io;
+use crate::index::salvage::LostRange;
+use crate::partition::scan::{end_of_bucket, end_of_partition};
+use ringfort_base::codec;
+use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::cluster::merkle::{Difference, Leaves};
+use ringfort_proto::cluster::summary::Summary;
+use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::rows::Partitions;
+
+#[cfg(test)]
+mod tests;
+
+const NAME: &str = "unreadable.json";
+const VERSION: u8 = 1;
+const CONTEXT: &[u8] = b"gaps";
+
+/// The keys of one partition that lie in a range and fall into some Merkle leaves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    keys: Range<Vec<u8>>,
+    pub leaves: Leaves,
+    /// Whether the values that are left may be outdated. Otherwise only absent and damaged keys are lost.
+    pub hides_newer: bool,
+    pub extent: Extent,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Extent {
+    /// The scrub has yet to compare it with the summary.
+    Unverified,
+    /// There was no summary to compare it with.
+    Unknown,
+    /// Its bucket lacks this many keys in the partition.
+    Missing(u64),
+    /// It is one damaged object.
+    OneKey,
+}
+
+impl Gap {
+    #[must_use]
+    pub fn partition(&self) -> PartitionId {
+        IndexKey::of_record(&self.keys.start).partition()
+    }
+
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        *self.keys.start <= *key && *key < *self.keys.end && self.leaves.has(key)
+    }
+
+    /// Whether `other` is this gap, or a part of it.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        self.keys.start <= other.keys.start && other.keys.end <= self.keys.end && self.leaves == other.leaves
+    }
+
+    /// The part of the gap that lies in a bucket.
+    #[must_use]
+    pub fn in_bucket(&self, bucket: BucketId) -> Option<Self> {
+        let start = IndexKey::in_partition(self.partition(), bucket, &[]).as_bytes().to_vec();
+        let keys =
+            start.max(self.keys.start.clone())..end_of_bucket(self.partition(), bucket).min(self.keys.end.clone());
+        (!keys.is_empty()).then(|| Self { keys, ..self.clone() })
+    }
+
+    pub(crate) fn keys(&self) -> &Range<Vec<u8>> {
+        &self.keys
+    }
+
+    fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
+        *from < *self.keys.end && *self.keys.start < *to
+    }
+
+    fn split(lost: &LostRange, extent: Extent) -> impl Iterator<Item = Self> {
+        PartitionId::all().filter_map(move |partition| {
+            let keys =
+                lost.keys.start.clone().max(vec![partition.0])..lost.keys.end.clone().min(end_of_partition(partition));
+            (!keys.is_empty()).then_some(Self { keys, leaves: Leaves::ALL, hides_newer: lost.hides_newer, extent })
+        })
+    }
+}
+
+#[derive(Default)]
+pub struct Gaps {
+    /// `None` in a store without files.
+    path: Option<PathBuf>,
+    all: RwLock<Vec<Gap>>,
+    /// Spares each read the lock.
+    has_any: AtomicBool,
+    writing: Mutex<()>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct GapsFile {
+    ranges: Vec<(String, String)>,
+    gaps: Option<String>,
+}
+
+impl Gaps {
+    /// Reads the gaps of the index under `dir`. If their file is damaged, every key counts as lost.
+    pub fn open(dir: &Path) -> Result<Self, IndexError> {
+        let path = dir.join(NAME);
+        let all = match fs::read(&path) {
+            Ok(bytes) => decode(&bytes).unwrap_or_else(|| {
+                tracing::error!(path = %path.display(), "the record of lost keys is damaged, so all keys are in doubt");
+                Gap::split(&LostRange::everything(true), Extent::Unknown).collect()
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => return Err(from_io(&error)),
+        };
+        Ok(Self { path: Some(path), has_any: (!all.is_empty()).into(), all: all.into(), writing: Mutex::new(()) })
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.has_any.load(Ordering::Acquire)
+    }
+
+    #[must_use]
+    pub fn all(&self) -> Vec<Gap> {
+        self.all.read().clone()
+    }
+
+    /// The partitions with gaps that the scrub has yet to narrow.
+    #[must_use]
+    pub fn unverified(&self) -> Partitions {
+        self.all.read().iter().filter(|gap| gap.extent == Extent::Unverified).map(Gap::partition).collect()
+    }
+
+    /// Whether a key that is absent may have existed.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.any(|gap| gap.contains(key))
+    }
+
+    /// Whether the stored value of a key may be outdated.
+    #[must_use]
+    pub fn hides_newer(&self, key: &[u8]) -> bool {
+        self.any(|gap| gap.hides_newer && gap.contains(key))
+    }
+
+    pub(crate) fn is_unverified(&self, key: &[u8]) -> bool {
+        self.any(|gap| gap.extent == Extent::Unverified && gap.contains(key))
+    }
+
+    /// Whether a scan of `from..to` may be incomplete.
+    #[must_use]
+    pub fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
+        self.any(|gap| gap.overlaps(from, to))
+    }
+
+    /// Whether keys of a bucket may be lost in these leaves of a partition.
+    #[must_use]
+    pub fn affects(&self, partition: PartitionId, bucket: BucketId, leaves: Leaves) -> bool {
+        self.any(|gap| gap.partition() == partition && gap.leaves.overlaps(leaves) && gap.in_bucket(bucket).is_some())
+    }
+
+    fn any(&self, matches: impl Fn(&Gap) -> bool) -> bool {
+        !self.is_empty() && self.all.read().iter().any(matches)
+    }
+
+    /// Records what a salvage has lost.
+    pub(crate) fn add(&self, lost: &[LostRange]) -> Result<(), IndexError> {
+        self.change(|all| all.extend(lost.iter().flat_map(|lost| Gap::split(lost, Extent::Unverified))))
+    }
+
+    pub(crate) fn add_damaged_objects(&self, keys: &[Vec<u8>]) -> Result<(), IndexError> {
+        let gap_of = |key: &Vec<u8>| Gap {
+            keys: key.clone()..[key, &[0][..]].concat(),
+            leaves: Leaves::ALL,
+            hides_newer: false,
+            extent: Extent::OneKey,
+        };
+        self.change(|all| all.extend(keys.iter().map(gap_of)))
+    }
+
+    /// Narrows the unverified gaps of a partition to where `stored` differs from `written`.
+    pub(crate) fn verify(&self, partition: PartitionId, written: &Summary, stored: &Summary) -> Result<(), IndexError> {
+        let differences = Difference::between(&written.trees(|_| true), &stored.trees(|_| true)).leaves_by_bucket();
+
+        self.change(|all| {
+            let is_unverified = |gap: &mut Gap| gap.extent == Extent::Unverified && gap.partition() == partition;
+            let unverified: Vec<_> = all.extract_if(.., is_unverified).collect();
+
+            for (bucket, leaves) in differences {
+                let missing = written.bucket(bucket).keys.saturating_sub(stored.bucket(bucket).keys);
+                let joined = unverified.iter().filter_map(|gap| gap.in_bucket(bucket)).reduce(|one, other| Gap {
+                    keys: one.keys.start.min(other.keys.start)..one.keys.end.max(other.keys.end),
+                    hides_newer: one.hides_newer || other.hides_newer,
+                    ..one
+                });
+                all.extend(joined.map(|gap| Gap { leaves, extent: Extent::Missing(missing), ..gap }));
+            }
+        })
+    }
+
+    /// Keeps the unverified gaps of these partitions as they are. A summary that is built from what is left proves nothing.
+    pub(crate) fn give_up_verifying(&self, partitions: Partitions) -> Result<(), IndexError> {
+        self.change(|all| {
+            for gap in all.iter_mut().filter(|gap| gap.extent == Extent::Unverified) {
+                if partitions.contains(gap.partition()) {
+                    gap.extent = Extent::Unknown;
+                }
+            }
+        })
+    }
+
+    /// Closes the unverified gaps, because all their keys were written again.
+    pub(crate) fn close_unverified(&self) -> Result<(), IndexError> {
+        self.change(|all| all.retain(|gap| gap.extent != Extent::Unverified))
+    }
+
+    /// Closes each gap, except for its parts in the buckets that are listed with it.
+    pub(crate) fn close(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), IndexError> {
+        self.change(|all| {
+            for (gap, kept) in closed {
+                // In place, so that a gap that stays as it is causes no write.
+                if let Some(position) = all.iter().position(|other| other == gap) {
+                    all.splice(position..=position, kept.iter().filter_map(|bucket| gap.in_bucket(*bucket)));
+                }
+            }
+        })
+    }
+
+    pub(crate) fn clear(&self) -> Result<(), IndexError> {
+        self.change(Vec::clear)
+    }
+
+    /// Applies a change durably. Blocks. After an error nothing has changed.
+    fn change(&self, change: impl FnOnce(&mut Vec<Gap>)) -> Result<(), IndexError> {
+        let _turn = self.writing.lock();
+        let mut changed = self.all();
+        change(&mut changed);
+        if changed == *self.all.read() {
+            return Ok(());
+        }
+
+        if let Some(path) = &self.path {
+            write(path, &changed).map_err(|error| from_io(&error))?;
+        }
+        let mut all = self.all.write();
+        self.has_any.store(!changed.is_empty(), Ordering::Release);
+        *all = changed;
+        Ok(())
+    }
+}
+
+fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
+    if !gaps.is_empty() {
+        return data_dir::write_whole(path, &encode(gaps)?);
+    }
+
+    fs::remove_file(path)?;
+    path.parent().map_or(Ok(()), |dir| fs::File::open(dir)?.sync_all())
+}
+
+fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
+    let ranges = gaps.iter().map(|gap| (codec::base64url(&gap.keys.start), codec::base64url(&gap.keys.end))).collect();
+    let gaps = Some(codec::base64url(&codec::seal(VERSION, CONTEXT, &gaps)));
+    Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
+}
+
+fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
+    let file: GapsFile = serde_json::from_slice(bytes).ok()?;
+    if let Some(sealed) = file.gaps {
+        return codec::unseal(VERSION, CONTEXT, &codec::from_base64url(&sealed)?).ok();
+    }
+
+    let mut gaps = Vec::new();
+    for (from, to) in &file.ranges {
+        let lost = LostRange { keys: codec::from_base64url(from)?..codec::from_base64url(to)?, hides_newer: false };
+        gaps.extend(Gap::split(&lost, Extent::Unknown));
+    }
+    Some(gaps)
+}

@@ -1,0 +1,78 @@
+//! Reads the intact data blocks of a damaged table. It needs neither the table's block index nor its trailer: the data blocks
+//! come first in the file, in key order, and each has a header with its length and checksum.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use lsm_tree::coding::Decode;
+use lsm_tree::file::MAGIC_BYTES;
+use lsm_tree::table::block::decoder::ParsedItem;
+use lsm_tree::table::block::{BlockType, Header};
+use lsm_tree::table::{Block, DataBlock};
+use lsm_tree::{CompressionType, InternalValue};
+use rustix::io::Errno;
+
+/// The unit in which a disk fails.
+const SECTOR_BYTES: usize = 4096;
+
+pub(super) enum Piece {
+    /// The entries of one intact block.
+    Entries(Vec<InternalValue>),
+    /// Bytes that may have held entries.
+    Hole,
+}
+
+/// The content of a file. Sectors that the disk cannot read are zeros, and a missing file is empty.
+pub(super) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let file = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        file => file?,
+    };
+
+    let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+    for (offset, sector) in (0..).step_by(SECTOR_BYTES).zip(bytes.chunks_mut(SECTOR_BYTES)) {
+        match file.read_exact_at(sector, offset) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => sector.fill(0),
+            read => read?,
+        }
+    }
+    Ok(bytes)
+}
+
+/// The pieces of a table's data section, in order.
+pub(super) fn pieces(file: &[u8]) -> impl Iterator<Item = Piece> {
+    let mut rest = Some(file);
+    std::iter::from_fn(move || {
+        let here = rest.take()?;
+        let Ok(header) = Header::decode_from(&mut &*here) else {
+            rest = find_next_header(here);
+            return Some(Piece::Hole);
+        };
+        if header.block_type != BlockType::Data {
+            return None;
+        }
+
+        let Some((block, after)) = here.split_at_checked(Header::serialized_len() + header.data_length as usize) else {
+            return Some(Piece::Hole);
+        };
+        rest = Some(after);
+        Some(decode(block).map_or(Piece::Hole, Piece::Entries))
+    })
+}
+
+fn find_next_header(bytes: &[u8]) -> Option<&[u8]> {
+    let mut candidates = (1..bytes.len()).filter_map(|offset| bytes.get(offset..));
+    candidates.find(|rest| rest.starts_with(&MAGIC_BYTES) && Header::decode_from(&mut &**rest).is_ok())
+}
+
+fn decode(block: &[u8]) -> Option<Vec<InternalValue>> {
+    // Only the table's metadata names the compression, and it may be lost. A plain block begins with the type of its first
+    // entry, which is below 16. LZ4 begins with a token whose upper four bits count at least one literal.
+    let first_byte = *block.get(Header::serialized_len())?;
+    let compression = if first_byte < 16 { CompressionType::None } else { CompressionType::Lz4 };
+
+    let block = DataBlock::new(Block::from_reader(&mut &*block, compression).ok()?);
+    Some(block.iter().map(|entry| entry.materialize(block.as_slice())).collect())
+}

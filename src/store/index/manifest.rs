@@ -1,0 +1,239 @@
+//! Reads and writes lsm-tree's list of tables. The library opens a tree only if every listed table opens, and has no call
+//! to replace one table, so a salvage edits the list itself.
+//!
+//! ```text
+//! current  = list number u64 · XXH3-128 of the file v<list number> · 0          all little-endian
+//! v<n>     = an archive of the crate `sfa`, whose section `tables` is:
+//! tables   = levels u8, each: runs u8, each: tables u32, each: id u64 · 0 · XXH3-128 of its file · global seqno u64
+//! ```
+//! lsm-tree writes the checksum in `current` but never checks it.
+
+use std::collections::BTreeSet;
+use std::io::{self, Cursor, Write};
+use std::path::{Path, PathBuf};
+use std::{fs, iter};
+
+use bytes::{Buf, BufMut};
+use lsm_tree::file::TABLES_FOLDER;
+use lsm_tree::{AbstractTree, AnyTree, Table, TableId};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::data_dir;
+use crate::index::IndexError;
+use crate::index::fjall::{CURRENT, from_io};
+
+const LEVELS: u8 = 7;
+const TABLES_SECTION: &str = "tables";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ListedTable {
+    pub id: TableId,
+    pub checksum: u128,
+    pub global_seqno: u64,
+}
+
+impl ListedTable {
+    pub fn of(table: &Table) -> Self {
+        Self { id: table.id(), checksum: table.checksum().into_u128(), global_seqno: table.global_seqno() }
+    }
+}
+
+/// Sorted tables with disjoint ranges.
+pub(super) type Run = Vec<ListedTable>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Manifest {
+    /// The runs of each level, the newest first.
+    levels: Vec<Vec<Run>>,
+}
+
+impl Manifest {
+    pub fn of(tree: &AnyTree) -> Self {
+        let version = tree.current_version();
+        let levels = version
+            .iter_levels()
+            .map(|level| level.iter().map(|run| run.iter().map(ListedTable::of).collect()).collect())
+            .collect();
+        Self { levels }
+    }
+
+    /// A tree with only this run, in its last level.
+    pub fn of_last_level(run: Run) -> Self {
+        let empty = iter::repeat_n(Vec::new(), usize::from(LEVELS) - 1);
+        let last = if run.is_empty() { Vec::new() } else { vec![run] };
+        Self { levels: empty.chain([last]).collect() }
+    }
+
+    /// Fails with `Corrupt` if the list is missing or damaged.
+    pub fn read(keyspace: &Path) -> Result<Self, IndexError> {
+        let bytes = read_checked(keyspace)?;
+        decode(&bytes).ok_or_else(|| corrupt(keyspace, "its list of tables has an unknown format"))
+    }
+
+    /// The newest first.
+    pub fn runs(&self) -> impl DoubleEndedIterator<Item = &Run> {
+        self.levels.iter().flatten()
+    }
+
+    /// The newest first.
+    pub fn tables(&self) -> impl Iterator<Item = &ListedTable> {
+        self.runs().flatten()
+    }
+
+    /// Puts another table, or none, into the place of table `id`.
+    pub fn replace(&mut self, id: TableId, new: Option<ListedTable>) {
+        for level in &mut self.levels {
+            for run in level.iter_mut() {
+                *run = run.iter().filter_map(|table| if table.id == id { new } else { Some(*table) }).collect();
+            }
+            level.retain(|run| !run.is_empty());
+        }
+    }
+
+    /// Makes this the list of the keyspace, atomically and durably. The next open deletes the tables that it leaves out.
+    pub fn install(&self, keyspace: &Path) -> io::Result<()> {
+        let number = numbered_files(keyspace, "v")?.last().map_or(0, |last| last + 1);
+        let bytes = self.encode()?;
+        data_dir::write_whole(&keyspace.join(format!("v{number}")), &bytes)?;
+
+        let current = [&number.to_le_bytes()[..], &xxh3_128(&bytes).to_le_bytes(), &[0]].concat();
+        data_dir::write_whole(&keyspace.join(CURRENT), &current)
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut tables = vec![LEVELS];
+        for level in &self.levels {
+            tables.put_u8(level.len().try_into().map_err(io::Error::other)?);
+            for run in level {
+                tables.put_u32_le(run.len().try_into().map_err(io::Error::other)?);
+                for table in run {
+                    tables.put_u64_le(table.id);
+                    tables.put_u8(0);
+                    tables.put_u128_le(table.checksum);
+                    tables.put_u64_le(table.global_seqno);
+                }
+            }
+        }
+
+        // The other sections describe a tree without blob files. A test compares them with those of the library.
+        let sections: [(&str, &[u8]); 8] = [
+            ("format_version", &[3]),
+            ("crate_version", b"3.1.10"),
+            ("tree_type", &[0]),
+            ("level_count", &[LEVELS]),
+            ("filter_hash_type", &[0]),
+            (TABLES_SECTION, &tables),
+            ("blob_files", &[0; 4]),
+            ("blob_gc_stats", &[0; 4]),
+        ];
+        let mut archive = sfa::Writer::from_writer(Cursor::new(Vec::new()));
+        for (name, bytes) in sections {
+            archive.start(name)?;
+            archive.write_all(bytes)?;
+        }
+        Ok(archive.into_inner().map_err(io::Error::other)?.into_inner())
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<Manifest> {
+    let archive = sfa::Reader::from_reader(&mut Cursor::new(bytes)).ok()?;
+    let section = archive.toc().section(TABLES_SECTION.as_bytes())?;
+    let mut rest = bytes.get(usize::try_from(section.pos()).ok()?..)?;
+
+    let mut levels = Vec::new();
+    for _ in 0..rest.try_get_u8().ok()? {
+        let mut level = Vec::new();
+        for _ in 0..rest.try_get_u8().ok()? {
+            let count = rest.try_get_u32_le().ok()?;
+            level.push((0..count).map(|_| decode_table(&mut rest)).collect::<Option<_>>()?);
+        }
+        levels.push(level);
+    }
+    Some(Manifest { levels })
+}
+
+fn decode_table(rest: &mut &[u8]) -> Option<ListedTable> {
+    let id = rest.try_get_u64_le().ok()?;
+    let _checksum_type = rest.try_get_u8().ok()?;
+    Some(ListedTable { id, checksum: rest.try_get_u128_le().ok()?, global_seqno: rest.try_get_u64_le().ok()? })
+}
+
+/// The bytes of the current list. Fails with `Corrupt` if it is missing or damaged.
+pub(super) fn read_checked(keyspace: &Path) -> Result<Vec<u8>, IndexError> {
+    let read = |name: &str| {
+        fs::read(keyspace.join(name)).map_err(|error| match from_io(&error) {
+            IndexError::Corrupt { detail } => corrupt(keyspace, &format!("its list of tables is missing: {detail}")),
+            other @ (IndexError::Full { .. } | IndexError::Io { .. } | IndexError::Stalled) => other,
+        })
+    };
+
+    let current = read(CURRENT)?;
+    let number = current.get(..8).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+    let checksum = current.get(8..24).and_then(|bytes| bytes.try_into().ok()).map(u128::from_le_bytes);
+    let (Some(number), Some(checksum), Some([0])) = (number, checksum, current.get(24..)) else {
+        return Err(corrupt(keyspace, "the number of its list of tables is damaged"));
+    };
+
+    // A damaged list changes about half the bits of its hash. A difference of one bit means that only the checksum is
+    // damaged.
+    let list = read(&format!("v{number}"))?;
+    if (xxh3_128(&list) ^ checksum).count_ones() > 1 {
+        return Err(corrupt(keyspace, "its list of tables is damaged"));
+    }
+    Ok(list)
+}
+
+fn corrupt(keyspace: &Path, what: &str) -> IndexError {
+    IndexError::Corrupt { detail: format!("{}: {what}", keyspace.display()) }
+}
+
+pub(super) fn table_path(keyspace: &Path, id: TableId) -> PathBuf {
+    keyspace.join(TABLES_FOLDER).join(id.to_string())
+}
+
+/// The ids of all table files, whether they are listed or not.
+pub(super) fn table_files(keyspace: &Path) -> io::Result<BTreeSet<TableId>> {
+    numbered_files(&keyspace.join(TABLES_FOLDER), "")
+}
+
+fn numbered_files(dir: &Path, prefix: &str) -> io::Result<BTreeSet<u64>> {
+    let mut numbers = BTreeSet::new();
+    if !dir.try_exists()? {
+        return Ok(numbers);
+    }
+
+    for entry in fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        numbers.extend(name.to_str().and_then(|name| name.strip_prefix(prefix)?.parse::<u64>().ok()));
+    }
+    Ok(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use lsm_tree::compaction::PullDown;
+    use lsm_tree::{AbstractTree, Config, SeqNo, SequenceNumberCounter};
+
+    use super::{Manifest, read_checked};
+
+    #[test]
+    fn a_list_is_read_and_written_exactly_as_the_library_does() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = Config::new(dir.path(), SequenceNumberCounter::default(), SequenceNumberCounter::default());
+        let tree = tree.open().unwrap();
+        for (seqno, key) in (1..).zip(["a", "a", "b", "a"]) {
+            tree.insert(key, "value", seqno);
+            tree.flush_active_memtable(0).unwrap();
+            if seqno == 1 {
+                tree.compact(Arc::new(PullDown(0, 6)), SeqNo::MAX).unwrap();
+            }
+        }
+
+        let manifest = Manifest::read(dir.path()).unwrap();
+        assert_eq!((manifest.runs().count(), manifest.tables().count()), (3, 4));
+        assert_eq!(manifest, Manifest::of(&tree));
+        assert_eq!(manifest.encode().unwrap(), read_checked(dir.path()).unwrap());
+    }
+}

@@ -1,0 +1,157 @@
+//! The memtables and tables of a tree, for readers and for the thread that inserts.
+//!
+//! lsm-tree holds the write lock of its versions while it syncs the last table of a merge and the list of tables, and each
+//! of its own reads and inserts takes that lock. On a slow disk that would stop every request. So whoever changes the tree
+//! publishes a [`View`] afterwards, and nothing else takes the lock.
+
+use std::sync::Arc;
+
+use lsm_tree::table::filter::standard_bloom::Builder;
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, Memtable, Result, SeqNo, Table, Tree};
+use parking_lot::{Mutex, RwLock};
+
+/// The newest value of each key in a range.
+pub(super) type Entries = Box<dyn DoubleEndedIterator<Item = Result<InternalValue>>>;
+
+/// Takes the bounds, the first sequence number to ignore, and changes to apply on top. It is a closure because lsm-tree
+/// does not export the type of the version that it holds.
+type Range = Box<dyn Fn(&[u8], &[u8], SeqNo, Option<Arc<Memtable>>) -> Entries + Send + Sync>;
+
+/// The parts of a tree at one moment. It keeps their files from being deleted. Later inserts are visible until the active
+/// memtable is sealed.
+pub(super) struct View {
+    pub active: Arc<Memtable>,
+    /// The newest first.
+    sealed: Vec<Arc<Memtable>>,
+    /// The newest first. The tables of a run are sorted and disjoint.
+    runs: Vec<Vec<Table>>,
+    pub level_0_runs: usize,
+    /// The number of the list of tables. It rises with every flush and merge.
+    pub list_number: u64,
+    pub tree: AnyTree,
+    range: Range,
+}
+
+impl View {
+    /// `sealed` may include memtables that have been flushed.
+    fn of(tree: &AnyTree, mut sealed: Vec<Arc<Memtable>>) -> Self {
+        // Counted before the tables are listed, so that a concurrent flush leaves its entries in at least one of them.
+        sealed.truncate(tree.sealed_memtable_count());
+        let version = tree.current_version();
+        let runs = version.iter_levels().flat_map(|level| level.iter()).map(|run| run.to_vec()).collect();
+
+        let latest = tree.get_version_history_lock().latest_version();
+        Self {
+            active: Arc::clone(&latest.active_memtable),
+            sealed,
+            runs,
+            level_0_runs: version.level(0).map_or(0, |level| level.run_count()),
+            list_number: version.id(),
+            tree: tree.clone(),
+            range: Box::new(move |from, to, below, on_top| {
+                let on_top = on_top.map(|memtable| (memtable, SeqNo::MAX));
+                Box::new(Tree::create_internal_range(latest.clone(), &(from..to), below, on_top))
+            }),
+        }
+    }
+
+    /// The newest entry of a key, which may be a removal.
+    pub fn get(&self, key: &[u8]) -> Result<Option<InternalValue>> {
+        if let Some(entry) = self.get_in_memory(key) {
+            return Ok(Some(entry));
+        }
+
+        let hash = Builder::get_hash(key);
+        for table in self.tables_for(key) {
+            if let Some(entry) = table.get(key, SeqNo::MAX, hash)? {
+                return Ok(Some(entry));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn get_in_memory(&self, key: &[u8]) -> Option<InternalValue> {
+        self.memtables().find_map(|memtable| memtable.get(key, SeqNo::MAX))
+    }
+
+    /// The tables whose range includes a key, the newest first.
+    pub fn tables_for<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a Table> {
+        self.runs.iter().filter_map(move |run| {
+            let table = run.get(run.partition_point(|table| &**table.metadata.key_range.max() < key))?;
+            table.metadata.key_range.contains_key(key).then_some(table)
+        })
+    }
+
+    /// The values in `from..to`.
+    pub fn range(&self, from: &[u8], to: &[u8]) -> Entries {
+        (self.range)(from, to, SeqNo::MAX, None)
+    }
+
+    /// Like [`Self::range`], without the changes from the sequence number `below` on, and with those of `on_top`.
+    pub fn range_at(&self, from: &[u8], to: &[u8], below: SeqNo, on_top: Arc<Memtable>) -> Entries {
+        (self.range)(from, to, below, Some(on_top))
+    }
+
+    pub fn tables(&self) -> impl Iterator<Item = &Table> {
+        self.runs.iter().flatten()
+    }
+
+    pub fn sealed_count(&self) -> usize {
+        self.sealed.len()
+    }
+
+    pub fn highest_seqno(&self) -> Option<SeqNo> {
+        let in_memory = self.memtables().filter_map(|memtable| memtable.get_highest_seqno());
+        in_memory.chain(self.tables().map(Table::get_highest_seqno)).max()
+    }
+
+    fn memtables(&self) -> impl Iterator<Item = &Arc<Memtable>> {
+        std::iter::once(&self.active).chain(&self.sealed)
+    }
+}
+
+/// Publishes the current [`View`] of a tree.
+pub(super) struct Views {
+    current: RwLock<Arc<View>>,
+    /// Orders the publishers. Readers never take it, because its holder may wait for the tree's lock.
+    publishing: Mutex<()>,
+}
+
+impl Views {
+    pub fn new(tree: &AnyTree) -> Self {
+        Self { current: RwLock::new(Arc::new(View::of(tree, Vec::new()))), publishing: Mutex::new(()) }
+    }
+
+    pub fn current(&self) -> Arc<View> {
+        Arc::clone(&self.current.read())
+    }
+
+    /// Publishes the result of a flush or a merge.
+    pub fn refresh(&self) {
+        let _turn = self.publishing.lock();
+        let old = self.current();
+        self.publish(View::of(&old.tree, old.sealed.clone()));
+    }
+
+    /// Seals the active memtable, unless it is empty. Returns whether it did. No insert may run at the same time.
+    pub fn rotate(&self) -> bool {
+        let _turn = self.publishing.lock();
+        let old = self.current();
+        let Some(newly_sealed) = old.tree.rotate_memtable() else { return false };
+
+        let sealed = std::iter::once(newly_sealed).chain(old.sealed.iter().cloned()).collect();
+        self.publish(View::of(&old.tree, sealed));
+        true
+    }
+
+    /// Continues with a tree that was opened again. All memtables of the old one must be flushed.
+    pub fn switch_to(&self, tree: &AnyTree) {
+        let _turn = self.publishing.lock();
+        self.publish(View::of(tree, Vec::new()));
+    }
+
+    fn publish(&self, view: View) {
+        // Dropped after the lock is released, because that may delete files.
+        let _old = std::mem::replace(&mut *self.current.write(), Arc::new(view));
+    }
+}

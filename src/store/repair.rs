@@ -1,0 +1,155 @@
+//! Repairs the store of a stopped node. Each repair first finds out what is lost, so that the caller can record that before
+//! anything changes. It writes no index itself: objects go through a journal and the ordinary replay, so that the summaries
+//! and the field indexes follow. Each can be interrupted and repeated.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::disk::FsDisk;
+use crate::gaps::{Gap, Gaps};
+use crate::index::directory::{self, Examined};
+use crate::index::{Index, IndexError};
+use crate::journal::JournalError;
+use crate::partition::fields::indexer;
+use crate::partition::open::{self, DiskStore, OpenError, Owner};
+use crate::partition::salvage::JournalTail;
+use crate::partition::summaries::scrub::Outcome;
+use crate::partition::summaries::{self, footprint};
+use crate::partition::{Pending, StoreError, replay};
+use ringfort_base::id::PartitionId;
+use ringfort_proto::kv::key::IndexKey;
+
+pub mod journal;
+#[cfg(test)]
+mod tests;
+
+#[derive(Debug, thiserror::Error)]
+pub enum RepairError {
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Begins an empty index if no table of the old one is left. Returns whether it did.
+pub fn replace_missing_index(journal: &Path, index: &Path) -> Result<bool, OpenError> {
+    match directory::open(index, open::checkpoint_of(journal)) {
+        Ok(_) => Ok(false),
+        Err(IndexError::Corrupt { .. }) => Ok(directory::replace_missing(index).map(|()| true)?),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// How an index fits its journal.
+#[derive(Debug)]
+pub enum Fit {
+    Current,
+    /// The index lacks groups that the journal no longer has.
+    IndexIsOlder,
+    JournalIsOlder(JournalError),
+}
+
+/// Compares the positions of an intact index and of a journal that ends with `last_group`. Changes nothing.
+pub fn compare_positions(
+    journal: &Path,
+    index: &Path,
+    examined: &Examined,
+    last_group: u64,
+) -> Result<Fit, IndexError> {
+    let (Examined::Intact { position, last_change }, Some(checkpoint)) = (examined, open::checkpoint_of(journal))
+    else {
+        return Ok(Fit::Current);
+    };
+    let recorded = position.map(|position| position.next_group);
+    if let Err(error) = replay::check_reaches(last_group, recorded.unwrap_or(0)) {
+        return Ok(Fit::JournalIsOlder(error));
+    }
+
+    let next_group = summaries::exact_position(&index.join(directory::DB), *last_change)?.or(recorded);
+    let Some(first) = next_group.filter(|next_group| replay::is_behind(*next_group, checkpoint)) else {
+        return Ok(Fit::Current);
+    };
+    let tail = JournalTail::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint)?;
+    Ok(if tail.groups_from(first).is_some() { Fit::Current } else { Fit::IndexIsOlder })
+}
+
+/// What the index has lost, after everything readable was salvaged.
+pub struct LostKeys {
+    store: DiskStore,
+    pub gaps: Vec<Gap>,
+    /// The keys whose objects are known to be lost. The gaps include them.
+    pub damaged: Vec<IndexKey>,
+}
+
+impl LostKeys {
+    /// Opens the store, and checks every table and object. Blocks.
+    pub fn find(journal: &Path, index: &Path, owner: Owner) -> Result<Self, RepairError> {
+        let io = |source| OpenError::Io { doing: "requesting a check of the tables", source };
+        directory::request_check(index, "doctor").map_err(io)?;
+        let on_poison = Box::new(|error: &_| tracing::error!(%error, "the journal failed"));
+        let (store, _) = open::open_dir(journal, index, owner, on_poison)?;
+
+        match find_damaged(&store) {
+            Ok(damaged) => Ok(Self { gaps: store.gaps().all(), store, damaged }),
+            Err(error) => {
+                store.close_and_wait();
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Gives the lost keys up: they become absent, or keep the older values that are left. Blocks.
+    pub fn accept(self, index: &Path) -> Result<(), RepairError> {
+        let Self { store, gaps, damaged } = self;
+        let removed = remove_all(&store, &damaged);
+        store.close_and_wait();
+        removed?;
+
+        // The field indexes have no rows for older values that are served again.
+        if gaps.iter().any(|gap| gap.hides_newer) {
+            indexer::remove_tree(&index.join(open::FIELDS_DIR)).map_err(OpenError::from)?;
+        }
+        Ok(Gaps::open(index).and_then(|gaps| gaps.clear()).map_err(OpenError::from)?)
+    }
+}
+
+fn find_damaged(store: &DiskStore) -> Result<Vec<IndexKey>, StoreError> {
+    for partition in PartitionId::all() {
+        while store.scrub_page(partition, &|_| false)?.0 == Outcome::Unfinished {}
+    }
+
+    let mut damaged = Vec::new();
+    for gap in store.gaps().all() {
+        store.scan_gap(&gap, &mut |key, sealed| {
+            if IndexKey::parse(key).is_none() || footprint(key, sealed).is_err() {
+                damaged.push(IndexKey::of_record(key));
+            }
+            ControlFlow::Continue(())
+        })?;
+    }
+    damaged.sort();
+    damaged.dedup();
+    Ok(damaged)
+}
+
+fn remove_all(store: &DiskStore, keys: &[IndexKey]) -> Result<(), StoreError> {
+    /// Well below what the journal queues.
+    const PAGE_KEYS: usize = 500;
+
+    for page in keys.chunks(PAGE_KEYS) {
+        let pending: Result<Vec<_>, _> = page.iter().map(|key| store.remove_entry(key)).collect();
+        pending?.into_iter().try_for_each(Pending::durable_blocking)?;
+    }
+    Ok(())
+}
+
+/// How much of the journal the index under `dir` holds: the first group that it may lack, and whether its derived data
+/// describes exactly that state.
+fn position_of_index(dir: &Path, checkpoint: Option<u64>) -> Result<(Option<u64>, bool), IndexError> {
+    let index = directory::open(dir, checkpoint)?.index;
+    match summaries::exact_position(&dir.join(directory::DB), index.last_change())? {
+        Some(next_group) => Ok((Some(next_group), true)),
+        None => Ok((index.position()?.map(|position| position.next_group), false)),
+    }
+}
