@@ -108,14 +108,12 @@ class Admin:
         machine.launch()
 
     def files_gone(self, alarms):
-        """The alarm advises a restart, once the other machines are well."""
+        """A member restarts by itself."""
         for machine in self.concerned(alarms, "files_gone"):
-            others = self.site.others(machine)
-            require(all(other.is_ready() for other in others) or self.has_lasted("files_gone", True), "files are gone")
-
-            self.round.begin("restart-after-files-gone", machine.name)
-            machine.stop()
-            machine.launch()
+            if self.site.machines == [machine]:
+                self.round.begin("files-gone", machine.name)
+                machine.stop()
+                machine.launch()
             require(False, f"{machine.name} has files_gone")
 
     def no_control(self, alarms):

@@ -136,9 +136,7 @@ class Disk:
         return file.exists() if operation == "delete" else bool(used_bytes(file))
 
     def is_detectable(self, kind, operation, path, has_peers):
-        """Excludes what docs/reference/reliability.md lists as undetectable."""
-        if operation == "put-back" and kind == "index-directory":
-            return False
+        """docs/reference/reliability.md lists what nothing can detect."""
         if has_peers:
             return True
 

@@ -1,6 +1,4 @@
 """What a damage may cost a machine without peers. It is worked out from the files, and not from what the product says."""
-import math
-
 from damage import disk
 
 CHUNK_BYTES = 1 << 16
@@ -12,6 +10,7 @@ class Exposure:
     def __init__(self, model, data):
         self.model, self.data = model, data
         self.flushed = 0  # the serial of the last write before an orderly stop
+        self.copied = 0  # the same for the older copy of the directory
         self.tables = {}  # by path, the lowest and the highest serial that a table can hold
 
     def observe(self, is_flushed):
@@ -32,7 +31,7 @@ class Exposure:
         if damage.kind == "table":
             return self.written_between(*self.tables[damage.path])
         if damage.kind == "index-directory":
-            return self.written_between(0, math.inf)
+            return self.model.written_since(self.copied if damage.operation == "put-back" else 0)
         if damage.kind == "journal-directory":
             return self.model.written_since(self.flushed)
         if damage.kind == "journal-segment":

@@ -18,6 +18,11 @@ def damaged_files(round):
         if (buckets := round.exposure.definitions(damage)) is not None:
             round.losses.allow_definitions(buckets)
 
+    # Without the copy, nothing says which ids were issued after a lost entry.
+    if "control-copy" in kinds and round.losses.is_control_plausible:
+        round.losses.allow_definitions(set(round.model.buckets))
+        round.losses.allow_keys(round.model.written_since(0))
+
     round.admin.interrupts_doctor = round.rng.random() < 0.4
     if state == "running":
         # It may fail reads now, but must serve nothing wrong. Its journals are read only at a start.

@@ -60,7 +60,7 @@ def one_damaged(round):
 
 
 def journal_removed(round):
-    """Few random rounds remove an open file, so this one makes sure that `files_gone` is followed."""
+    """Few random rounds remove a file that is open."""
     round.fill(3)
     victim = round.rng.choice(round.site.machines)
 
@@ -70,6 +70,7 @@ def journal_removed(round):
         os.remove(f"{victim.data}/{path}")
 
     round.host.wait_for("heal", lambda: require_alarm(victim, "files_gone"))
+    round.begin("files-gone")
     heal(round, victim)
 
 
@@ -131,9 +132,11 @@ def two_snapshots(round):
 
     write_late(round, Bucket("salaries"))
     round.site.await_equal_copies()
-    for machine in round.site.machines:
-        machine.kill()
+
+    # A kill could cost it its last second of knowledge about the others, and nothing would show that they went back.
+    third.stop()
     for machine in restored:
+        machine.kill()
         disk.put_back_directory(f"{machine.data}.snapshot", machine.data)
     round.begin("two-from-snapshots")
 

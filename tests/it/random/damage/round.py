@@ -99,6 +99,7 @@ class Round:
 
     def stop_and_copy(self):
         self.stop_all(lambda machine: disk.copy_directory(machine.data, f"{machine.data}.older"))
+        self.exposure.copied = self.model.serial
 
     def kill_one(self):
         """In a cluster, the others keep hints for it."""

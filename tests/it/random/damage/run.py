@@ -56,7 +56,7 @@ SCENARIOS = [
     (lone.copied_directory, lone.crash_loop, lone.damaged_identity),
 ]
 PROCEDURES = [
-    "doctor", "interrupted-doctor", "self-healing", "serve-with-damage", "restart-after-files-gone", "restore-identity",
+    "doctor", "interrupted-doctor", "self-healing", "serve-with-damage", "files-gone", "restore-identity",
     "recover-control", "remove-with-loss", "lost-machine-returns", "one-from-snapshot", "two-from-snapshots",
     "second-history", "replace-wiped", "remove-wiped", "replace-running", "leave", "members-find", "image", "full-disk",
     "rescue-console", "put-directory-back", "whole-restore", "encrypted-restore", "interrupted-restore", "held-restore",
@@ -65,7 +65,8 @@ PROCEDURES = [
 COUNTED = {"Files": disk.KINDS, "Damage": disk.OPERATIONS, "Machines": STATES, "Procedures": PROCEDURES}
 # From this many rounds on, a run must have all of the above.
 COMPLETE_ROUNDS = 300
-SHORT_SEEDS = [0]
+# Lone machines with a damaged journal, control log and table, and a member with a damaged table.
+SHORT_SEEDS = [101, 5, 3, 16]
 
 Outcome = collections.namedtuple("Outcome", "seed scenario seconds events counts kind failure directory")
 

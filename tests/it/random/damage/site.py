@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import time
+import uuid
 
 from nodes import BadAnswer, Violation, require, reserve_ports
 from overlap.cluster import DrillNode, replace_file
@@ -142,7 +143,7 @@ class Site:
         return machine
 
     def create_token(self):
-        name = f"operator-{next(self.host.numbers) if self.token else 0}"
+        name = f"operator-{uuid.uuid4()}"
         self.use_token(self.command("token", "create", name, "--scope", "admin").strip())
 
     def use_token(self, token):

@@ -12,7 +12,7 @@ KEY_COUNT = 8
 QUEUE = "traffic-jobs"
 # These read the keys that the damage may have hit.
 READS = ["/v1/kv/meters?limit=20&values=true", "/v1/kv/meters?limit=20&index=town&equals=Ulm", "/v1/kv/accounts?values=true",
-         "/v1/files/firmware"]
+         "/v1/queue/orders", "/v1/files/firmware"]
 
 
 def buckets():
