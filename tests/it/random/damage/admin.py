@@ -8,6 +8,7 @@ import subprocess
 import time
 
 from damage import disk
+from damage.site import DAY_SECONDS
 from nodes import require
 from overlap.threads import ensure
 
@@ -43,16 +44,17 @@ class Admin:
 
     def await_scrub(self):
         """Lasts until each machine has read all its data since the day began. The caller lets that day pass."""
-        yesterday = datetime.datetime.fromtimestamp(self.host.now() - 43_200, datetime.timezone.utc)
-
         def require_scrubbed():
             self.attend()
             for machine in self.site.machines:
-                scrub = machine.try_get("/v1/convergence")["scrub"]
-                is_recent = scrub["last_pass"] and datetime.datetime.fromisoformat(scrub["last_pass"]) > yesterday
-                require(is_recent and not scrub["unreadable"], f"the scrub of {machine.name} is at {scrub}")
+                require(self.has_scrubbed(machine), f"the scrub of {machine.name} has not read everything")
 
         self.host.wait_for("heal", require_scrubbed)
+
+    def has_scrubbed(self, machine):
+        scrub = machine.try_get("/v1/convergence")["scrub"]
+        ended = datetime.datetime.fromisoformat(scrub["last_pass"]).timestamp() if scrub["last_pass"] else 0
+        return ended > self.host.now() - DAY_SECONDS / 2 and not scrub["unreadable"]
 
     def attend(self):
         """Looks at the site once, and takes at most one action. Fails a `require` unless all is well."""

@@ -100,10 +100,12 @@ def damaged_while_one_is_down(round):
     round.begin("flip", damage.path)
     round.host.let_days_pass(1)
 
-    def require_scrub_failed():
-        require(victim.name in round.site.alarms().get("scrub_failed", ()), "the scrub has not found the damage")
+    # There is no alarm if its journal still has all that the damage has cost.
+    def require_scrubbed():
+        has_alarm = victim.name in round.site.alarms().get("scrub_failed", ())
+        require(has_alarm or round.admin.has_scrubbed(victim), "the scrub has not met the damage")
 
-    round.host.wait_for("heal", require_scrub_failed)
+    round.host.wait_for("heal", require_scrubbed)
     round.begin("serve-with-damage")
     round.checks.readable_values(intact)
 
