@@ -5,10 +5,12 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::disk::FsDisk;
 use crate::gaps::{Gap, Gaps};
 use crate::index::directory::{self, Examined};
+use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
 use crate::journal::JournalError;
 use crate::partition::fields::indexer;
@@ -18,6 +20,7 @@ use crate::partition::summaries::scrub::Outcome;
 use crate::partition::summaries::{self, footprint};
 use crate::partition::{Pending, StoreError, replay};
 use ringfort_base::id::PartitionId;
+use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
 
 pub mod journal;
@@ -152,4 +155,18 @@ fn position_of_index(dir: &Path, checkpoint: Option<u64>) -> Result<(Option<u64>
         Some(next_group) => Ok((Some(next_group), true)),
         None => Ok((index.position()?.map(|position| position.next_group), false)),
     }
+}
+
+/// Makes the tables record that they hold all groups before `next_group`. After groups without a change, only the summaries
+/// know that.
+fn advance_position(dir: &Path, checkpoint: Option<u64>, next_group: u64) -> Result<(), IndexError> {
+    /// It writes one entry.
+    const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+
+    let index = directory::open(dir, checkpoint)?.index;
+    if index.position()?.is_some_and(|position| position.next_group < next_group) {
+        index.record_position(IndexPosition { next_group, fields_list: 0 });
+        index.settle(time::mono() + FLUSH_TIMEOUT)?;
+    }
+    Ok(())
 }

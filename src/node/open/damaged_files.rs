@@ -104,17 +104,15 @@ pub(crate) fn open_store(
     };
     note(memory, why)?;
 
-    let was_index_missing = repair::replace_missing_index(&journal, &index)?;
+    repair::replace_missing_index(&journal, &index)?;
     if let Some(repair) = JournalRepair::plan(&journal, &index)? {
         let aside = repair.install(&journal, &index, owner)?;
         tracing::warn!(kept_as = %aside.display(), "the damaged journal is replaced by its readable records");
     }
 
     let (store, report) = look(&journal, &index, owner, on_poison)?;
-    if was_index_missing {
-        leave_gaps_to_the_refill(&store, state, identity.node)
-            .map_err(|error| NodeOpenError::Io { doing: "closing gaps", source: std::io::Error::other(error) })?;
-    }
+    leave_gaps_to_the_refill(&store, state, identity.node)
+        .map_err(|error| NodeOpenError::Io { doing: "closing gaps", source: std::io::Error::other(error) })?;
     Ok((store, report))
 }
 

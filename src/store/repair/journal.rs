@@ -154,6 +154,7 @@ impl JournalRepair {
         // Both rely on a replay of the same groups as before.
         if !self.is_derived_data_current {
             indexer::remove_tree(&index.join(open::FIELDS_DIR))?;
+            super::advance_position(index, open::checkpoint_of(journal), self.first_group)?;
             summaries::remove_saved(&index.join(directory::DB))?;
         }
 

@@ -419,6 +419,19 @@ fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
 }
 
 #[test]
+fn a_lost_superblock_costs_no_key_after_runs_without_a_write() {
+    let mut site = Site::with_two_tables();
+    site.forget_journal();
+    for _start in 0..3 {
+        site.run(|_, _| ());
+    }
+    fs::remove_file(site.path("journal/superblock")).unwrap();
+
+    assert!(site.repair_journal().lost_keys.is_empty());
+    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+}
+
+#[test]
 fn a_replacement_of_the_journal_goes_on_after_an_interruption() {
     for is_set_aside in [false, true] {
         let mut site = Site::with_two_tables();
