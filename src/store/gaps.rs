@@ -84,6 +84,15 @@ impl Gap {
         (!keys.is_empty()).then(|| Self { keys, ..self.clone() })
     }
 
+    /// The narrowest `after` and `until` of a listing that has all keys of the gap, except `after` itself. `None` where the
+    /// gap's bound is no key.
+    #[must_use]
+    pub fn listing_bounds(&self) -> [Option<IndexKey>; 2] {
+        let predecessor = |bound: &[u8]| IndexKey::parse(bound.strip_suffix(&[0])?);
+        let Range { start, end } = &self.keys;
+        [IndexKey::parse(start).or_else(|| predecessor(start)), predecessor(end).or_else(|| IndexKey::parse(end))]
+    }
+
     pub(crate) fn keys(&self) -> &Range<Vec<u8>> {
         &self.keys
     }
@@ -170,10 +179,24 @@ impl Gaps {
         self.any(|gap| gap.overlaps(from, to))
     }
 
-    /// Whether keys of a bucket may be lost in these leaves of a partition.
+    /// Whether a listing of these leaves of a bucket may lack keys. Its bounds are as in [`Gap::listing_bounds`].
     #[must_use]
-    pub fn affects(&self, partition: PartitionId, bucket: BucketId, leaves: Leaves) -> bool {
-        self.any(|gap| gap.partition() == partition && gap.leaves.overlaps(leaves) && gap.in_bucket(bucket).is_some())
+    pub fn affects(
+        &self,
+        partition: PartitionId,
+        bucket: BucketId,
+        leaves: Leaves,
+        [after, until]: [Option<&IndexKey>; 2],
+    ) -> bool {
+        let successor = |key: &IndexKey| [key.as_bytes(), &[0]].concat();
+        let from = after.map(successor).unwrap_or_default();
+        let to = until.map_or_else(|| end_of_partition(partition), successor);
+
+        self.any(|gap| {
+            gap.partition() == partition
+                && gap.leaves.overlaps(leaves)
+                && gap.in_bucket(bucket).is_some_and(|part| part.overlaps(&from, &to))
+        })
     }
 
     fn any(&self, matches: impl Fn(&Gap) -> bool) -> bool {

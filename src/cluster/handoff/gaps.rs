@@ -137,6 +137,12 @@ struct Fill<'a> {
 
 impl Fill<'_> {
     async fn run(&self) -> Result<Option<()>, NodeError> {
+        // A listing begins after this key, which may be lost itself.
+        let [first, _] = self.gap.listing_bounds();
+        if self.store(self.lost_without_match(Vec::from_iter(first), Vec::new()).await?).await?.is_none() {
+            return Ok(None);
+        }
+
         let mut listed = BTreeSet::new();
         for source in self.sources.from() {
             if !self.sources.enough(&listed) && self.take_keys_of(source).await?.is_some() {
@@ -151,11 +157,12 @@ impl Fill<'_> {
     async fn take_keys_of(&self, source: NodeId) -> Result<Option<()>, NodeError> {
         let partition = self.gap.partition();
         let scope = Scope { buckets: [self.bucket.id].into(), leaves: self.gap.leaves };
-        let mut after = None;
+        // A source refuses a range in which it has a gap itself.
+        let [mut after, until] = self.gap.listing_bounds().map(|key| key.as_ref().map(WireKey::from));
 
         loop {
             // The sum of no keys. A source that agrees has none left.
-            let range = Box::new(RangeSum { scope: scope.clone(), after: after.take(), until: None, sum: 0 });
+            let range = Box::new(RangeSum { scope: scope.clone(), after: after.take(), until: until.clone(), sum: 0 });
             let response = self.transfer.ask(source, Request::Range { partition, range }).await;
             let (digests, more) = match response.map(|frame| frame.response) {
                 Some(Response::Received) => return Ok(Some(())),

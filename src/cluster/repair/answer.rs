@@ -201,7 +201,8 @@ impl Repair {
 
         for bucket in &search.scope.buckets {
             // A peer would take the lost keys for absent ones.
-            if self.store.gaps().affects(search.partition, *bucket, search.scope.leaves) {
+            let bounds = [search.after.as_ref(), search.until.as_ref()];
+            if self.store.gaps().affects(search.partition, *bucket, search.scope.leaves, bounds) {
                 return Err(NodeError::Corrupt { detail: format!("a part of partition {} is lost", search.partition) });
             }
 

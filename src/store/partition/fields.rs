@@ -168,7 +168,7 @@ impl<D: Disk, I: Index> Store<D, I> {
     pub fn search(&self, search: &Search) -> IndexResponse {
         let fields = &self.shared.fields;
         let bucket = search.index.bucket;
-        let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL);
+        let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL, [None, None]);
         let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
         if !lost.is_empty() {
             return IndexResponse::Without(lost);

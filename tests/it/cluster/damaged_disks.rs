@@ -115,6 +115,37 @@ async fn two_members_replace_their_damaged_tables_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_members_with_gaps_in_one_partition_refill_each_other() {
+    let mut cluster = cluster().await;
+    cluster.bucket("p", json!({ "partition_by": "prefix" })).await;
+    let path = |key| format!("/v1/kv/p/device/{key:04}");
+    let row = |key| format!("{}\n", json!({ "key": format!("device/{key:04}"), "value": format!("{key}.").repeat(8) }));
+    let rows: String = (0..2000).map(row).collect();
+    let import =
+        async || call(&cluster.client(0), "POST", "/v1/buckets/p/import?format=ndjson", &[], rows.clone()).await;
+    until("an import", async || import().await.status == 200).await;
+    damage::outgrow_the_first_segment(&cluster.client(0)).await;
+    equal(&cluster).await;
+
+    let damaged = [(0, 200), (1, 1500)];
+    for (node, key) in damaged {
+        stop(&cluster, node).await;
+        flip_a_bit(&cluster, node, key);
+        restart(&mut cluster, &[node]).await;
+    }
+    for (node, key) in damaged {
+        call(&cluster.client(node), "GET", &format!("{}?consistency=local", path(key)), &[], "").await;
+    }
+    for (node, _) in damaged {
+        until_salvaged(&cluster, node).await;
+    }
+    for (node, _) in damaged {
+        until_refilled(&cluster, node).await;
+    }
+    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 6000);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     let mut cluster = cluster().await;
     let client = cluster.client(0);
