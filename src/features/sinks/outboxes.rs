@@ -53,6 +53,8 @@ pub(super) struct Outboxes {
 struct Followed {
     cursor: Option<Cursor>,
     unscanned: Partitions,
+    /// Partitions whose scan met damage. They are scanned again until they are repaired.
+    unreadable: Partitions,
     /// Keys that may have an outbox, each with its oldest version at the last look, and since when that is so.
     suspects: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
@@ -126,6 +128,9 @@ impl Outboxes {
             self.keys.wait_for_whole_index()?;
             followed.unscanned = Partitions::ALL;
         }
+        let was_unreadable = std::mem::take(&mut followed.unreadable);
+        followed.unscanned.extend(was_unreadable);
+
         let until = SteadyTime::now() + Duration::from_millis(scan_ms);
         for partition in followed.unscanned.iter().take_while(|_| SteadyTime::now() < until) {
             followed.unscanned.remove(partition);
@@ -139,9 +144,11 @@ impl Outboxes {
             });
             match scanned {
                 Ok(()) => {}
-                // Repair restores damaged cells, and they then come as changes.
                 Err(error @ StoreError::Corrupt { .. }) => {
-                    tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
+                    followed.unreadable.insert(partition);
+                    if !was_unreadable.contains(partition) {
+                        tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
+                    }
                 }
                 Err(error) => return Err(error.into()),
             }

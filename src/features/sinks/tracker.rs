@@ -33,6 +33,11 @@ const REMOVALS_AT_ONCE: usize = 2048;
 const DISK_PERCENT: u64 = 30;
 /// From this share of the limit on, delivered entries are not kept.
 const SHORT_PERCENT: u64 = 80;
+/// The wait after a failed scan of the logs.
+const RESCAN_EVERY: Duration = Duration::from_secs(5);
+
+/// One partition of a log.
+type LogPart = (PartitionId, BucketId);
 
 impl SinkService {
     /// Works while the cluster has a sink, until the node stops.
@@ -41,12 +46,13 @@ impl SinkService {
         loop {
             let work = async {
                 self.until_sinks(true).await;
-                self.load(started).await;
+                let unreadable = self.load(started).await;
                 tokio::select! {
                     () = self.until_sinks(false) => {}
                     _never = async {
                         let outboxes = async { tokio::join!(self.outboxes.keep_looking(), self.outboxes.keep_finishing()) };
-                        tokio::join!(self.keep_arranged(started), self.keep_saved(), self.keep_swept(), self.keep_pushing(), self.keep_copying(), outboxes)
+                        let disk = async { tokio::join!(self.keep_swept(), self.keep_rescanning(unreadable)) };
+                        tokio::join!(self.keep_arranged(started), self.keep_saved(), disk, self.keep_pushing(), self.keep_copying(), outboxes)
                     } => {}
                 }
             };
@@ -66,45 +72,67 @@ impl SinkService {
         while self.control.view().logs.is_empty() == exist && moved.changed().await.is_ok() {}
     }
 
-    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event.
-    async fn load(self: &Arc<Self>, started: SteadyTime) {
+    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event. Returns the damaged parts.
+    async fn load(self: &Arc<Self>, started: SteadyTime) -> Vec<LogPart> {
         self.store.log_events().switch(true);
-        loop {
-            let this = Arc::clone(self);
-            match worker::block("reading the change logs", move || this.scan()).await {
-                Ok(()) => break,
+        let unreadable = loop {
+            let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
+            let parts = PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)));
+            match self.scan(parts.collect()).await {
+                Ok(unreadable) => break unreadable,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
                 }
             }
             drop(self.backlog());
-            sleep(Duration::from_secs(5)).await;
+            sleep(RESCAN_EVERY).await;
+        };
+        if !unreadable.is_empty() {
+            tracing::warn!(parts = unreadable.len(), "parts of the change logs are damaged, and wait for their repair");
         }
+
         self.arrange(started);
         self.is_loaded.store(true, Ordering::Release);
+        unreadable
     }
 
-    fn scan(&self) -> Result<(), NodeError> {
-        self.keys.wait_for_whole_index()?;
-        let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
-        for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
-            let mut backlog = self.backlog();
-            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
-                if let Some(slot) = Slot::of(log, key.user_key()) {
-                    backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
-                }
-                if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-            });
-            match scanned {
-                Ok(()) => {}
-                // Repair restores damaged entries, and the backlog then gets them as events.
-                Err(error @ StoreError::Corrupt { .. }) => {
-                    tracing::warn!(%partition, %error, "a part of a change log cannot be read");
-                }
-                Err(error) => return Err(error.into()),
+    /// Scans damaged parts until they are repaired. Only their lost entries come as events then, not the intact ones.
+    async fn keep_rescanning(self: &Arc<Self>, mut unreadable: Vec<LogPart>) {
+        while !unreadable.is_empty() {
+            sleep(RESCAN_EVERY).await;
+            match self.scan(unreadable.clone()).await {
+                Ok(left) => unreadable = left,
+                Err(error) => tracing::debug!(%error, "the change logs cannot be read now"),
             }
         }
-        Ok(())
+    }
+
+    /// Adds the stored entries of these parts to the backlog. Returns the damaged parts.
+    async fn scan(self: &Arc<Self>, parts: Vec<LogPart>) -> Result<Vec<LogPart>, NodeError> {
+        let this = Arc::clone(self);
+        worker::block("reading the change logs", move || {
+            this.keys.wait_for_whole_index()?;
+
+            let mut unreadable = Vec::new();
+            for part in parts {
+                match this.scan_part(part) {
+                    Err(StoreError::Corrupt { .. }) => unreadable.push(part),
+                    scanned => scanned?,
+                }
+            }
+            Ok(unreadable)
+        })
+        .await
+    }
+
+    fn scan_part(&self, (partition, log): LogPart) -> Result<(), StoreError> {
+        let mut backlog = self.backlog();
+        self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
+            if let Some(slot) = Slot::of(log, key.user_key()) {
+                backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
+            }
+            if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
     }
 
     /// The nodes that lead before others, because they can run the app's consumers. Empty without a consumer.

@@ -1,5 +1,6 @@
 //! Damage on one or two disks: the scrub, the salvage, the doctor and the refill.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::support::metrics::metric;
 use crate::support::queues::until_alarm;
 use crate::support::register::{self, Gate};
 use crate::support::timing::{TIMEOUT, eventually_within, poll_fast, until};
-use crate::support::{self, Ask, call, damage, eventually, files};
+use crate::support::{self, Ask, call, damage, eventually, files, sinks};
 
 const DAMAGED_KEY: usize = 123;
 
@@ -115,34 +116,46 @@ async fn two_members_replace_their_damaged_tables_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_members_with_gaps_in_one_partition_refill_each_other() {
+async fn members_with_gaps_in_one_partition_refill_each_other_and_their_sink_goes_on() {
+    const KEYS: usize = 1500;
     let mut cluster = cluster().await;
-    cluster.bucket("p", json!({ "partition_by": "prefix" })).await;
-    let path = |key| format!("/v1/kv/p/device/{key:04}");
-    let row = |key| format!("{}\n", json!({ "key": format!("device/{key:04}"), "value": format!("{key}.").repeat(8) }));
-    let rows: String = (0..2000).map(row).collect();
-    let import =
-        async || call(&cluster.client(0), "POST", "/v1/buckets/p/import?format=ndjson", &[], rows.clone()).await;
-    until("an import", async || import().await.status == 200).await;
-    damage::outgrow_the_first_segment(&cluster.client(0)).await;
+    cluster.bucket("orders", json!({ "partition_by": "prefix" })).await;
+    let client = cluster.client(0);
+    sinks::create(&client, "archive", "pull", json!({})).await;
+
+    let value = |key: usize| format!("{key}.").repeat(8);
+    let rows: String = (0..KEYS)
+        .map(|key| format!("{}\n", json!({ "key": format!("device/{key:04}"), "value": value(key) })))
+        .collect();
+    assert_eq!(call(&client, "POST", "/v1/buckets/orders/import?format=ndjson", &[], rows).await.status, 200);
+    damage::outgrow_the_first_segment(&client).await;
     equal(&cluster).await;
 
-    let damaged = [(0, 200), (1, 1500)];
-    for (node, key) in damaged {
+    // Each node loses other keys, and their entries in the change log.
+    for (node, key) in [200, 700, 1200].into_iter().enumerate() {
         stop(&cluster, node).await;
-        flip_a_bit(&cluster, node, key);
-        restart(&mut cluster, &[node]).await;
+        for table in damage::tables(&cluster.data(node)) {
+            let bytes = std::fs::read(&table).unwrap();
+            let wanted = value(key).into_bytes();
+            let hits = bytes.windows(wanted.len()).enumerate().filter(|(_, window)| *window == wanted);
+            hits.for_each(|(at, _)| flip_at(&table, at));
+        }
     }
-    for (node, key) in damaged {
-        call(&cluster.client(node), "GET", &format!("{}?consistency=local", path(key)), &[], "").await;
-    }
-    for (node, _) in damaged {
+    restart(&mut cluster, &[0, 1, 2]).await;
+    for node in 0..3 {
         until_salvaged(&cluster, node).await;
     }
-    for (node, _) in damaged {
+    for node in 0..3 {
         until_refilled(&cluster, node).await;
     }
-    assert_eq!(total(&cluster, "ringfort_stored_keys").await, 6000);
+
+    let client = cluster.client(0);
+    let mut delivered = BTreeSet::new();
+    while delivered.len() < KEYS {
+        let batch = sinks::next(&client, "archive", "").await;
+        delivered.extend(batch["events"].as_array().unwrap().iter().map(|event| event["subject"].to_string()));
+        sinks::post(&client, "archive/done", json!({ "batch": batch["batch"] })).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
