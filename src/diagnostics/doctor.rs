@@ -124,6 +124,11 @@ impl Tally {
 
     fn gaps(&mut self, state: &State, gaps: &[Gap]) {
         self.unreadable.extend(Loss::of_gaps(state, gaps).iter().map(Loss::to_string));
+
+        // A damaged control state names no bucket.
+        if state.buckets.is_empty() && !gaps.is_empty() {
+            self.unreadable.push("keys of unknown buckets".to_owned());
+        }
     }
 
     fn check(self) -> (Check, Vec<DamagedKey>) {

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use crate::doctor::losses::Ledger;
-use crate::doctor::{Check, DamagedKey, Examination, Tally};
+use crate::doctor::{Check, DamagedKey, Examination, Tally, Verdict};
 use ringfort_base::limits::DISK_RESERVE_BYTES;
 use ringfort_control::recover;
 use ringfort_proto::control::State;
@@ -21,6 +21,9 @@ use ringfort_store::{identity, memory, space};
 
 /// What an operator types to give up the lost data.
 pub const CONFIRMATION: &str = "accept loss";
+
+pub(super) const IDENTITY_ADVICE: &str = "Put that file back from a copy of this data directory. Without one, let a member \
+    join again with an empty directory, or restore a backup into a new cluster.";
 
 #[derive(Debug, thiserror::Error)]
 pub enum OfflineError {
@@ -88,6 +91,9 @@ impl Examining<'_, '_> {
             self.done(Check::warn("identity", "no node was fully born here; `ringfort run` does it"));
             return Vec::new();
         }
+        if let Err(error) = identity::peer::check(&data.join("identity")) {
+            self.done(Check::fail("identity", format!("{error}. {IDENTITY_ADVICE}")));
+        }
         self.done(check_space(data));
         self.begins("control");
         let control = recover::examine(&data.join("control"));
@@ -138,6 +144,7 @@ impl Examining<'_, '_> {
             Err(error) => tally.unreadable.push(format!("the record of lost keys ({error})")),
         }
 
+        let has_read_objects = !matches!(examined, Ok(Examined::DamagedTables(_)));
         match examined {
             Ok(Examined::DamagedTables(tables)) => self.done(check_tables(&tables)),
             Ok(intact @ Examined::Intact { .. }) => {
@@ -153,7 +160,9 @@ impl Examining<'_, '_> {
         }
 
         let (objects, damaged) = tally.check();
-        self.done(objects);
+        if has_read_objects || objects.verdict != Verdict::Ok {
+            self.done(objects);
+        }
         damaged
     }
 
@@ -215,7 +224,7 @@ fn check_tables(tables: &[DamagedTable]) -> Check {
     if tables.iter().any(|table| table.has_lost_entries) {
         Check::fail(
             "tables",
-            format!("{found}. The node salvages the rest by itself; only the lost keys answer `corrupt`"),
+            format!("{found}. Start the node: it salvages the rest, and the alarm `scrub_failed` names what is lost"),
         )
     } else {
         Check::warn("tables", format!("{found}. All their entries are intact, and the node repairs them by itself"))

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::doctor::losses::{Ledger, Loss, RepairReport};
-use crate::doctor::offline::{OfflineError, failed, free_name, hold};
+use crate::doctor::offline::{IDENTITY_ADVICE, OfflineError, failed, free_name, hold};
 use crate::doctor::{Check, Examination, Verdict};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
@@ -34,6 +34,7 @@ pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Repai
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity.ok_or_else(|| failed("there is no node here"))?;
+    identity::peer::check(&dir.sub("identity")).map_err(|error| failed(format!("{error}. {IDENTITY_ADVICE}")))?;
     let mut ledger = Ledger::open(dir.path()).map_err(failed)?;
 
     journal::finish_replacement(&dir.sub("journal")).map_err(failed)?;

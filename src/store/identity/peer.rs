@@ -31,6 +31,7 @@ pub struct PeerFiles {
 /// Reads this node's credentials. A certificate from an older release that lacks the expected name is reissued for the
 /// same key.
 pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
+    check(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
     let mut certificate = identity::read_text(&path, Privacy::Secret)?;
     let key = identity::read_text(&dir.join(KEY_FILE), Privacy::Secret)?;
@@ -45,6 +46,21 @@ pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     let authority = identity::read_text(&dir.join(AUTHORITY_FILE), Privacy::Public)?
         + &identity::replacement::other(dir)?.unwrap_or_default();
     Ok(PeerFiles { authority, certificate, key: Redacted::new(key) })
+}
+
+/// Fails if a file is missing or damaged without which the node cannot start. Changes nothing.
+pub fn check(dir: &Path) -> Result<(), IdentityError> {
+    // A start restricts permissions that are too wide.
+    let text = |name| identity::read_text(&dir.join(name), Privacy::Public);
+    let damaged = |name, reason: &str| IdentityError::Damaged { path: dir.join(name), reason: reason.to_owned() };
+
+    text(CERTIFICATE_FILE)?;
+    KeyPair::from_pem(&text(KEY_FILE)?).map_err(|error| damaged(KEY_FILE, &error.to_string()))?;
+    let authority = CertificateDer::from_pem_slice(text(AUTHORITY_FILE)?.as_bytes()).ok();
+    authority
+        .and_then(|der| certificate::read(&der))
+        .map(drop)
+        .ok_or_else(|| damaged(AUTHORITY_FILE, "it is no certificate"))
 }
 
 /// Creates a key and a certificate for a newly admitted node, and vouches for it. Older releases ignore the vouchers.

@@ -278,6 +278,14 @@ async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
     copy(&data, &damaged);
     std::fs::remove_dir_all(damaged.join("control")).unwrap();
     refuses(&damaged, "control");
+
+    for file in ["node.key", "ca.pem"] {
+        copy(&data, &damaged);
+        std::fs::write(damaged.join("identity").join(file), "damaged").unwrap();
+        refuses(&damaged, file);
+        let examined = crate::support::damage::doctor(&damaged, &[], "");
+        assert!(!examined.status.success() && crate::support::damage::text(&examined).contains(file));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
