@@ -41,6 +41,7 @@ use ringfort_store::partition::open::DiskStore;
 mod answer;
 mod compare;
 mod health;
+mod lost_keys;
 pub mod nodes;
 pub mod rebuild;
 pub mod scrub;

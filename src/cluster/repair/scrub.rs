@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::repair::lost_keys;
 use ringfort_base::id::PartitionId;
 use ringfort_base::limits::PARTITIONS;
 use ringfort_base::tick;
@@ -20,7 +21,6 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::rows::Partitions;
-use ringfort_proto::resource::ResourceKind;
 use ringfort_runtime::budget::{Budget, Priority};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::disk::DataDisk;
@@ -444,7 +444,7 @@ impl Scrubber {
             let to_do = "Check the disk, and that it has room. The machine's log says why it does not repair itself.";
             return Some(Finding::new(Code::ScrubFailed, me, cause.to_owned(), to_do));
         }
-        if let Some(finding) = self.lost_keys(me) {
+        if let Some(finding) = lost_keys::finding(&self.control.state(), &self.store.gaps().all(), me) {
             return Some(finding);
         }
 
@@ -455,32 +455,5 @@ impl Scrubber {
             "Partition {partition} did not hold what was written to it. Other copies repair it, if there are any."
         );
         Some(Finding::new(Code::ScrubFailed, me, cause, "Check the disk."))
-    }
-
-    fn lost_keys(&self, me: Subject) -> Option<Finding> {
-        let gaps = self.store.gaps().all();
-        let state = self.control.state();
-        let is_affected = |id| gaps.iter().any(|gap| gap.in_bucket(id).is_some());
-        let buckets: Vec<_> = state.buckets.iter().filter(|(_, bucket)| is_affected(bucket.id)).collect();
-        let (first, _) = buckets.first()?;
-
-        let others = match buckets.len() - 1 {
-            0 => String::new(),
-            more => format!(" and of {more} more"),
-        };
-        let cause =
-            format!("Damage on the disk has destroyed keys of bucket `{first}`{others}. All other keys are served.");
-
-        let has_copies = state.layout.nodes.len() > 1 && buckets.iter().all(|(_, bucket)| bucket.definition.n > 1);
-        let to_do = if has_copies {
-            "Check the disk, and start any machine that is down: this one copies the keys back from the others. If they \
-             have lost them too, stop each damaged machine and run `ringfort doctor --accept-loss`."
-        } else {
-            "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME --replace`. That also \
-             undoes its changes since the backup. To give up only the destroyed keys, stop the machine and run \
-             `ringfort doctor --accept-loss`."
-        };
-        let names = buckets.iter().map(|(name, _)| ResourceKind::Bucket.named(name));
-        Some(Finding::new(Code::ScrubFailed, me, cause, to_do).about(names))
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::doctor::{bucket_name, user_key};
 use ringfort_base::time;
 use ringfort_proto::control::{Bucket, State};
-use ringfort_proto::kv::key::{self, IndexKey};
+use ringfort_proto::kv::key::IndexKey;
 use ringfort_store::data_dir;
 use ringfort_store::gaps::{Extent, Gap};
 use ringfort_store::repair::journal::LostWrites;
@@ -43,7 +43,7 @@ pub enum Loss {
 impl Loss {
     pub(super) fn of_key(state: &State, key: &IndexKey) -> Self {
         let bucket = bucket_name(state, key.as_bytes());
-        Self::Key { part_of: part_of(state, &bucket), bucket, key: user_key(key.as_bytes()) }
+        Self::Key { part_of: state.owner_of_part(&bucket).cloned(), bucket, key: user_key(key.as_bytes()) }
     }
 
     /// The times are widened to whole seconds, because a write gets its version a moment before its place in the journal.
@@ -63,7 +63,7 @@ impl Loss {
 
             (!parts.is_empty()).then(|| Self::Keys {
                 bucket: name.clone(),
-                part_of: part_of(state, name),
+                part_of: state.owner_of_part(name).cloned(),
                 partitions: parts.iter().map(|gap| gap.partition().0).collect(),
                 missing: parts.iter().map(missing).sum(),
                 may_be_outdated: parts.iter().any(|gap| gap.hides_newer),
@@ -71,12 +71,6 @@ impl Loss {
         };
         state.buckets.iter().filter_map(of_bucket).collect()
     }
-}
-
-/// The name of an internal bucket that belongs to another ends with that one's id.
-fn part_of(state: &State, name: &str) -> Option<String> {
-    let (_, id) = name.rsplit_once(['.', '-']).filter(|_| key::is_internal_bucket(name))?;
-    state.user_buckets().find(|(_, bucket)| bucket.id.0.to_string() == id).map(|(name, _)| name.clone())
 }
 
 impl fmt::Display for Loss {

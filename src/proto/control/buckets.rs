@@ -29,6 +29,13 @@ impl State {
         self.buckets.iter().filter(|(name, _)| !key::is_internal_bucket(name))
     }
 
+    /// The user's bucket that an internal one belongs to. The name of such a part ends with its owner's id.
+    #[must_use]
+    pub fn owner_of_part(&self, name: &str) -> Option<&String> {
+        let (_, id) = name.rsplit_once(['.', '-']).filter(|_| key::is_internal_bucket(name))?;
+        self.user_buckets().find(|(_, bucket)| bucket.id.0.to_string() == id).map(|(name, _)| name)
+    }
+
     /// Refuses to change how an existing bucket is partitioned.
     pub fn check_partition_by(&self, name: &str, wanted: PartitionBy) -> Result<(), Refused> {
         match self.buckets.get(name).map(|bucket| PartitionBy::of(bucket.id)) {

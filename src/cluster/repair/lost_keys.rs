@@ -1,0 +1,61 @@
+//! The alarm about keys that damage has destroyed on this node.
+
+use std::collections::BTreeSet;
+
+use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_proto::control::State;
+use ringfort_proto::control::restore::quoted;
+use ringfort_proto::diagnostics::alarm_code::Code;
+use ringfort_proto::kv::key::is_internal_bucket;
+use ringfort_proto::log::entry::is_log;
+use ringfort_proto::resource::ResourceKind;
+use ringfort_store::gaps::Gap;
+
+const REFILL_ADVICE: &str = "Check the disk, and start any machine that is down: this one copies the keys back from the \
+    others. If they have lost them too, stop each damaged machine and run `ringfort doctor --accept-loss`.";
+const RESTORE_ADVICE: &str = "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME \
+    --replace`. That also undoes its changes since the backup. To give up only the destroyed keys, stop the machine and \
+    run `ringfort doctor --accept-loss`.";
+const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
+    meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
+
+pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Finding> {
+    let affected = state.buckets.iter().filter(|(_, bucket)| gaps.iter().any(|gap| gap.in_bucket(bucket.id).is_some()));
+    let mut restorable = BTreeSet::new();
+    let mut logged = BTreeSet::new();
+    let mut internal = BTreeSet::new();
+    let mut has_copies = state.layout.nodes.len() > 1;
+
+    for (name, bucket) in affected {
+        has_copies &= bucket.definition.n > 1;
+        match state.owner_of_part(name) {
+            // A restore in place keeps the change log.
+            Some(owner) if is_log(bucket.id) => logged.insert(owner),
+            Some(owner) => restorable.insert(owner),
+            None if is_internal_bucket(name) => internal.insert(name),
+            None => restorable.insert(name),
+        };
+    }
+
+    let kinds = [
+        ("keys of bucket", &restorable),
+        ("changes that wait for the sinks of", &logged),
+        ("internal keys of", &internal),
+    ];
+    let present = kinds.iter().filter(|(_, names)| !names.is_empty());
+    let losses: Vec<_> = present.map(|(what, names)| format!("{what} {}", quoted(names.iter().copied()))).collect();
+    if losses.is_empty() {
+        return None;
+    }
+
+    let cause = format!("Damage on the disk has destroyed {}. All other keys are served.", losses.join(", and "));
+    let to_do = if has_copies {
+        REFILL_ADVICE
+    } else if restorable.is_empty() {
+        GIVE_UP_ADVICE
+    } else {
+        RESTORE_ADVICE
+    };
+    let buckets = restorable.union(&logged).map(|name| ResourceKind::Bucket.named(name));
+    Some(Finding::new(Code::ScrubFailed, me, cause, to_do).about(buckets))
+}
