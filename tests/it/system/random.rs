@@ -1,4 +1,5 @@
-//! One short seed of each mode of the random test in `random/`. `tests/run --random` and `--overlap` run them for long.
+//! A short run of each mode of the random test in `random/`. `tests/run --random`, `--overlap` and `--damage` run them
+//! for long.
 
 use std::process::Command;
 
@@ -21,4 +22,9 @@ fn a_short_run_of_random_steps_has_no_violation() {
 #[test]
 fn a_short_run_of_overlapping_steps_loses_no_work() {
     run_short(&["--overlap"]);
+}
+
+#[test]
+fn a_few_rounds_of_damage_lose_only_what_the_repair_reports() {
+    run_short(&["--damage", "--jobs", "2"]);
 }
