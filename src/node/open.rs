@@ -253,7 +253,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     let owner = Owner { cluster: identity.cluster, node: identity.node, newborn: !identity.born };
     let state = group.state();
     let open_store = || damaged_files::open_store(&dir, &identity, owner, &state, &memory, &on_poison);
-    control_files::drop_disputed_buckets(&dir, &state, || Ok(open_store()?.0))?;
+    control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
     let (store, report) = open_store()?;
     tell("store", &report);
     // At the first start, the journal's directory must stay empty until here.

@@ -97,7 +97,7 @@ impl Gap {
         &self.keys
     }
 
-    fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
+    pub(crate) fn overlaps(&self, from: &[u8], to: &[u8]) -> bool {
         *from < *self.keys.end && *self.keys.start < *to
     }
 

@@ -74,7 +74,10 @@ impl Refiller {
             worker::block("closing gaps", move || Ok(store.close_gaps(&closed)?)).await?;
         }
 
-        if self.handoff.store.gaps().is_empty() {
+        // The same keys may be lost again.
+        let open = self.handoff.store.gaps().all();
+        self.prepared.retain(|prepared| open.iter().any(|gap| prepared.includes(gap)));
+        if open.is_empty() {
             tracing::info!("no key is lost on this node any more");
         }
         Ok(())

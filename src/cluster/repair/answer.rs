@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::repair::{Repair, count};
-use ringfort_base::id::{NodeId, PartitionId};
+use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
 use ringfort_base::time;
 use ringfort_proto::cluster::exchange::Root;
@@ -180,7 +180,11 @@ impl Repair {
         bounds: [Option<WireKey>; 2],
     ) -> Result<Page, PeerError> {
         let [after, until] = bounds.map(|bound| bound.map(|key| key.get().ok_or(PeerError::MalformedKey)).transpose());
-        let scope = self.shared_scope(view, peer, partition, scope).ok_or(PeerError::NotReady)?;
+        // A peer that is about to own a bucket refills its gaps in it too. An empty page would tell it that nothing is lost.
+        let (me, assignment) = (self.cluster.who.node, view.assignment(partition));
+        let is_given = |id: &BucketId| view.bucket(*id).is_some_and(|it| assignment.gives(me, peer, it.numbers));
+        let buckets = scope.buckets.iter().copied().filter(is_given).collect();
+        let scope = Scope { buckets, ..self.shared_scope(view, peer, partition, scope).ok_or(PeerError::NotReady)? };
         let search = DigestScan { partition, scope, after: after?, until: until? };
 
         self.catch_up().await.ok_or(PeerError::NotReady)?;

@@ -15,7 +15,8 @@ use ringfort_store::data_dir::DataDir;
 use ringfort_store::identity::Identity;
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::partition::StoreError;
-use ringfort_store::partition::open::{DiskStore, FIELDS_DIR};
+use ringfort_store::partition::open::{DiskStore, FIELDS_DIR, Owner};
+use ringfort_store::repair::journal::JournalRepair;
 
 /// How long the storage index may take to catch up with the replayed journal.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,6 +44,7 @@ pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Resul
 pub(super) fn drop_disputed_buckets(
     dir: &DataDir,
     state: &State,
+    owner: Owner,
     open_store: impl FnOnce() -> Result<DiskStore, NodeOpenError>,
 ) -> Result<(), NodeOpenError> {
     let failed = |source| NodeOpenError::Io { doing: "dropping the data of another history", source };
@@ -55,6 +57,8 @@ pub(super) fn drop_disputed_buckets(
         let dropped = thread::scope(|scope| scope.spawn(|| drop_and_close(&store, first_bucket)).join());
         dropped.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(failed)?;
         drop(store);
+        let aside = JournalRepair::drop_applied_groups(&dir.sub("journal"), &dir.sub("index"), owner)?;
+        fs::remove_dir_all(aside).map_err(failed)?;
 
         // They have rows of the dropped keys, and are built again.
         match fs::remove_dir_all(dir.sub("index").join(FIELDS_DIR)) {

@@ -209,6 +209,8 @@ impl DiskStore {
         repairing.restart_scrub();
         gaps.add(salvage.lost())?;
         index.finish_salvage(&salvage)?;
+        // A cached key would look intact to the refill, and be absent once it is evicted.
+        PartitionId::all().for_each(|partition| self.shared.forget_recent(partition));
         self.shared.fill_gaps_from(&tail, &mut repairing)?;
 
         let ranges_lost = salvage.lost().len();

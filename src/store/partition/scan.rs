@@ -49,7 +49,17 @@ impl<D: Disk, I: Index> Store<D, I> {
                 Some((key.as_bytes().to_vec(), newest.object.clone()))
             }));
         }
-        self.shared.index.freeze(pending)
+
+        // The gaps may close later, but these tables go on lacking their keys.
+        let mut gaps = self.shared.gaps.all();
+        let scan = self.shared.index.freeze(pending);
+        gaps.extend(self.shared.gaps.all());
+        Box::new(move |from, to, visit| {
+            if gaps.iter().any(|gap| gap.overlaps(from, to)) {
+                return Err(IndexError::Corrupt { detail: "a part of the index was lost at that moment".to_owned() });
+            }
+            scan(from, to, visit)
+        })
     }
 
     /// Like [`Self::scan`], but over `frozen` if that is given.
@@ -73,7 +83,8 @@ impl<D: Disk, I: Index> Store<D, I> {
             Some(scan) => scan(&from, &to, visit),
             None => self.shared.index.scan(&from, &to, visit),
         });
-        scanned.inspect_err(|error| self.shared.damage.note(partition, error))
+        scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
+        self.refuse_lost(partition, &from, &to)
     }
 
     /// Visits `keys` in one bucket of a partition in reverse order.
@@ -92,7 +103,8 @@ impl<D: Disk, I: Index> Store<D, I> {
         }
         self.refuse_lost(partition, &from, &to)?;
         let scanned = whole(visit, |visit| self.shared.index.scan_back(&from, &to, visit));
-        scanned.inspect_err(|error| self.shared.damage.note(partition, error))
+        scanned.inspect_err(|error| self.shared.damage.note(partition, error))?;
+        self.refuse_lost(partition, &from, &to)
     }
 
     /// Visits the entries of one bucket after `after` without decoding them. It does not report gaps.
@@ -120,6 +132,7 @@ impl<D: Disk, I: Index> Store<D, I> {
         scanned.map_err(StoreError::from).and(visited).inspect_err(|error| self.shared.damage.note(partition, error))
     }
 
+    /// Call it before and after a scan: a gap is recorded before its keys vanish, and closed after they are back.
     fn refuse_lost(&self, partition: PartitionId, from: &[u8], to: &[u8]) -> Result<(), StoreError> {
         if self.shared.gaps.overlaps(from, to) {
             return Err(StoreError::Corrupt { detail: format!("a part of partition {partition} is lost") });

@@ -64,8 +64,23 @@ impl JournalRepair {
             Ok(_) | Err(JournalError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }
+        Self::read(&disk, checkpoint, (position, is_exact)).map(Some)
+    }
 
-        let salvage = salvage::read(&disk)?;
+    /// Replaces an intact journal by one without the groups that the index holds, so that no salvage brings their records
+    /// back. Returns where the old one is kept.
+    pub fn drop_applied_groups(journal: &Path, index: &Path, owner: Owner) -> Result<PathBuf, OpenError> {
+        let checkpoint = open::checkpoint_of(journal);
+        let position = super::position_of_index(index, checkpoint)?;
+        Self::read(&Arc::new(FsDisk::new(journal.to_owned())), checkpoint, position)?.install(journal, index, owner)
+    }
+
+    fn read(
+        disk: &Arc<FsDisk>,
+        checkpoint: Option<u64>,
+        (position, is_exact): (Option<u64>, bool),
+    ) -> Result<Self, OpenError> {
+        let salvage = salvage::read(disk)?;
         let first_group = match (position, checkpoint) {
             // A checkpoint may skip one empty group.
             (Some(position), Some(checkpoint)) if position + 1 == checkpoint => checkpoint,
@@ -82,7 +97,7 @@ impl JournalRepair {
             is_derived_data_current: is_exact && checkpoint == Some(first_group),
         };
         repair.collect(salvage);
-        Ok(Some(repair))
+        Ok(repair)
     }
 
     fn collect(&mut self, mut salvage: Salvage) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -416,6 +417,43 @@ fn an_older_journal_is_refused_and_its_repair_keeps_the_newer_values() {
 
     assert_eq!(site.repair_journal().lost_writes.len(), 1, "what followed the last flush is unknown");
     site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+}
+
+#[test]
+fn neither_the_cache_nor_a_frozen_scan_hides_a_lost_key() {
+    let mut site = Site::with_two_tables();
+    site.forget_journal();
+    site.run(|site, store| {
+        assert!(site.corrupt_keys(store).is_empty());
+        let table = site.tables().pop().unwrap();
+        flip_at(&table, 100);
+        let id = table.file_name().unwrap().to_str().unwrap().parse().unwrap();
+        store.salvage_tables(&[id].into()).unwrap();
+
+        // The refill skips a key that is not lost.
+        let lost = site.versions.keys().map(|number| key(*number)).find(|key| store.is_lost(key)).unwrap();
+
+        let frozen = store.freeze();
+        store.gaps().clear().unwrap();
+        let visit = &mut |_: &IndexKey, _| ControlFlow::Continue(());
+        let scanned = store.scan_at(Some(&frozen), lost.partition(), lost.bucket(), Bound::Unbounded, visit);
+        assert!(matches!(scanned, Err(StoreError::Corrupt { .. })));
+    });
+}
+
+#[test]
+fn no_salvage_takes_records_from_dropped_groups() {
+    let mut site = Site::new();
+    site.run(|site, store| site.write(store, 0..20, 1));
+    site.run(|site, store| site.write(store, 20..40, 1));
+    let end = || recovery::examine(&FsDisk::new(site.path("journal")), &mut |_, _| Ok(())).unwrap().1.last;
+    let before = end();
+    JournalRepair::drop_applied_groups(&site.path("journal"), &site.path("index"), OWNER).unwrap();
+    assert!(end() + 1 >= before, "peers would see the journal go back");
+
+    site.run(|site, store| assert!(site.corrupt_keys(store).is_empty()));
+    fs::remove_file(site.tables().remove(0)).unwrap();
+    site.run(|site, store| assert!(!site.corrupt_keys(store).is_empty()));
 }
 
 #[test]
