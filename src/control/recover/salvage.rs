@@ -17,7 +17,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{Attribution, Via};
-use ringfort_proto::control::{ClusterIdentity, Command, State};
+use ringfort_proto::control::{Bucket, ClusterIdentity, Command, State};
+use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
 use ringfort_store::journal::{JournalError, salvage};
@@ -177,7 +178,7 @@ impl Remains {
     pub fn repair_alone(self, aside: &Path) -> Result<Vec<String>, JournalError> {
         // Damaged marks are the doctor's next finding, and only a state without a copy depends on them.
         let adopted = MarksFile::open(&self.journal_dir()).map_or(0, |marks| marks.read(|marks| marks.adopted));
-        let mut repair = Repair { current: self.base.clone(), adopted, has_gap: false, lost: Vec::new() };
+        let mut repair = Repair { current: self.base.clone(), adopted, first_new_bucket: None, lost: Vec::new() };
 
         for Found { line, .. } in self.lines.range(next_index(&self.base)..).map(|(_, found)| found) {
             // No command precedes the one that begins the cluster.
@@ -199,7 +200,13 @@ impl Remains {
             repair.begin_gap(self.birth)?;
         }
 
-        let Repair { current: Snapshot { last, mut state, .. }, lost, .. } = repair;
+        let Repair { current: Snapshot { last, mut state, .. }, first_new_bucket, mut lost, .. } = repair;
+        // By their ids, because a restore in place gives a new one to an old name.
+        let is_new = |bucket: &Bucket| first_new_bucket.is_some_and(|first| number_of(bucket.id) >= first);
+        lost.extend(state.user_buckets().filter(|(_, bucket)| is_new(bucket)).map(|(name, _)| {
+            format!("the data of bucket `{name}`, because its id is unknown: it is empty; restore it from a backup")
+        }));
+
         let named = lost.iter().take(AUDITED_LOSSES_MAX).map(String::as_str).collect::<Vec<_>>().join("; ");
         let at_ms = WallTime::now().as_millis();
         let by = Attribution { name: "local owner".to_owned(), via: Via::Local, from: None, at_ms };
@@ -217,8 +224,8 @@ struct Repair {
     current: Snapshot,
     /// The layout version that the node had adopted.
     adopted: u64,
-    /// Whether an entry is lost. It is then unknown which ids the later ones have issued.
-    has_gap: bool,
+    /// The first bucket number after a lost entry. It is then unknown which ids the later entries have issued.
+    first_new_bucket: Option<u32>,
     lost: Vec<String>,
 }
 
@@ -237,8 +244,9 @@ impl Repair {
 
     fn begin_gap(&mut self, birth: Birth) -> Result<(), JournalError> {
         let state = &mut self.current.state;
-        if !std::mem::replace(&mut self.has_gap, true) {
+        if self.first_new_bucket.is_none() {
             state.skip_lost_ids(self.adopted);
+            self.first_new_bucket = Some(state.next_bucket);
         }
         if state.birth.is_some() {
             return Ok(());
@@ -257,7 +265,7 @@ impl Repair {
 
     fn apply(&mut self, line: &Line) {
         let command = match &line.content {
-            Content::Command(command) if self.has_gap => command,
+            Content::Command(command) if self.first_new_bucket.is_some() => command,
             Content::Command(_) | Content::Blank | Content::Members(_) => return apply(&mut self.current, line),
         };
         self.current.last = Some(line.id);
@@ -275,10 +283,6 @@ impl Repair {
         if new.next_ids().numbered != old.next_ids().numbered {
             return self.lost.push(format!("{change}, because its number is unknown; make it again"));
         }
-        let is_new = |(name, _): &(&String, _)| !old.buckets.contains_key(*name);
-        self.lost.extend(new.user_buckets().filter(is_new).map(|(name, _)| {
-            format!("the data of bucket `{name}`, because its id is unknown: it is empty; restore it from a backup")
-        }));
         self.current.state = new;
     }
 }

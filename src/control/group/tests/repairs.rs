@@ -148,6 +148,20 @@ async fn a_single_node_keeps_its_buckets_and_their_ids_whatever_happens_to_the_d
 }
 
 #[tokio::test]
+async fn the_copy_follows_the_removal_of_a_bucket() {
+    let cluster = Cluster::of_one().await;
+    let group = cluster.node(1);
+    group.keep_copy(&cluster.dir(1), ClusterId(5));
+
+    for (command, is_present) in [(put("a"), true), (Command::RemoveBucket { name: "a".to_owned() }, false)] {
+        group.propose(command).await.unwrap();
+        let has_bucket = || Some(copy::read(&cluster.dir(1), ClusterId(5))?.state.buckets.contains_key("a"));
+        eventually("the copy", || has_bucket().filter(|has| *has == is_present)).await;
+    }
+    cluster.close();
+}
+
+#[tokio::test]
 async fn without_the_copy_nothing_after_a_lost_entry_gets_the_id_of_another() {
     let (mut cluster, before) = stopped_with_four_buckets().await;
     flip(&cluster.dir(1).join(SEGMENT), b"second");
