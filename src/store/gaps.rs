@@ -7,7 +7,8 @@
 //! ```text
 //! index/unreadable.json = {"ranges": [[from, to], …], "gaps": the sealed list of gaps}          all bytes in base64url
 //! ```
-//! Releases before 0.6.0 write and read only `ranges`.
+//! Releases before 0.6.0 write and read only `ranges`. They would serve outdated values, so a file with such a gap has no
+//! `ranges`, and they refuse it.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -122,7 +123,8 @@ pub struct Gaps {
 
 #[derive(Serialize, Deserialize)]
 struct GapsFile {
-    ranges: Vec<(String, String)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ranges: Option<Vec<(String, String)>>,
     gaps: Option<String>,
 }
 
@@ -299,7 +301,8 @@ fn write(path: &Path, gaps: &[Gap]) -> io::Result<()> {
 }
 
 fn encode(gaps: &[Gap]) -> io::Result<Vec<u8>> {
-    let ranges = gaps.iter().map(|gap| (codec::base64url(&gap.keys.start), codec::base64url(&gap.keys.end))).collect();
+    let ranges = gaps.iter().map(|gap| (codec::base64url(&gap.keys.start), codec::base64url(&gap.keys.end)));
+    let ranges = gaps.iter().all(|gap| !gap.hides_newer).then(|| ranges.collect());
     let gaps = Some(codec::base64url(&codec::seal(VERSION, CONTEXT, &gaps)));
     Ok(serde_json::to_vec(&GapsFile { ranges, gaps })?)
 }
@@ -311,7 +314,7 @@ fn decode(bytes: &[u8]) -> Option<Vec<Gap>> {
     }
 
     let mut gaps = Vec::new();
-    for (from, to) in &file.ranges {
+    for (from, to) in &file.ranges? {
         let lost = LostRange { keys: codec::from_base64url(from)?..codec::from_base64url(to)?, hides_newer: false };
         gaps.extend(Gap::split(&lost, Extent::Unknown));
     }

@@ -9,10 +9,8 @@ use ringfort_proto::cluster::summary::{Footprint, Summary};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
 
-const GOLDEN: &str = concat!(
-    r#"{"ranges":[["BwAAAAFh","BwAAAAFi"]],"gaps":"AQEGBwAAAAFhBgcAAAABYv___________wH___________8B___________"#,
-    r#"_Af___________wEBAEltjrM"}"#
-);
+const GOLDEN: &str =
+    concat!(r#"{"gaps":"AQEGBwAAAAFhBgcAAAABYv___________wH___________8B___________"#, r#"_Af___________wEBAEltjrM"}"#);
 
 #[test]
 fn golden_bytes() {
@@ -22,6 +20,15 @@ fn golden_bytes() {
 
     assert_eq!(fs::read_to_string(dir.path().join(NAME)).unwrap(), GOLDEN);
     assert!(Gaps::open(dir.path()).unwrap().hides_newer(b"\x07\0\0\0\x01aa"));
+}
+
+#[test]
+fn an_older_release_gets_the_range_of_absent_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let lost = LostRange { keys: b"\x07\0\0\0\x01a".to_vec()..b"\x07\0\0\0\x01b".to_vec(), hides_newer: false };
+    Gaps::open(dir.path()).unwrap().add(&[lost]).unwrap();
+
+    assert!(fs::read_to_string(dir.path().join(NAME)).unwrap().starts_with(r#"{"ranges":[["BwAAAAFh","BwAAAAFi"]],"#));
 }
 
 #[test]
