@@ -4,7 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use hyper::Method;
+use ringfort::base::id::NodeId;
 use ringfort::store::marks::MarksFile;
+use ringfort::store::memory::{self, Known};
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
@@ -12,6 +14,16 @@ use crate::support::copies::{restart, stop};
 use crate::support::queues::until_alarm;
 use crate::support::timing::until;
 use crate::support::{self, Ask, call, damage, eventually};
+
+/// A refill ends with a new journal id, which peers store within a second. A kill before that looks like another loss.
+fn remember_each_other(cluster: &Cluster) -> bool {
+    let known = [0, 1, 2].map(|node| memory::read(&cluster.data(node).join("journal")).unwrap().unwrap());
+    let is_current = |(own, id): (&Known, u64)| {
+        let mut remembered = known.iter().filter_map(|peer| peer.others.of(NodeId(id)).data);
+        remembered.all(|claim| claim.reach.journal == own.data.journal)
+    };
+    known.iter().zip(1..).all(is_current)
+}
 
 async fn create(cluster: &Cluster, node: usize, bucket: &str) {
     let (client, path) = (cluster.owner(node), format!("/v1/buckets/{bucket}"));
@@ -90,6 +102,13 @@ async fn fork(cluster: &mut Cluster) {
     create(cluster, 2, "salaries").await;
     assert!(read(cluster, 2, "salaries/k").await.is_some());
 
+    // Otherwise the third machine would not know that the others have lost writes.
+    for (node, id) in [(0, NodeId(1)), (1, NodeId(2))] {
+        let old_start = MarksFile::open(&old(cluster, node).join("journal")).unwrap().read(|marks| marks.starts);
+        let remembered = || memory::read(&cluster.data(2).join("journal")).unwrap().unwrap().others.of(id).data;
+        until("a stored position", async || remembered().is_some_and(|claim| claim.start > old_start)).await;
+    }
+
     for node in 0..3 {
         kill(cluster, node).await;
     }
@@ -138,6 +157,7 @@ async fn no_value_crosses_between_two_histories_and_a_recovery_keeps_one() {
             assert_eq!(read(&cluster, 2, &format!("{kept}/other")).await.is_some(), kept == "notices");
             assert_eq!(read(&cluster, 2, &format!("{dropped}/k")).await, None);
             assert_eq!(read(&cluster, 2, "first/later").await.unwrap(), "first");
+            until("stored journal ids", async || remember_each_other(&cluster)).await;
             for node in 0..3 {
                 kill(&cluster, node).await;
             }
