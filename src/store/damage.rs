@@ -1,6 +1,6 @@
 //! Counts unreadable data where it is found, so that it can be reported.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -12,6 +12,7 @@ use ringfort_base::id::PartitionId;
 pub struct Damage {
     met: Mutex<Met>,
     is_known: AtomicBool,
+    repairs: AtomicU64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,8 +34,24 @@ impl Damage {
     }
 
     /// Counts damage that the start has repaired, and that belongs to no single partition.
-    pub(crate) fn note_repair(&self) {
+    pub(crate) fn note_at_start(&self) {
         self.met.lock().times += 1;
+    }
+
+    pub(crate) fn count_repair(&self) {
+        self.repairs.fetch_add(1, Ordering::Release);
+    }
+
+    /// Rises after each repair. Keys then become readable without an event, so whoever has skipped damaged keys must scan
+    /// again.
+    #[must_use]
+    pub fn repairs(&self) -> u64 {
+        self.repairs.load(Ordering::Acquire)
+    }
+
+    /// Records damage that no read has met yet, such as a deleted file.
+    pub fn anticipate(&self) {
+        self.is_known.store(true, Ordering::Relaxed);
     }
 
     /// Whether any was found.

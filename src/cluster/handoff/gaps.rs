@@ -186,8 +186,8 @@ impl Fill<'_> {
 
     /// Replaces or removes the damaged and outdated objects that no source has listed.
     async fn replace_leftovers(&self) -> Result<Option<()>, NodeError> {
-        let mut after = None;
-        loop {
+        let [mut after, until] = self.gap.listing_bounds();
+        while until.is_none() || after < until {
             let mut keys = self.transfer.handoff.page_of_keys(self.gap.partition(), self.bucket.id, after).await?;
             let Some(last) = keys.last().cloned() else { return Ok(Some(())) };
             after = Some(last);
@@ -201,6 +201,7 @@ impl Fill<'_> {
                 return Ok(None);
             }
         }
+        Ok(Some(()))
     }
 
     /// The lost keys of the gap whose local object has none of these fingerprints.

@@ -58,7 +58,7 @@ pub struct ScrubProgress {
     pub last_mismatch: Option<String>,
 }
 
-/// A check of all tables, for a peer that is about to depend on them.
+/// A check of all files, after damage to a chunk or for a peer that is about to depend on them.
 #[derive(Clone, Copy, Default)]
 enum Verification {
     #[default]
@@ -188,12 +188,17 @@ impl Scrubber {
 
         self.intact_tables.lock().clear();
         let salvaged = self.salvaged_tables.load(Ordering::Relaxed);
+        let repairs = self.store.damage().repairs();
         if let Err(error) = self.check_tables(partition, Priority::Urgent).await {
             self.record_failure(partition, &error);
         }
         self.request(partition);
 
-        let has_found_nothing = self.salvaged_tables.load(Ordering::Relaxed) == salvaged;
+        let has_found_nothing = self.store.damage().repairs() == repairs;
+        // A file of chunks spans all partitions, but unlike a table it is checked only one partition at a time.
+        if !has_found_nothing && self.salvaged_tables.load(Ordering::Relaxed) == salvaged {
+            *self.verification.lock() = Verification::Requested;
+        }
         *last = (self.store.damage().met().times, has_found_nothing.then(time::mono));
     }
 

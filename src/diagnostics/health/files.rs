@@ -24,6 +24,8 @@ impl DiskMonitor {
         if taken.is_some() {
             // A mount since the last look hides the files too, and is the better explanation.
             self.look_at_roots();
+            // Writes of keys that can no longer be read here then go to another owner.
+            self.store.damage().anticipate();
         }
         let mut health = self.disk.health.write();
         if taken != health.taken {

@@ -20,6 +20,7 @@ use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
+use ringfort_proto::cluster::merkle::Leaves;
 use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::key::IndexKey;
@@ -207,7 +208,8 @@ impl Queues {
             }
 
             let totals = self.store.summaries().bucket(partition, queue.id);
-            if totals.is_some_and(|totals| totals.size.keys == 0) {
+            let has_gap = self.store.gaps().affects(partition, queue.id, Leaves::ALL, [None, None]);
+            if totals.is_some_and(|totals| totals.size.keys == 0) && !has_gap {
                 continue;
             }
 

@@ -42,6 +42,8 @@ pub(super) struct Offers {
     cursor: Option<Cursor>,
     /// The layout version for which the window was filled. `None` forces a refill, as when the index was incomplete.
     layout: Option<u64>,
+    /// The store's count of repairs when the window was begun.
+    repairs: u64,
     homes: Homes,
 }
 
@@ -170,14 +172,16 @@ impl Queues {
         let owners = self.owners(queue);
         let mut changed = self.store.feeds().drain(bucket, offers.cursor).ok_or(NodeError::Busy)?;
         let layout = Some(self.control.view().state.layout.version);
+        let repairs = self.store.damage().repairs();
         changed.keys.sort_unstable();
         changed.keys.dedup();
         if changed.has_gap
             || changed.keys.len() > CHANGES_MAX
             || offers.layout != layout
             || offers.homes != owners.homes
+            || offers.repairs != repairs
         {
-            *offers = Offers { layout, homes: owners.homes.clone(), ..Offers::default() };
+            *offers = Offers { layout, repairs, homes: owners.homes.clone(), ..Offers::default() };
             changed.keys.clear();
         }
 

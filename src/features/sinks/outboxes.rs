@@ -53,8 +53,8 @@ pub(super) struct Outboxes {
 struct Followed {
     cursor: Option<Cursor>,
     unscanned: Partitions,
-    /// Partitions whose scan met damage. They are scanned again until they are repaired.
-    unreadable: Partitions,
+    /// The store's count of repairs when the last scan began.
+    repairs: u64,
     /// Keys that may have an outbox, each with its oldest version at the last look, and since when that is so.
     suspects: BTreeMap<Blob, (Option<Dot>, SteadyTime)>,
 }
@@ -124,13 +124,12 @@ impl Outboxes {
     fn follow(&self, bucket: BucketId, followed: &mut Followed, scan_ms: u64) -> Result<(), NodeError> {
         let changed = self.store.feeds().drain(bucket, followed.cursor.take()).ok_or(NodeError::Busy)?;
         let mut keys = changed.keys;
-        if changed.has_gap {
+        let repairs = self.store.damage().repairs();
+        if changed.has_gap || followed.repairs != repairs {
             self.keys.wait_for_whole_index()?;
             followed.unscanned = Partitions::ALL;
+            followed.repairs = repairs;
         }
-        let was_unreadable = std::mem::take(&mut followed.unreadable);
-        followed.unscanned.extend(was_unreadable);
-
         let until = SteadyTime::now() + Duration::from_millis(scan_ms);
         for partition in followed.unscanned.iter().take_while(|_| SteadyTime::now() < until) {
             followed.unscanned.remove(partition);
@@ -144,11 +143,9 @@ impl Outboxes {
             });
             match scanned {
                 Ok(()) => {}
+                // The scan is repeated after the repair.
                 Err(error @ StoreError::Corrupt { .. }) => {
-                    followed.unreadable.insert(partition);
-                    if !was_unreadable.contains(partition) {
-                        tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
-                    }
+                    tracing::warn!(%partition, %error, "a part of a strong bucket cannot be searched for outboxes");
                 }
                 Err(error) => return Err(error.into()),
             }

@@ -33,11 +33,8 @@ const REMOVALS_AT_ONCE: usize = 2048;
 const DISK_PERCENT: u64 = 30;
 /// From this share of the limit on, delivered entries are not kept.
 const SHORT_PERCENT: u64 = 80;
-/// The wait after a failed scan of the logs.
-const RESCAN_EVERY: Duration = Duration::from_secs(5);
-
-/// One partition of a log.
-type LogPart = (PartitionId, BucketId);
+/// The shortest time between two scans of the logs.
+const RESCAN_AFTER: Duration = Duration::from_secs(5);
 
 impl SinkService {
     /// Works while the cluster has a sink, until the node stops.
@@ -46,12 +43,13 @@ impl SinkService {
         loop {
             let work = async {
                 self.until_sinks(true).await;
-                let unreadable = self.load(started).await;
+                let repairs = self.store.damage().repairs();
+                self.load(started).await;
                 tokio::select! {
                     () = self.until_sinks(false) => {}
                     _never = async {
                         let outboxes = async { tokio::join!(self.outboxes.keep_looking(), self.outboxes.keep_finishing()) };
-                        let disk = async { tokio::join!(self.keep_swept(), self.keep_rescanning(unreadable)) };
+                        let disk = async { tokio::join!(self.keep_swept(), self.rescan_after_repairs(repairs)) };
                         tokio::join!(self.keep_arranged(started), self.keep_saved(), disk, self.keep_pushing(), self.keep_copying(), outboxes)
                     } => {}
                 }
@@ -72,67 +70,62 @@ impl SinkService {
         while self.control.view().logs.is_empty() == exist && moved.changed().await.is_ok() {}
     }
 
-    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event. Returns the damaged parts.
-    async fn load(self: &Arc<Self>, started: SteadyTime) -> Vec<LogPart> {
+    /// Reads which entries the disk holds. What becomes durable meanwhile comes as an event.
+    async fn load(self: &Arc<Self>, started: SteadyTime) {
         self.store.log_events().switch(true);
-        let unreadable = loop {
-            let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
-            let parts = PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log)));
-            match self.scan(parts.collect()).await {
-                Ok(unreadable) => break unreadable,
+        loop {
+            let this = Arc::clone(self);
+            match worker::block("reading the change logs", move || this.scan()).await {
+                Ok(()) => break,
                 Err(error) => {
                     tracing::warn!(%error, "the change logs cannot be read yet; no sink gets anything from here")
                 }
             }
             drop(self.backlog());
-            sleep(RESCAN_EVERY).await;
-        };
-        if !unreadable.is_empty() {
-            tracing::warn!(parts = unreadable.len(), "parts of the change logs are damaged, and wait for their repair");
+            sleep(RESCAN_AFTER).await;
         }
-
         self.arrange(started);
         self.is_loaded.store(true, Ordering::Release);
-        unreadable
     }
 
-    /// Scans damaged parts until they are repaired. Only their lost entries come as events then, not the intact ones.
-    async fn keep_rescanning(self: &Arc<Self>, mut unreadable: Vec<LogPart>) {
-        while !unreadable.is_empty() {
-            sleep(RESCAN_EVERY).await;
-            match self.scan(unreadable.clone()).await {
-                Ok(left) => unreadable = left,
-                Err(error) => tracing::debug!(%error, "the change logs cannot be read now"),
+    /// Finds the entries that were skipped as damaged. `seen` is the store's count of repairs before the last scan.
+    async fn rescan_after_repairs(self: &Arc<Self>, mut seen: u64) {
+        loop {
+            sleep(RESCAN_AFTER).await;
+            let repairs = self.store.damage().repairs();
+            if repairs == seen {
+                continue;
+            }
+
+            let this = Arc::clone(self);
+            match worker::block("reading the change logs", move || this.scan()).await {
+                Ok(()) => seen = repairs,
+                Err(error) => tracing::warn!(%error, "the change logs cannot be read after their repair"),
             }
         }
     }
 
-    /// Adds the stored entries of these parts to the backlog. Returns the damaged parts.
-    async fn scan(self: &Arc<Self>, parts: Vec<LogPart>) -> Result<Vec<LogPart>, NodeError> {
-        let this = Arc::clone(self);
-        worker::block("reading the change logs", move || {
-            this.keys.wait_for_whole_index()?;
-
-            let mut unreadable = Vec::new();
-            for part in parts {
-                match this.scan_part(part) {
-                    Err(StoreError::Corrupt { .. }) => unreadable.push(part),
-                    scanned => scanned?,
+    fn scan(&self) -> Result<(), NodeError> {
+        self.keys.wait_for_whole_index()?;
+        let logs: Vec<BucketId> = self.control.view().logs.values().map(|log| log.id).collect();
+        for (partition, log) in PartitionId::all().flat_map(|partition| logs.iter().map(move |log| (partition, *log))) {
+            let mut backlog = self.backlog();
+            let scanned = self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
+                if let Some(slot) = Slot::of(log, key.user_key()) {
+                    backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
                 }
+                if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            });
+            match scanned {
+                Ok(()) => {}
+                // The scan is repeated after the repair.
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    tracing::warn!(%partition, %error, "a part of a change log cannot be read");
+                }
+                Err(error) => return Err(error.into()),
             }
-            Ok(unreadable)
-        })
-        .await
-    }
-
-    fn scan_part(&self, (partition, log): LogPart) -> Result<(), StoreError> {
-        let mut backlog = self.backlog();
-        self.store.scan(partition, log, Bound::Unbounded, &mut |key, object| {
-            if let Some(slot) = Slot::of(log, key.user_key()) {
-                backlog.stored(slot, object.encode(key).len() as u64 + key.as_bytes().len() as u64);
-            }
-            if self.stopping.has_begun() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
+        }
+        Ok(())
     }
 
     /// The nodes that lead before others, because they can run the app's consumers. Empty without a consumer.

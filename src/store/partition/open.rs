@@ -99,7 +99,7 @@ pub fn open_dir(
 
     let (store, mut report) = open_with(Arc::new(FsDisk::new(journal.to_owned())), SIZES, parts, owner, on_poison)?;
     if !repairs.is_empty() {
-        store.damage().note_repair();
+        store.damage().note_at_start();
     }
     report.mended.extend(repairs);
     Ok((store, report))

@@ -101,6 +101,7 @@ impl<I: Index> Shared<I> {
                 repairing.invalidate(partition);
             }
         }
+        self.damage.count_repair();
         Ok(())
     }
 }
@@ -159,7 +160,12 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Closes each gap, except for its parts in the buckets that are listed with it. All refills must be durable, and the
     /// node must have [renewed](Self::renew) its actor.
     pub fn close_gaps(&self, closed: &[(Gap, Vec<BucketId>)]) -> Result<(), StoreError> {
-        Ok(self.shared.gaps.close(closed)?)
+        let before = self.shared.gaps.all();
+        self.shared.gaps.close(closed)?;
+        if self.shared.gaps.all() != before {
+            self.shared.damage.count_repair();
+        }
+        Ok(())
     }
 }
 
@@ -217,6 +223,7 @@ impl DiskStore {
         tracing::warn!(tables = salvage.table_count(), ranges_lost, "damaged tables were replaced by what is readable");
         drop((repairing, salvage));
         index.resume_merges();
+        self.shared.damage.count_repair();
         Ok(())
     }
 }

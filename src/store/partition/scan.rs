@@ -149,7 +149,8 @@ impl<D: Disk, I: Index> Store<D, I> {
 
     /// Visits a partition's entries without decoding them, for integrity checks.
     pub fn scan_raw(&self, partition: PartitionId, visit: &mut Visit<'_>) -> Result<(), StoreError> {
-        Ok(self.shared.index.scan(&[partition.0], &end_of_partition(partition), visit)?)
+        let scanned = self.shared.index.scan(&[partition.0], &end_of_partition(partition), visit);
+        scanned.map_err(StoreError::from).inspect_err(|error| self.shared.damage.note(partition, error))
     }
 }
 

@@ -79,7 +79,7 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
     let cluster = damaged_lone_node().await;
     cluster.cut("clock=86500");
     until_alarm(&cluster.client(0), "scrub_failed", true).await;
-    until_advised(&cluster, 0, "restore these buckets from a backup").await;
+    until_advised(&cluster, 0, "--bucket NAME --replace").await;
 
     let status_of = async |key| call(&cluster.client(0), "GET", &format!("/v1/kv/t/k{key}"), &[], "").await.status;
     let mut refused = Vec::new();
@@ -164,13 +164,16 @@ async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     let client = cluster.client(0);
     let chunk_bytes = async || metric(&client, "ringfort_file_chunk_bytes").await;
     cluster.bucket("firmware", json!({ "kind": "file" })).await;
-    let image = files::noise(3 * files::MIB);
+    let image = files::noise(files::MIB / 2);
     files::put(&client, files::FILE, &image).await;
-    until("the chunks in their file", async || chunk_bytes().await >= 3 << 20).await;
+    until("the chunks in their file", async || chunk_bytes().await >= 1 << 19).await;
+    let later = "/v1/files/firmware/later.img";
+    files::put(&client, later, &files::noise(3 * files::MIB)).await;
+    until("the later chunks", async || chunk_bytes().await >= 7 << 19).await;
     stop(&cluster, 0).await;
     restart(&mut cluster, &[0]).await;
 
-    // The journal no longer has the first chunks.
+    // The journal no longer has the chunks of the first file.
     let chunks = cluster.data(0).join("index/chunks").read_dir().unwrap().map(|file| file.unwrap().path());
     flip_at(&chunks.max_by_key(|file| file.metadata().unwrap().len()).unwrap(), 1000);
     assert!(files::get(&client, files::FILE).await.body == image, "the other owners have it");
@@ -178,7 +181,9 @@ async fn a_member_replaces_a_damaged_chunk_by_itself_and_frees_deleted_ones() {
     until_alarm(&client, "scrub_failed", true).await;
     until_refilled(&cluster, 0).await;
 
-    assert_eq!(call(&client, "DELETE", files::FILE, &[], "").await.status, 204);
+    for file in [files::FILE, later] {
+        assert_eq!(call(&client, "DELETE", file, &[], "").await.status, 204);
+    }
     until("the space", async || chunk_bytes().await < 256 << 10).await;
 }
 

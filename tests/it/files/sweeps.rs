@@ -133,6 +133,13 @@ async fn lost_chunks_raise_an_alarm_until_each_damaged_file_is_gone() {
     }
     cluster.start_again(2);
     cluster.ready(2).await;
+
+    // Until then the keys of a bucket with one copy answer `corrupt`, also to a delete.
+    crate::support::copies::stop(&cluster, 2).await;
+    assert!(crate::support::damage::doctor(&cluster.data(2), &["--accept-loss"], "accept loss\n").status.success());
+    cluster.start_again(2);
+    cluster.ready(2).await;
+
     let mut damaged = Vec::new();
     for path in &paths {
         let answer = client.send(hyper::Method::GET, path, &[], ringfort_net::client::full_body("")).await;

@@ -365,6 +365,36 @@ async fn a_repair_of_the_journal_strands_no_job_and_a_repeated_one_reports_the_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_that_a_salvage_takes_from_the_journal_are_handed_out() {
+    const JOBS: usize = 200;
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("node");
+    let (mut node, _, _) = small_node(&data, 0).await;
+    let owner = node.owner();
+    assert!(call(&owner, "PUT", "/v1/buckets/jobs", &[], r#"{"kind":"queue"}"#).await.status < 300);
+    for job in 0..JOBS {
+        assert!(call(&owner, "POST", "/v1/queue/jobs", &[], format!("job {job:04}")).await.status < 300);
+    }
+    node.stop();
+
+    let find = |table: PathBuf| {
+        let hit = std::fs::read(&table).unwrap().windows(8).position(|window| window == b"job 0100")?;
+        Some((table, hit))
+    };
+    let (table, hit) = crate::support::damage::tables(&data).into_iter().find_map(find).unwrap();
+    flip(&table, hit as u64 * 8);
+
+    let _node = Node::start(&data).await;
+    let mut taken = 0;
+    timing::until("all jobs", async || {
+        let jobs = call(&owner, "POST", "/v1/queue/jobs/take?limit=64&lease=1h", &[], "").await.json();
+        taken += jobs["jobs"].as_array().map_or(0, Vec::len);
+        taken == JOBS
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_identity_is_refused_and_costs_no_key() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("node");
