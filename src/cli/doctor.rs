@@ -23,7 +23,7 @@ pub struct DoctorArguments {
     /// Where the machine is
     #[command(flatten)]
     place: RunArguments,
-    /// Show what is lost, ask you to confirm, and continue without it; first stop Ringfort on this machine
+    /// Show the damage, ask you to confirm, repair it and list what is lost; first stop Ringfort on this machine
     #[arg(long)]
     accept_loss: bool,
 }

@@ -407,7 +407,7 @@ impl Alarms {
             false => "Only a backup has another copy.",
         };
         let cause = format!("Stored data cannot be read ({location}). {copies}");
-        let to_do = "Check the disk. The machine repairs what it can, and `scrub_failed` names any keys that are still lost. \
+        let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
                      This alarm ends ten minutes after the last failed read.";
         Some(Finding::new(Code::CorruptRecord, self.me(), cause, to_do))
     }

@@ -53,22 +53,22 @@ impl Alarms {
                  then restarts by itself, and fetches from them what it lost."
             }
             false => {
-                "If it is gone, export what is stored before this node is stopped: no other one has it. The command \
-                 is `ringfort export`. Afterwards, what that file held can only be restored from a backup, or given up \
-                 with `ringfort doctor --accept-loss`."
+                "If it is gone, save what is stored before this node is stopped: no other one has it. Try `ringfort \
+                 backup FILE`, or else `ringfort export` for each bucket. Afterwards, what that file held can \
+                 only be restored from a backup, or given up with `ringfort doctor --accept-loss`."
             }
         };
 
+        let copies = if has_others { "; copies on other machines are whole" } else { "" };
         let cause = match health.taken? {
             Taken::Journal(path) => format!(
                 "{} was removed or renamed while the node runs: what only that file holds on this machine is lost to \
-                 it when this process ends; copies on other machines are whole. New writes are refused here.",
+                 it when this process ends{copies}. New writes are refused here.",
                 path.display()
             ),
             Taken::Index(path) => format!(
                 "{} was removed or renamed while the node runs: what is in it can be read here only where this \
-                 process has it open, and is refused otherwise; copies on other machines are whole. All else goes \
-                 on.",
+                 process has it open, and is refused otherwise{copies}. All else goes on.",
                 path.display()
             ),
         };

@@ -22,6 +22,8 @@ use ringfort_store::{identity, memory, space};
 /// What an operator types to give up the lost data.
 pub const CONFIRMATION: &str = "accept loss";
 
+const JOURNAL_ADVICE: &str = "A member of a cluster repairs this when it starts. Otherwise restore a backup, or run \
+    `ringfort doctor --accept-loss`, which keeps all that is readable and lists what is lost.";
 pub(super) const IDENTITY_ADVICE: &str = "Put that file back from a copy of this data directory. Without one, let a member \
     join again with an empty directory, or restore a backup into a new cluster.";
 
@@ -213,6 +215,7 @@ fn check_journal(name: &'static str, report: Result<&Report, &JournalError>) -> 
             Check::ok(name, format!("{} groups to replay, all whole", report.groups))
         }
         Ok(report) => Check::warn(name, report.mended.join("; ")),
+        Err(error @ JournalError::Corrupt { .. }) => Check::fail(name, format!("{error}. {JOURNAL_ADVICE}")),
         Err(error) => Check::fail(name, error.to_string()),
     }
 }
