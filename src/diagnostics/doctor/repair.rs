@@ -34,8 +34,12 @@ pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Repai
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity.ok_or_else(|| failed("there is no node here"))?;
-    identity::peer::check(&dir.sub("identity")).map_err(|error| failed(format!("{error}. {IDENTITY_ADVICE}")))?;
     let mut ledger = Ledger::open(dir.path()).map_err(failed)?;
+
+    // A node without a peer listener runs without these files, so the repair goes on.
+    if let Err(error) = identity::peer::check(&dir.sub("identity")) {
+        ledger.note(format!("this is not repaired: {error}. {IDENTITY_ADVICE}"));
+    }
 
     journal::finish_replacement(&dir.sub("journal")).map_err(failed)?;
     repair_marks(&dir, &mut ledger)?;
@@ -66,7 +70,7 @@ pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Repai
 }
 
 fn is_loss_of_data(check: &Check) -> bool {
-    check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control")
+    check.verdict == Verdict::Fail && !matches!(check.name.as_str(), "disk" | "control" | "identity")
 }
 
 fn repair_marks(dir: &DataDir, ledger: &mut Ledger) -> Result<(), OfflineError> {

@@ -177,7 +177,11 @@ async fn a_flipped_bit_in_the_index_files_is_never_silent() {
 
 /// The node refuses to start with 65 and names `named`.
 fn refuses(data: &Path, named: &str) {
-    let mut node = Node::spawn(data, &[], &[]);
+    refuses_with(data, &[], named);
+}
+
+fn refuses_with(data: &Path, environment: &[(&str, &str)], named: &str) {
+    let mut node = Node::spawn(data, &[], environment);
     let began = Instant::now();
     let ended = node.wait_until(began + TIMEOUT);
 
@@ -282,7 +286,7 @@ async fn a_journal_that_is_missing_or_another_nodes_is_refused() {
     for file in ["node.key", "ca.pem"] {
         copy(&data, &damaged);
         std::fs::write(damaged.join("identity").join(file), "damaged").unwrap();
-        refuses(&damaged, file);
+        refuses_with(&damaged, &[("RINGFORT_PEER_LISTEN", "127.0.0.1:0")], file);
         let examined = crate::support::damage::doctor(&damaged, &[], "");
         assert!(!examined.status.success() && crate::support::damage::text(&examined).contains(file));
     }
