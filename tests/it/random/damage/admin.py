@@ -201,9 +201,13 @@ class Admin:
                 earlier, seen = seen, list_files(machine.data)
                 changes_left -= seen != earlier
             doctor.kill()
+            output = doctor.stdout.read()
 
         if doctor.returncode < 0:
             self.round.begin("interrupted-doctor", machine.name)
+        # It may have finished first. The next doctor then finds nothing to report.
+        if output.startswith("{"):
+            self.round.losses.report(json.loads(output)["lost"])
 
     def check_token(self):
         if self.site.machines[0].send("GET", "/v1/buckets").status == 401:
