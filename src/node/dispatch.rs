@@ -60,6 +60,15 @@ fn refusal(request: &Request) -> Response {
     Response::Refused(Why::NotYet)
 }
 
+/// The response of a node that is still opening its data. It tells the sender that the request had no effect.
+fn refusal_while_starting(bytes: &[u8]) -> Vec<u8> {
+    let request = RequestFrame::decode(HistoryMark::split(bytes).1);
+    let response = request.map_or(Response::Refused(Why::NotYet), |frame| refusal(&frame.request));
+
+    let steady_ms = SteadyTime::now().as_millis();
+    ResponseFrame { view: 0, steady_ms, durable_positions: None, floor: 0, purged: None, stamp: 0, response }.encode()
+}
+
 impl Node {
     /// Answers a request of another node.
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {

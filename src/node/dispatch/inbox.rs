@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
+use super::refusal_while_starting;
 use crate::Node;
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -23,7 +24,7 @@ use ringfort_proto::message::Vouched;
 /// Queued gossip messages: a few for each node of a large cluster.
 const GOSSIP_QUEUE: usize = 256;
 
-/// Receives the messages of all lanes. It is created before the group and the node, and answers nothing for either
+/// Receives the messages of all lanes. It is created before the group and the node, and refuses the requests for either
 /// until that is set.
 pub struct Post {
     group: OnceLock<Group>,
@@ -72,7 +73,7 @@ impl Inbox for Post {
                 },
                 wire::Lane::Requests | wire::Lane::Bulk => match self.node.get() {
                     Some(node) => node.answer(from, &body).await,
-                    None => Vec::new(),
+                    None => refusal_while_starting(&body),
                 },
                 wire::Lane::Gossip => Vec::new(),
             }
@@ -139,5 +140,22 @@ impl Inbox for Post {
                  with an empty one and an invite of that cluster"
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::{Inbox, NodeId, Post, wire};
+    use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
+
+    #[test]
+    fn a_starting_node_refuses_a_request_so_that_its_sender_can_use_another_node() {
+        let request = Request::Roots { partitions: Vec::new() };
+        let frame = RequestFrame { epoch: 0, view: 0, steady_ms: 0, left_ms: 1000, floor: 0, stamp: 0, request };
+
+        let response = Post::new().0.question(NodeId(2), wire::Lane::Requests, frame.encode()).now_or_never().unwrap();
+        assert_eq!(ResponseFrame::decode(&response).unwrap().response, Response::Refused(Why::NotYet));
     }
 }

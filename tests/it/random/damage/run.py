@@ -65,8 +65,8 @@ PROCEDURES = [
 COUNTED = {"Files": disk.KINDS, "Damage": disk.OPERATIONS, "Machines": STATES, "Procedures": PROCEDURES}
 # From this many rounds on, a run must have all of the above.
 COMPLETE_ROUNDS = 300
-# Lone machines with a damaged journal, control log and table, and a member with a damaged control log.
-SHORT_SEEDS = [101, 5, 3, 18]
+# Lone machines with a damaged journal, control log and table, and a member with a damaged table.
+SHORT_SEEDS = [101, 5, 3, 16]
 
 Outcome = collections.namedtuple("Outcome", "seed scenario seconds events counts kind failure directory")
 
