@@ -26,7 +26,7 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{Attribution, Via};
 use ringfort_proto::cluster::durability::{
-    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard,
+    ClaimedReach, Doubt, DurablePositions, Gap, Reach, Remembered, Verdict, VoteGuard, refilled_journal_id,
 };
 use ringfort_proto::cluster::ring::layout::Assignment;
 use ringfort_proto::cluster::ring::sources::Sources;
@@ -148,14 +148,18 @@ impl Durability {
         // Read the positions first. What becomes durable afterwards is in a later report.
         let data = self.store.journal().durable_group();
         let control = self.control.group.durable_group();
-        let (own_data, own_control) = self.cluster.memory.read(|known| (known.data, known.control));
+        // A journal that has caught up keeps its old id for a moment. Peers would take a report under it for a new loss.
+        let (own_data, own_control) = self.cluster.memory.read(|known| {
+            (known.loss.is_none().then_some(known.data), (!known.pledge_broken).then_some(known.control))
+        });
         let opened = *self.opened.lock();
         let certain_of_control =
             self.doubts.lock().control.is_none() && self.control.group.vote_guard() == VoteGuard::Kept;
+
         Some(DurablePositions {
             start: opened.start,
-            data: self.cluster.is_whole().then(|| reach(own_data, opened.data, data)),
-            control: certain_of_control.then(|| reach(own_control, opened.control, control)),
+            data: own_data.filter(|_| self.cluster.is_whole()).map(|own| reach(own, opened.data, data)),
+            control: own_control.filter(|_| certain_of_control).map(|own| reach(own, opened.control, control)),
         })
     }
 
@@ -470,15 +474,13 @@ impl Checker {
             }
             VoteGuard::CatchingUp { .. } => {}
             VoteGuard::Kept => {
-                let control = group.durable_group();
-                let own = Own { journal: new_number(), doubt: None };
+                self.durability.opened.lock().control = group.durable_group();
                 self.durability
-                    .change_memory(move |known| {
-                        known.control = own;
+                    .change_memory(|known| {
+                        known.control = refilled_journal(known.control);
                         known.pledge_broken = false;
                     })
                     .await?;
-                self.durability.opened.lock().control = control;
                 tracing::info!("the control journal is caught up; this node votes again");
             }
         }
@@ -562,10 +564,9 @@ impl Checker {
 
     async fn is_refilled(&self) -> Result<(), NodeError> {
         let opened = self.durability.store.journal().durable_group();
-        let own = Own { journal: new_number(), doubt: None };
         self.durability
-            .change_memory(move |known| {
-                known.data = own;
+            .change_memory(|known| {
+                known.data = refilled_journal(known.data);
                 known.loss = None;
             })
             .await?;
@@ -576,8 +577,9 @@ impl Checker {
     }
 }
 
-fn new_number() -> u64 {
-    rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw())
+fn refilled_journal(previous: Own) -> Own {
+    let random = rng::nonzero_u64().unwrap_or_else(|_no_entropy| draw());
+    Own { journal: refilled_journal_id(previous.journal, random), doubt: None }
 }
 
 fn is_due(last: &mut Option<Instant>, every: Duration) -> bool {

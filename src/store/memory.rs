@@ -28,7 +28,7 @@ const CONTEXT: &[u8] = b"memory";
 /// One journal of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Own {
-    /// A random id that changes after a loss.
+    /// A random id that changes when a loss has been refilled.
     pub journal: u64,
     /// The last durable group at the start of the first run that could not confirm it. `None` if the last run confirmed
     /// it.

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::checksum;
 use ringfort_base::id::NodeId;
 
 /// How far a journal is durable.
@@ -75,11 +76,26 @@ impl Gap {
     }
 }
 
+/// The id that a journal gets once it has regained all that was acknowledged under the id `previous`. Its upper half
+/// identifies `previous`. The lower half is random, because a disk can go back and be refilled a second time.
+#[must_use]
+pub fn refilled_journal_id(previous: u64, random: u64) -> u64 {
+    lineage(previous) << 32 | random >> 32
+}
+
+fn lineage(journal: u64) -> u64 {
+    checksum::sha256_u64(&[&journal.to_be_bytes()]) >> 32
+}
+
 impl Reach {
     /// Compares this journal with what a peer remembers from an earlier run.
     #[must_use]
     pub fn misses(&self, remembered: &Self) -> Option<Gap> {
         let from = remembered.group;
+        // The peer has not stored the report that followed the last refill.
+        if self.journal >> 32 == lineage(remembered.journal) {
+            return None;
+        }
         if self.journal != remembered.journal {
             return Some(Gap::Another { from });
         }
@@ -299,6 +315,17 @@ mod tests {
         assert_eq!((memory.of(A).control, memory.of(B)), (None, Remembered::default()));
         memory.keep(|node| node == B);
         assert_eq!(memory.of(A), Remembered::default());
+    }
+
+    #[test]
+    fn a_refilled_journal_covers_only_its_predecessor() {
+        let [first, second] = [1 << 32, 2 << 32].map(|random| super::refilled_journal_id(7, random));
+        let misses = |own, remembered| reach(own, 3, 3).misses(&reach(remembered, 0, 900)).is_some();
+
+        assert!(!misses(first, 7));
+        assert!(misses(first, 8));
+        assert!(misses(7, first), "the disk went back behind its refill");
+        assert!(misses(second, first), "two refills of the same disk are different journals");
     }
 
     #[test]

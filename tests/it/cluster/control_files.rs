@@ -6,7 +6,7 @@ use std::path::Path;
 use hyper::Method;
 use ringfort::base::id::NodeId;
 use ringfort::store::marks::MarksFile;
-use ringfort::store::memory::{self, Known};
+use ringfort::store::memory;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Cluster, kill};
@@ -14,16 +14,6 @@ use crate::support::copies::{restart, stop};
 use crate::support::queues::until_alarm;
 use crate::support::timing::until;
 use crate::support::{self, Ask, call, damage, eventually};
-
-/// A refill ends with a new journal id, which peers store within a second. A kill before that looks like another loss.
-fn remember_each_other(cluster: &Cluster) -> bool {
-    let known = [0, 1, 2].map(|node| memory::read(&cluster.data(node).join("journal")).unwrap().unwrap());
-    let is_current = |(own, id): (&Known, u64)| {
-        let mut remembered = known.iter().filter_map(|peer| peer.others.of(NodeId(id)).data);
-        remembered.all(|claim| claim.reach.journal == own.data.journal)
-    };
-    known.iter().zip(1..).all(is_current)
-}
 
 async fn create(cluster: &Cluster, node: usize, bucket: &str) {
     let (client, path) = (cluster.owner(node), format!("/v1/buckets/{bucket}"));
@@ -157,7 +147,6 @@ async fn no_value_crosses_between_two_histories_and_a_recovery_keeps_one() {
             assert_eq!(read(&cluster, 2, &format!("{kept}/other")).await.is_some(), kept == "notices");
             assert_eq!(read(&cluster, 2, &format!("{dropped}/k")).await, None);
             assert_eq!(read(&cluster, 2, "first/later").await.unwrap(), "first");
-            until("stored journal ids", async || remember_each_other(&cluster)).await;
             for node in 0..3 {
                 kill(&cluster, node).await;
             }
