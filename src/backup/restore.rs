@@ -401,6 +401,7 @@ impl Restore {
 
         let rows = targets.iter().map(|it| it.section.lines.end.lines - it.section.lines.start.lines).sum();
         let existing = if claim.is_exclusive() { ExistingRow::Replace } else { ExistingRow::Keep };
+        let client = to.clone();
         let mut storing = targets.first().map(|first| {
             ImportWriter::new(
                 backups.keys.clone(),
@@ -445,6 +446,7 @@ impl Restore {
         let rows = storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
         match (&claim.replaced, rejected_rows(&rows).first()) {
             (None, _) => runtime.block_on(claim.finish(&last_filled))?,
+            (Some(_), None) if client.is_closed() => return Err(NodeError::Unknown),
             (Some(name), None) => runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?,
             (Some(_), Some(first)) => {
                 let why = format!("{} keys cannot be stored, the first in {first}", rows.rejected);

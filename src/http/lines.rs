@@ -49,12 +49,17 @@ where
         let (to, mut told) = mpsc::channel(LINES_AHEAD);
         let line = |line: Line<R>| Ok(Bytes::from(format!("{}\n", json!(line))));
         let pass_on = async {
-            while let Some(word) = told.recv().await {
-                if lines.send(line(Line::Progress(word))).await.is_err() {
-                    // Closing the channel tells the job that the client is gone.
-                    return told.close();
+            let forward = async {
+                while let Some(progress) = told.recv().await {
+                    let _gone = lines.send(line(Line::Progress(progress))).await;
                 }
+            };
+            tokio::select! {
+                () = forward => {}
+                () = lines.closed() => {}
             }
+            // Closing the channel tells the job that the client is gone.
+            told.close();
         };
         let (result, ()) = tokio::join!(run(to), pass_on);
         let last = match result {

@@ -170,7 +170,7 @@ async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content
     let data = dir.path().join("data");
     let mut node = Node::start(&data).await;
     let owner = node.owner();
-    let rows: String = (0..30_000).map(|at| format!("{{\"key\":\"m{at:05}\",\"value\":1}}\n")).collect();
+    let rows: String = (0..100_000).map(|at| format!("{{\"key\":\"m{at:05}\",\"value\":1}}\n")).collect();
     call(&owner, "POST", "/v1/buckets/meters/import?format=ndjson", &[], rows).await;
     ask(&owner, "PUT", "buckets/other", json!({ "kind": "strong" })).await;
     let file = backup(&owner).await;
@@ -209,7 +209,7 @@ async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content
             shell(&node, refusal.text().split('`').find(|text| text.starts_with("ringfort bucket rm")).unwrap(), 0);
             assert_eq!(get(&owner, KEY).await, "present");
         } else {
-            assert_eq!(replace(&owner, "meters", &file).await.json()["stored"], 30_000);
+            assert_eq!(replace(&owner, "meters", &file).await.json()["stored"], 100_000);
             assert_eq!(get(&owner, KEY).await, 1);
         }
         until_alarm(&owner, "restore_unfinished", false).await;
