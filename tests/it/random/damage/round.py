@@ -223,6 +223,12 @@ class Round:
         if len(self.site.machines) > 1:
             self.checks.local_copies()
 
+        # A restart could hide jobs that only the running machines have lost track of.
+        if self.rng.random() < 0.5:
+            self.log("the jobs")
+            self.workload.take_jobs()
+            self.workload.write(self.workload.of_class(buckets.Queue))
+
         self.log("two restarts")
         self.stop_all()
         self.workload.write(share=0.2)
