@@ -92,7 +92,7 @@ async fn accept_loss(data: &Path, as_json: bool) -> Done {
         return Err(Failure::new(Exit::Denied, "not confirmed; nothing was changed"));
     }
 
-    print_losses(&repair::accept_loss(data, &examination).await.map_err(failed)?, as_json)?;
+    repair::accept_loss(data, &examination, |report| print_losses(report, as_json)).await.map_err(failed)??;
     output::note("the node can be started again");
     Ok(())
 }

@@ -21,6 +21,7 @@ use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_proto::control::State;
 use ringfort_proto::control::history::{History, Lineage};
+use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::recovery::Recovery;
 use ringfort_store::data_dir;
 use ringfort_store::disk::FsDisk;
@@ -33,6 +34,9 @@ pub mod salvage;
 const AHEAD: u64 = 1 << 40;
 /// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen many more elections.
 const TERMS_AHEAD: u64 = 1 << 20;
+
+/// Finds the buckets that have values on this node.
+pub type FindStored<'a> = dyn Fn() -> std::io::Result<StoredBuckets> + 'a;
 
 struct Found {
     snapshot: Snapshot,
@@ -178,7 +182,15 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
 
 /// Replaces a damaged control directory, and returns a description of each loss. A single node keeps all that is
 /// readable. A member loses nothing: it gets the rest from its peers. The damaged files are moved to `aside`.
-pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result<Vec<String>, JournalError> {
+///
+/// `find_stored` reads the node's data. It is called only if entries are lost.
+pub fn accept_loss(
+    dir: &Path,
+    aside: &Path,
+    me: NodeId,
+    birth: Birth,
+    find_stored: &FindStored<'_>,
+) -> Result<Vec<String>, JournalError> {
     if finish_earlier(dir)? {
         return Ok(salvage::recorded_losses(&examine(dir)?.0));
     }
@@ -186,7 +198,7 @@ pub fn accept_loss(dir: &Path, aside: &Path, me: NodeId, birth: Birth) -> Result
     let remains = salvage::Remains::read(dir, Birth { node: me, ..birth })?;
     match remains.for_member()? {
         Some(start) => remains.rejoin(aside, &start).map(|()| Vec::new()),
-        None => remains.repair_alone(aside),
+        None => remains.repair_alone(aside, find_stored),
     }
 }
 

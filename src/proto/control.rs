@@ -53,6 +53,7 @@ pub mod format;
 pub mod history;
 pub mod layout;
 pub mod members;
+pub mod orphans;
 pub mod part;
 pub mod recovery;
 mod registers;

@@ -12,16 +12,19 @@ use crate::gaps::{Gap, Gaps};
 use crate::index::directory::{self, Examined};
 use crate::index::position::IndexPosition;
 use crate::index::{Index, IndexError};
-use crate::journal::JournalError;
+use crate::journal::{JournalError, salvage};
 use crate::partition::fields::indexer;
 use crate::partition::open::{self, DiskStore, OpenError, Owner};
+use crate::partition::record::{self, Record};
 use crate::partition::salvage::JournalTail;
 use crate::partition::summaries::scrub::Outcome;
 use crate::partition::summaries::{self, footprint};
 use crate::partition::{Pending, StoreError, replay};
 use ringfort_base::id::PartitionId;
 use ringfort_base::time;
+use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::object::Object;
 
 pub mod journal;
 #[cfg(test)]
@@ -42,6 +45,28 @@ pub fn replace_missing_index(journal: &Path, index: &Path) -> Result<bool, OpenE
         Err(IndexError::Corrupt { .. }) => Ok(directory::replace_missing(index).map(|()| true)?),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Finds the buckets that have readable values in the journal or the index. Blocks.
+pub fn stored_buckets(journal: &Path, index: &Path) -> Result<StoredBuckets, OpenError> {
+    let mut stored = StoredBuckets::default();
+    let mut add = |key: &[u8], sealed: &[u8]| {
+        if let Some(key) = IndexKey::parse(key)
+            && let Ok(object) = Object::decode(&key, sealed)
+        {
+            stored.add(key.bucket(), &object);
+        }
+    };
+
+    directory::visit_salvaged(index, open::checkpoint_of(journal), &mut add)?;
+
+    let salvage = salvage::read(&Arc::new(FsDisk::new(journal.to_owned())))?;
+    for bytes in salvage.groups.values().chain(salvage.remnants.values()).flatten() {
+        if let Some(Record::Object { key, object }) = record::decode(bytes) {
+            add(key, object);
+        }
+    }
+    Ok(stored)
 }
 
 /// How an index fits its journal.

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::log::record::Record;
-use crate::recover::{examine, finish_earlier, new_group, replace};
+use crate::recover::{FindStored, examine, finish_earlier, new_group, replace};
 use crate::snapshot::Snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use crate::{copy, snapshot};
@@ -17,7 +18,8 @@ use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_base::time::WallTime;
 use ringfort_proto::access::audit::{Attribution, Via};
-use ringfort_proto::control::{Bucket, ClusterIdentity, Command, State};
+use ringfort_proto::control::orphans::StoredBuckets;
+use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::disk::FsDisk;
 use ringfort_store::journal::recovery::Birth;
@@ -29,8 +31,7 @@ use ringfort_store::{data_dir, memory};
 /// Losses that the audit entry of a repair names. The doctor prints all.
 const AUDITED_LOSSES_MAX: usize = 20;
 /// What a lost entry may have been.
-const CONSEQUENCES: &str = "check buckets, tokens, users and settings. The data of a bucket that is missing now is \
-                            removed at the next start; restore it from a backup";
+const CONSEQUENCES: &str = "check buckets, tokens, users and settings";
 
 /// Replaces the control directory of a member if it is damaged, and returns the damage and where the old files are.
 /// Damage on a single node is an error.
@@ -175,10 +176,10 @@ impl Remains {
     }
 
     /// Returns a description of each loss.
-    pub fn repair_alone(self, aside: &Path) -> Result<Vec<String>, JournalError> {
+    pub fn repair_alone(self, aside: &Path, find_stored: &FindStored<'_>) -> Result<Vec<String>, JournalError> {
         // Damaged marks are the doctor's next finding, and only a state without a copy depends on them.
         let adopted = MarksFile::open(&self.journal_dir()).map_or(0, |marks| marks.read(|marks| marks.adopted));
-        let mut repair = Repair { current: self.base.clone(), adopted, first_new_bucket: None, lost: Vec::new() };
+        let mut repair = Repair { current: self.base.clone(), adopted, unknown_buckets: None, lost: Vec::new() };
 
         for Found { line, .. } in self.lines.range(next_index(&self.base)..).map(|(_, found)| found) {
             // No command precedes the one that begins the cluster.
@@ -200,12 +201,11 @@ impl Remains {
             repair.begin_gap(self.birth)?;
         }
 
-        let Repair { current: Snapshot { last, mut state, .. }, first_new_bucket, mut lost, .. } = repair;
-        // By their ids, because a restore in place gives a new one to an old name.
-        let is_new = |bucket: &Bucket| first_new_bucket.is_some_and(|first| number_of(bucket.id) >= first);
-        lost.extend(state.user_buckets().filter(|(_, bucket)| is_new(bucket)).map(|(name, _)| {
-            format!("the data of bucket `{name}`, because its id is unknown: it is empty; restore it from a backup")
-        }));
+        let Repair { current: Snapshot { last, mut state, .. }, unknown_buckets, mut lost, .. } = repair;
+        if let Some(unknown) = unknown_buckets {
+            let stored = find_stored().map_err(JournalError::io("looking for the data of lost buckets"))?;
+            lost.extend(keep_orphans(&mut state, &stored, unknown));
+        }
 
         let named = lost.iter().take(AUDITED_LOSSES_MAX).map(String::as_str).collect::<Vec<_>>().join("; ");
         let at_ms = WallTime::now().as_millis();
@@ -224,8 +224,8 @@ struct Repair {
     current: Snapshot,
     /// The layout version that the node had adopted.
     adopted: u64,
-    /// The first bucket number after a lost entry. It is then unknown which ids the later entries have issued.
-    first_new_bucket: Option<u32>,
+    /// The bucket numbers that were skipped at the first lost entry. It is unknown which of them the log has issued.
+    unknown_buckets: Option<Range<u32>>,
     lost: Vec<String>,
 }
 
@@ -244,9 +244,10 @@ impl Repair {
 
     fn begin_gap(&mut self, birth: Birth) -> Result<(), JournalError> {
         let state = &mut self.current.state;
-        if self.first_new_bucket.is_none() {
+        if self.unknown_buckets.is_none() {
+            let first = state.next_bucket;
             state.skip_lost_ids(self.adopted);
-            self.first_new_bucket = Some(state.next_bucket);
+            self.unknown_buckets = Some(first..state.next_bucket);
         }
         if state.birth.is_some() {
             return Ok(());
@@ -265,7 +266,7 @@ impl Repair {
 
     fn apply(&mut self, line: &Line) {
         let command = match &line.content {
-            Content::Command(command) if self.first_new_bucket.is_some() => command,
+            Content::Command(command) if self.unknown_buckets.is_some() => command,
             Content::Command(_) | Content::Blank | Content::Members(_) => return apply(&mut self.current, line),
         };
         self.current.last = Some(line.id);
@@ -285,6 +286,19 @@ impl Repair {
         }
         self.current.state = new;
     }
+}
+
+/// Gives the stored buckets with `unknown` numbers new names, and describes what is lost of them.
+fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) -> Vec<String> {
+    // By their ids, because a restore in place gives a new one to an old name.
+    let recreated = state.user_buckets().filter(|(_, bucket)| number_of(bucket.id) >= unknown.end);
+    let mut lost: Vec<_> =
+        recreated.map(|(name, _)| format!("the id of bucket `{name}`, which is therefore empty")).collect();
+
+    lost.extend(state.adopt_orphans(stored, unknown).into_iter().map(|name| {
+        format!("the name and settings of a bucket, whose values are now in `{name}`; see \"Damaged control files\" in the manual")
+    }));
+    lost
 }
 
 fn next_index(snapshot: &Snapshot) -> u64 {

@@ -166,12 +166,40 @@ impl Ledger {
         self.report.lost.len()
     }
 
-    /// Ends the repair. The report stays in the data directory under another name.
-    pub fn finish(mut self) -> io::Result<RepairReport> {
+    /// Ends the repair, but only after `show` has delivered the report. It stays in the data directory under another name.
+    pub fn finish<T>(mut self, show: impl FnOnce(&RepairReport) -> T) -> io::Result<T> {
         self.record([])?;
-        let kept = data_dir::set_aside(&self.path)?;
-
+        let kept = data_dir::aside_name(&self.path);
         self.note(format!("this report is kept as {}", kept.display()));
-        Ok(self.report)
+
+        let shown = show(&self.report);
+        data_dir::set_aside(&self.path)?;
+        Ok(shown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Ledger, Loss, UNFINISHED};
+
+    const GOLDEN: &str = r#"{"lost": [
+        {"kind": "key", "bucket": "b", "part_of": null, "key": "k"},
+        {"kind": "keys", "bucket": "ringfort.chunks.2", "part_of": "f", "partitions": [7], "missing": 3, "may_be_outdated": false},
+        {"kind": "writes", "after": "2027-01-05T10:00:00Z", "before": null},
+        {"kind": "control", "text": "entries 4 to 4"}
+    ], "notes": ["a note"]}"#;
+
+    #[test]
+    fn the_golden_report_is_continued_and_stays_unfinished_until_it_is_shown() {
+        let data = tempfile::tempdir().unwrap();
+        std::fs::write(data.path().join(UNFINISHED), GOLDEN).unwrap();
+        let golden: serde_json::Value = serde_json::from_str(GOLDEN).unwrap();
+
+        let mut ledger = Ledger::open(data.path()).unwrap();
+        ledger.record([Loss::Control { text: "entries 4 to 4".to_owned() }]).unwrap();
+        let shown = ledger.finish(|report| (serde_json::json!(report.lost), Ledger::is_unfinished(data.path())));
+
+        assert_eq!(shown.unwrap(), (golden["lost"].clone(), true));
+        assert!(!Ledger::is_unfinished(data.path()));
     }
 }

@@ -29,8 +29,12 @@ use ringfort_store::partition::open::Owner;
 use ringfort_store::repair::journal::{self, JournalRepair};
 use ringfort_store::repair::{self, LostKeys};
 
-/// Repairs a data directory. Damaged files are kept under other names.
-pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<RepairReport, OfflineError> {
+/// Repairs a data directory, and passes the report to `show`. Damaged files are kept under other names.
+pub async fn accept_loss<T>(
+    data: &Path,
+    examination: &Examination,
+    show: impl FnOnce(&RepairReport) -> T,
+) -> Result<T, OfflineError> {
     let dir = hold(data)?;
     let identity = identity::read(&dir.sub("identity")).map_err(failed)?;
     let identity = identity.ok_or_else(|| failed("there is no node here"))?;
@@ -66,7 +70,7 @@ pub async fn accept_loss(data: &Path, examination: &Examination) -> Result<Repai
     } else if !is_member && let Err(reason) = record_in_audit(&dir, identity.node, ledger.loss_count()).await {
         ledger.note(format!("the audit has no entry about this repair: {reason}"));
     }
-    ledger.finish().map_err(failed)
+    ledger.finish(show).map_err(failed)
 }
 
 fn is_loss_of_data(check: &Check) -> bool {
@@ -91,7 +95,8 @@ fn repair_control(dir: &DataDir, identity: &Identity, ledger: &mut Ledger) -> Re
     let tag = rng::nonzero_u64().map_err(failed)?;
     let birth = Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
     let aside = free_name(&control);
-    let lost = recover::accept_loss(&control, &aside, identity.node, birth).map_err(failed)?;
+    let find_stored = || repair::stored_buckets(&dir.sub("journal"), &dir.sub("index")).map_err(std::io::Error::other);
+    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_stored).map_err(failed)?;
 
     ledger.note(format!("the damaged control journal is kept as {}", aside.display()));
     ledger.record(lost.into_iter().map(|text| Loss::Control { text })).map_err(failed)

@@ -70,17 +70,22 @@ impl State {
         if self.user_buckets().count() >= BUCKETS_MAX {
             return Err(Refused::Full { what: "buckets", max: BUCKETS_MAX });
         }
+        self.create_bucket(name, &definition, partition_by);
+        Ok(Applied::Made)
+    }
+
+    /// Adds a bucket together with its internal buckets and indexes.
+    pub(super) fn create_bucket(&mut self, name: String, definition: &Definition, partition_by: PartitionBy) {
         let id = self.add_partitioned_bucket(name, definition.clone(), partition_by);
         if definition.kind == Kind::Register {
-            self.add_register(id, &definition);
+            self.add_register(id, definition);
         }
         if definition.kind == Kind::Queue {
             self.sections.schemas.entry(id).or_default().indexes = crate::queue::indexes();
         }
         if definition.kind == Kind::File {
-            self.add_chunks_bucket(id, &definition);
+            self.add_chunks_bucket(id, definition);
         }
-        Ok(Applied::Made)
     }
 
     /// Changes a bucket together with its internal buckets.

@@ -271,6 +271,32 @@ pub fn examine(dir: &Path, checkpoint: Option<u64>, visit: &mut Walk<'_>) -> Res
     Ok(Examined::Intact { position: IndexPosition::if_current(entry, last_change), last_change })
 }
 
+/// Salvages the tables under `dir`, and visits all that they hold. A chunk is visited as its pointer.
+pub fn visit_salvaged(
+    dir: &Path,
+    checkpoint: Option<u64>,
+    visit: &mut dyn FnMut(&[u8], &[u8]),
+) -> Result<(), IndexError> {
+    finish_earlier_rebuild(dir).map_err(|error| from_io(&error))?;
+    let gaps = Gaps::open(dir)?;
+    let mut repair = Repair { dir, keyspace: keyspace_of(dir), gaps: &gaps, done: Vec::new() };
+    let manifest = match repair.current_list(checkpoint) {
+        // No table is left.
+        Err(IndexError::Corrupt { .. }) => return Ok(()),
+        manifest => manifest?,
+    };
+    repair.tables(&manifest, |_| true)?;
+
+    let files = TableFiles::new(&repair.keyspace);
+    let manifest = Manifest::read(&repair.keyspace)?;
+    let tables = manifest.tables().map(|listed| files.open(*listed)).collect::<Result<Vec<_>, _>>()?;
+    for entry in tables::newest_values(&tables) {
+        let entry = entry?;
+        visit(&entry.key.user_key, &entry.value);
+    }
+    Ok(())
+}
+
 fn keyspace_of(dir: &Path) -> PathBuf {
     dir.join(DB).join(KEYSPACE_DIR)
 }

@@ -80,6 +80,56 @@ async fn a_member_heals_its_control_directory_at_its_start() {
     assert_eq!(status(&cluster, 0).await.unwrap()["control"]["generation"], 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lone_machine_keeps_the_values_of_buckets_whose_ids_it_has_lost() {
+    let mut cluster = Cluster::start(1).await;
+    let (owner, data) = (cluster.owner(0), cluster.data(0));
+    let buckets = [
+        ("destroyed", json!({ "partition_by": "prefix" }), "PUT", "/v1/kv/NAME/a/k"),
+        ("scans", json!({ "kind": "file" }), "PUT", "/v1/files/NAME/k"),
+        ("accounts", json!({ "kind": "strong" }), "PUT", "/v1/kv/NAME/k"),
+        ("visitors", json!({ "kind": "map" }), "PUT", "/v1/kv/NAME/k"),
+        ("orders", json!({ "kind": "queue" }), "POST", "/v1/queue/NAME?group=k"),
+    ];
+    for (name, definition, method, path) in &buckets {
+        cluster.bucket(name, definition.clone()).await;
+        let value = json!({ "of": name }).to_string();
+        let headers = [("content-type", "application/json")];
+        assert!(call(&owner, method, &path.replace("NAME", name), &headers, value).await.status < 300);
+        // The values so far then outgrow the journal's first segment, and are only in tables.
+        for _ in 0..if *name == "accounts" { 3 } else { 0 } {
+            assert_eq!(call(&owner, "PUT", "/v1/kv/accounts/large", &[], vec![b'p'; 600_000]).await.status, 200);
+        }
+    }
+
+    stop(&cluster, 0).await;
+    let segment = data.join("control/000000000001.seg");
+    let mut bytes = fs::read(&segment).unwrap();
+    let at = bytes.windows(9).position(|window| window == b"destroyed").unwrap();
+    bytes[at] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    fs::remove_file(data.join("control.copy")).unwrap();
+    let report = damage::accept_loss(&data, "control");
+    restart(&mut cluster, &[0]).await;
+
+    let listed = call(&owner, "GET", "/v1/buckets", &[], "").await.json();
+    let names = listed["buckets"].as_array().unwrap().iter().map(|bucket| bucket["name"].as_str().unwrap());
+    let recovered: Vec<_> = names.filter(|name| name.starts_with("recovered-")).collect();
+    let backup = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    assert_eq!(recovered.len(), buckets.len(), "{report}");
+
+    for ((name, _, _, path), source) in buckets.iter().zip(recovered) {
+        assert!(report.contains(source), "{report}");
+        let restore = format!("/v1/restore?bucket={source}&as={name}&replace=true");
+        let restored = call(&owner, "POST", &restore, &[], backup.clone()).await;
+        assert_eq!(restored.status, 200, "{restored:?}");
+
+        let path = path.replace("NAME?", "NAME/jobs?").replace("NAME", name);
+        let read = call(&owner, "GET", &path, &[], "").await;
+        assert!(read.text().contains(&json!({ "of": name }).to_string()), "{read:?}");
+    }
+}
+
 /// The third machine has the bucket `salaries`, and the first two have `notices` with the same id.
 async fn fork(cluster: &mut Cluster) {
     create(cluster, 0, "first").await;

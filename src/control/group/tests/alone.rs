@@ -179,7 +179,9 @@ async fn a_damaged_snapshot_is_named_and_no_number_that_was_in_it_is_given_again
     let mut bytes = fs::read(&path).unwrap();
     bytes[9] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let lost = recover::accept_loss(&dir, &base.path().join("aside-2"), NodeId(1), birth(1)).unwrap();
+    let lost =
+        recover::accept_loss(&dir, &base.path().join("aside-2"), NodeId(1), birth(1), &|| Ok(Default::default()))
+            .unwrap();
     assert!(lost.iter().any(|lost| lost.contains("the cluster begins again")), "{lost:?}");
     let group = open(&dir).await;
     let state = group.state();

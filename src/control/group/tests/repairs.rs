@@ -124,7 +124,7 @@ fn aside(cluster: &Cluster) -> PathBuf {
 fn repair(cluster: &Cluster) -> (Vec<String>, State) {
     let dir = cluster.dir(1);
     assert!(salvage::heal_member(&dir, birth(1)).is_err(), "a single node waits for an operator");
-    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1)).unwrap();
+    let lost = recover::accept_loss(&dir, &aside(cluster), NodeId(1), birth(1), &|| Ok(Default::default())).unwrap();
     (lost, recover::examine(&dir).unwrap().0)
 }
 
@@ -172,7 +172,7 @@ async fn without_the_copy_nothing_after_a_lost_entry_gets_the_id_of_another() {
     assert_eq!(state.buckets["first"], before.buckets["first"]);
     for name in ["third", "fourth"] {
         assert!(state.buckets[name].id.0 >= before.next_bucket);
-        assert!(lost.iter().any(|loss| loss.contains(&format!("data of bucket `{name}`"))), "{lost:?}");
+        assert!(lost.iter().any(|loss| loss.contains(&format!("id of bucket `{name}`"))), "{lost:?}");
     }
     assert!(lost[0].starts_with("entries 4 to 4 "), "{lost:?}");
     assert!(state.tokens.is_empty(), "a revoked token is back");
@@ -203,7 +203,8 @@ async fn an_interrupted_repair_is_repeated_or_completed() {
 
         fs::rename(&dir, dir.with_extension("fresh")).unwrap();
         if has_moved_the_old_one { fs::create_dir(&dir) } else { fs::rename(aside(&cluster), &dir) }.unwrap();
-        let again = recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1)).unwrap();
+        let again =
+            recover::accept_loss(&dir, &aside(&cluster), NodeId(1), birth(1), &|| Ok(Default::default())).unwrap();
         assert!(again[0].contains(&lost[0]), "{again:?}");
         assert_eq!(recover::examine(&dir).unwrap().0.buckets, before.buckets);
         keeps_working(&mut cluster, 1).await;

@@ -62,6 +62,13 @@ pub fn ballots(object: Option<&Object>) -> (Ballot, Ballot) {
     (Ballot::of(siblings.first()), Ballot::of(siblings.get(1)))
 }
 
+/// Whether an object is a cell. The context of any other object covers its versions.
+#[must_use]
+pub fn is_cell(object: &Object) -> bool {
+    let is_ballot = |sibling: &Sibling| sibling.content == Content::Tombstone;
+    object.context == Context::new() && object.siblings.get(..2).is_some_and(|ballots| ballots.iter().all(is_ballot))
+}
+
 #[must_use]
 pub fn value(object: &Object) -> Option<&Sibling> {
     object.siblings.get(2).filter(|third| !outbox::is_stored(third))
