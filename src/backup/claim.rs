@@ -15,7 +15,7 @@ use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::replace::staging_bucket;
-use ringfort_proto::control::restore::{Attempt, Obstacle, RestoreCommand, Start, Unfinished};
+use ringfort_proto::control::restore::{Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted};
 use ringfort_proto::control::{Applied, Bucket, Command};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::kv::bucket::Definition;
@@ -24,11 +24,14 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::view::draw;
 use ringfort_runtime::control::buckets::BucketOptions;
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
 
 /// How long a new attempt waits for the previous attempt to end. Gossip reports an interruption or a dead node within
 /// this time.
 const TAKEOVER_WAIT: Duration = Duration::from_secs(10);
-const TAKEOVER_POLL: Duration = Duration::from_millis(100);
+/// How long a restore in place waits for other machines to close the bucket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The numbers of the attempts that run in this process.
 #[derive(Debug, Default)]
@@ -143,6 +146,36 @@ impl Claim {
         }
         claim.marker = Some(marker);
         Ok(claim)
+    }
+
+    /// Fails if machines that do not know that the replaced bucket is closed could acknowledge a write to it. That write
+    /// would be lost, even if it came after the restore.
+    pub(super) async fn check_closed_everywhere(&self) -> Result<(), NodeError> {
+        let view = self.backups.control.view();
+        let Some(name) = &self.replaced else { return Ok(()) };
+        let numbers = view.state.buckets.get(name).ok_or_else(superseded)?.numbers;
+
+        let deadline = time::mono() + CLOSE_TIMEOUT;
+        let mut unaware: Vec<_> = view.state.layout.nodes.keys().copied().collect();
+        unaware.retain(|node| *node != self.backups.cluster.who.node && view.state.member(*node).is_some());
+        while view.can_write_alone(numbers, &unaware) {
+            if time::mono() >= deadline {
+                let names = unaware.iter().filter_map(|node| Some(&view.state.member(*node)?.name));
+                return Err(refusal_error(format!(
+                    "{} cannot be reached, and could go on acknowledging writes to `{name}`; start or remove each such \
+                     machine, or restore under another name (`--as`)",
+                    quoted(names)
+                )));
+            }
+
+            let indexes = join_all(unaware.iter().map(|node| self.backups.cluster.view_index_of(*node))).await;
+            let is_behind = |(_, index): &(_, Option<u64>)| index.is_none_or(|index| index < view.index);
+            unaware = unaware.into_iter().zip(indexes).filter(is_behind).map(|(node, _)| node).collect();
+            if !unaware.is_empty() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     /// Whether this attempt must fill the bucket. False if an earlier attempt has finished it, or it was removed since.
@@ -293,6 +326,6 @@ async fn plan(
         if time::mono() >= deadline {
             return Err(refusal_error("the same restore is still running; wait for it to finish"));
         }
-        tokio::time::sleep(TAKEOVER_POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

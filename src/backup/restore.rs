@@ -337,6 +337,8 @@ impl Restore {
         self.contents.advance_fences(now_ms, self.options.bucket.is_none());
         let Self { backups, caller, options, contents, claim, file, .. } = &*self;
 
+        claim.check_closed_everywhere().await?;
+
         // These two come before any restored setting, task or value.
         if options.promote {
             backups.promote(caller).await?;

@@ -222,6 +222,8 @@ impl Problem {
                 new(StatusCode::NOT_FOUND, "no_such_bucket")
             }
             NodeError::Restoring { .. } => not_done("restoring").retry_after(5),
+            // Not 404, because a restore in place gives the name to another bucket.
+            NodeError::BucketGone => not_done("bucket_changed").retry_after(1),
             NodeError::NotFound { .. } => new(StatusCode::NOT_FOUND, "not_found"),
             NodeError::BadKey(KeyError::TooLong { .. }) => new(StatusCode::URI_TOO_LONG, "key_too_long"),
             NodeError::BadKey(KeyError::Empty | KeyError::BucketName) => new(StatusCode::BAD_REQUEST, "bad_key"),

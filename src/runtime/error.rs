@@ -38,6 +38,9 @@ pub enum NodeError {
     VolumeUsedUp { owner: Owner, volume: String, wait_s: u64 },
     #[error("there is no bucket `{name}`; nothing was changed; make it with `ringfort bucket create {name}`")]
     NoSuchBucket { name: String },
+    /// The request had resolved the bucket's name to an id that no longer exists.
+    #[error("the bucket was removed or replaced during the request; nothing was changed; try again")]
+    BucketGone,
     #[error("there is no queue `{name}`; nothing was changed; make it with `ringfort queue create {name}`")]
     NoSuchQueue { name: String },
     #[error("bucket `{name}` is being restored from a backup; nothing was changed; try again when the restore is done")]

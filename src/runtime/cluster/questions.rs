@@ -160,6 +160,13 @@ impl Cluster {
         }
     }
 
+    /// The index of a node's view of the control state. `None` if it does not respond.
+    pub async fn view_index_of(self: &Arc<Self>, node: NodeId) -> Option<u64> {
+        // A node responds to this request in any state, from memory.
+        let body = self.frame(Request::Remember, ASK_WITHIN).encode();
+        Some(self.ask(node, Lane::Requests, body, ASK_WITHIN).await.ok()?.view)
+    }
+
     /// The nodes that this one can reach and that serve data, including itself if it serves.
     pub fn serving(&self) -> BTreeSet<NodeId> {
         let serves = |seen: &PeerState| {

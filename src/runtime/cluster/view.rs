@@ -192,10 +192,16 @@ impl View {
         self.state.layout.assignment(partition)
     }
 
+    /// Whether these nodes could acknowledge a write to some key of a bucket without any other node.
+    #[must_use]
+    pub fn can_write_alone(&self, numbers: BucketNumbers, nodes: &[NodeId]) -> bool {
+        let mut quorums = self.state.layout.assignments().flat_map(|(_, assignment)| assignment.writes(numbers));
+        quorums.any(|quorum| rule(quorum).is_met(nodes, 0))
+    }
+
     /// Fails unless these nodes include a read quorum of each partition of a bucket.
     pub fn check_read_quorums(&self, bucket: BucketId, nodes: &[NodeId]) -> Result<(), NodeError> {
-        let known =
-            self.bucket(bucket).ok_or_else(|| NodeError::NoSuchBucket { name: format!("number {}", bucket.0) })?;
+        let known = self.bucket(bucket).ok_or(NodeError::BucketGone)?;
         self.state.layout.assignments().try_for_each(|(_, assignment)| {
             let layout::Quorum { owners, need } = assignment.reads(known.numbers);
             let answered = owners.iter().filter(|owner| nodes.contains(owner)).count();

@@ -10,6 +10,7 @@ use crate::support::api::{ask, get};
 use crate::support::apps::{lose_bucket, set, start_app};
 use crate::support::backup::{fill, values};
 use crate::support::cluster::Cluster;
+use crate::support::copies::stop;
 use crate::support::manual::{code_blocks, shell};
 use crate::support::objects::until;
 use crate::support::queues::{put, take, until_alarm};
@@ -215,6 +216,23 @@ async fn a_damaged_file_a_cancelled_command_and_a_kill_leave_the_present_content
         until_alarm(&owner, "restore_unfinished", false).await;
         assert_eq!(get(&owner, "buckets").await["buckets"].as_array().unwrap().len(), 2);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_is_not_replaced_while_an_absent_machine_could_acknowledge_writes_to_it() {
+    let cluster = Cluster::start(3).await;
+    let owner = cluster.owner(0);
+    cluster.bucket("quick", json!({ "r": 1, "w": 1 })).await;
+    cluster.bucket("safe", json!({})).await;
+    let file = backup(&owner).await;
+    let report = replace(&owner, "quick", &file).await;
+    assert_eq!(report.status, 200, "{report:?}");
+    ask(&owner, "PUT", "kv/quick/k", json!("present")).await;
+
+    stop(&cluster, 2).await;
+    eventually("a leader", async || (replace(&owner, "safe", &file).await.status == 200).then_some(())).await;
+    assert_refused(&replace(&owner, "quick", &file).await, 422, "`n3` cannot be reached");
+    assert_eq!(get(&owner, "kv/quick/k").await, "present");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
