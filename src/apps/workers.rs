@@ -260,7 +260,10 @@ impl Workers {
         let repeat = async {
             loop {
                 match self.queues.report(queue, receipt, report.clone()).await {
-                    ended @ (Ok(()) | Err(NodeError::StaleReceipt | NodeError::NoSuchBucket { .. })) => return ended,
+                    ended @ (Ok(())
+                    | Err(NodeError::StaleReceipt | NodeError::NoSuchBucket { .. } | NodeError::BucketGone)) => {
+                        return ended;
+                    }
                     Err(_) => sleep(RETRY_DELAY).await,
                 }
             }

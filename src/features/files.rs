@@ -108,14 +108,6 @@ impl FileRef {
         IndexKey::new(self.bucket.rows, &self.key)
     }
 
-    /// Puts the bucket's name into a `NoSuchBucket` error, because lower layers know a removed bucket only by its id.
-    fn with_bucket_name(&self, mut error: NodeError) -> NodeError {
-        if let NodeError::NoSuchBucket { name } = &mut error {
-            name.clone_from(&self.bucket.name);
-        }
-        error
-    }
-
     fn check_key(&self) -> Result<(), NodeError> {
         let len = self.key.as_bytes().len();
         if len <= KEY_BYTES_MAX {
@@ -260,17 +252,12 @@ impl Files {
     }
 
     async fn read_row(&self, file: &FileRef) -> Result<Row, NodeError> {
-        decode_stored_row(
-            Box::pin(self.keys.strong().read(&file.row_key()))
-                .await
-                .map_err(|error| file.with_bucket_name(error))?
-                .as_ref(),
-        )
+        decode_stored_row(Box::pin(self.keys.strong().read(&file.row_key())).await?.as_ref())
     }
 
     /// Edits a row. The chunks of uploads that the edit removes are deleted in the background. Returns the new row.
     async fn edit(self: &Arc<Self>, file: &FileRef, edit: &Edit) -> Result<Row, NodeError> {
-        let (old, new) = self.compare_and_set(file, edit).await.map_err(|error| file.with_bucket_name(error))?;
+        let (old, new) = self.compare_and_set(file, edit).await?;
         self.delete_later(file, old.uploads_dropped_by(&new));
         Ok(new)
     }
@@ -325,7 +312,7 @@ impl Files {
                     NodeError::TooFewOwners { answered: acked_by.len(), need: chunks.definition.w.into() }
                 }
                 Err(NodeError::Unknown) => NodeError::Stopping,
-                Err(error) => file.with_bucket_name(error),
+                Err(error) => error,
             };
             retries.wait_or_give_up(error).await?;
         }

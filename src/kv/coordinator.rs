@@ -58,11 +58,6 @@ fn write_rules(view: &View, key: &IndexKey, w: Option<u8>) -> Option<Vec<Quorum>
     Some(view.assignment(key.partition()).writes(known.numbers).map(rule).map(raised).collect())
 }
 
-/// The error for a bucket that was removed during the request.
-pub fn bucket_gone(key: &IndexKey) -> NodeError {
-    NodeError::NoSuchBucket { name: format!("number {}", key.bucket().0) }
-}
-
 /// The result of a write, as reported to the node that forwarded it.
 pub fn ended(result: Result<Done, NodeError>) -> Ended {
     match result {

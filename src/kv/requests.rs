@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::Keys;
 use crate::coordinator::read::Level;
-use crate::coordinator::{Done, WriteRequest, bucket_gone};
+use crate::coordinator::{Done, WriteRequest};
 use crate::mint::{Minted, Rule, Version};
 use crate::strong::Written;
 use ringfort_base::codec::Blob;
@@ -252,7 +252,7 @@ impl Keys {
         replaced: Context,
     ) -> Result<(), NodeError> {
         let view = self.view();
-        let bucket = view.state.buckets.get(bucket).ok_or_else(|| bucket_gone(key))?;
+        let bucket = view.state.buckets.get(bucket).ok_or(NodeError::BucketGone)?;
         let update = Update {
             basis: Basis::Read(Some(replaced)),
             ..self.update_of(bucket, key, action, WriteOptions::default())?
@@ -293,7 +293,7 @@ impl Keys {
     pub(crate) async fn write(&self, view: &View, mut wanted: WriteRequest) -> Result<Done, NodeError> {
         let key = &wanted.key;
         let assignment = view.assignment(key.partition());
-        let Some(known) = view.bucket(key.bucket()) else { return Err(bucket_gone(key)) };
+        let Some(known) = view.bucket(key.bucket()) else { return Err(NodeError::BucketGone) };
         if known.kind.is_strong() {
             return Ok(Box::pin(self.write_strong(&wanted.key, wanted.update)).await?.0);
         }
@@ -320,13 +320,22 @@ impl Keys {
         }
         let can_coordinate = self.0.cluster.is_serving() && assignment.is_owner(me, known.numbers);
         let has_other_owner = || assignment.write_owners(known.numbers).any(|owner| owner != me);
-        let written = if !can_coordinate || (self.0.store.is_lost(key) && has_other_owner()) {
-            Box::pin(self.forward(&wanted)).await
-        } else {
+        let written = if can_coordinate {
+            let op_until_ms = wanted.update.op_until_ms;
             if !wanted.may_repeat && !stored_here {
                 wanted.update.never_repeats();
             }
-            self.coordinate(wanted).await
+            match self.write_locally(&wanted).await {
+                Ok(local) => self.finish_write(wanted, local).await,
+                Err(NodeError::Corrupt { .. }) if has_other_owner() => {
+                    // A forwarded write may be repeated.
+                    wanted.update.op_until_ms = op_until_ms;
+                    Box::pin(self.forward(&wanted)).await
+                }
+                Err(error) => Err(error),
+            }
+        } else {
+            Box::pin(self.forward(&wanted)).await
         };
         match written {
             // A write that is already on this disk must not be reported as having changed nothing.

@@ -20,7 +20,6 @@ use ringfort_proto::queue::step;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 
-use crate::coordinator::bucket_gone;
 use acceptor::Acceptor;
 use batcher::{Heard, Letter, Reply, VoteBatcher};
 use promises::{CachedPromise, Promises};
@@ -279,7 +278,7 @@ impl Strong {
 
     /// Reads in one round.
     async fn fast_read(&self, key: &IndexKey, included: &[NodeId]) -> Result<Verdict, NodeError> {
-        let (rules, epoch) = rules_of(&self.control.view(), key).ok_or_else(|| bucket_gone(key))?;
+        let (rules, epoch) = rules_of(&self.control.view(), key).ok_or(NodeError::BucketGone)?;
         let me = self.cluster.who.node;
         let owners = rules.owners();
         let mut core = FastRead::new(rules, SteadyTime::now().as_millis()).including(included.into());
@@ -337,7 +336,7 @@ impl Strong {
                 return Ok((outcome, accepted_by));
             }
             Some(Ending::Decided(Decided { end: End::Failed, .. })) => self.why_failed(key),
-            _ if self.control.view().bucket(key.bucket()).is_none() => bucket_gone(key),
+            _ if self.control.view().bucket(key.bucket()).is_none() => NodeError::BucketGone,
             Some(_) | None => NodeError::OutcomeUnknown { acked_by: Vec::new() },
         };
         count(&self.counts.failures);
@@ -345,7 +344,7 @@ impl Strong {
     }
 
     fn why_failed(&self, key: &IndexKey) -> NodeError {
-        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return bucket_gone(key) };
+        let Some((rules, _)) = rules_of(&self.control.view(), key) else { return NodeError::BucketGone };
         let need = rules.reads.need;
         let reached = rules.reads.owners.iter().filter(|owner| self.reaches(**owner)).count();
         match self.store.read(key) {

@@ -177,7 +177,7 @@ impl Download {
             match read {
                 Ok(found) => break body_of(found),
                 Err(NodeError::Corrupt { .. }) => break None,
-                Err(error) => retries.wait_or_give_up(self.file.with_bucket_name(error)).await?,
+                Err(error) => retries.wait_or_give_up(error).await?,
             }
         };
 

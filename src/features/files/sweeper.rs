@@ -289,7 +289,7 @@ impl Files {
     async fn try_delete(&self, file: &FileRef, extent: Extent) -> bool {
         let deleted = self.delete_chunks(file, extent.iter_chunks().collect()).await;
         let deleted = deleted.inspect_err(|error| tracing::debug!(%error, "chunks are left for the sweeper"));
-        matches!(deleted, Ok(()) | Err(NodeError::NoSuchBucket { .. }))
+        matches!(deleted, Ok(()) | Err(NodeError::NoSuchBucket { .. } | NodeError::BucketGone))
     }
 
     async fn delete_chunks(&self, file: &FileRef, chunks: Vec<Chunk>) -> Result<(), NodeError> {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
-use ringfort_base::id::PartitionId;
 use ringfort_base::limits::{OPERATION_BUDGET, ROWS_BUDGET};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::kv::index::{self, Candidates, Index, IndexRequest, IndexResponse, Search, Selection, Type};
@@ -20,7 +19,6 @@ use ringfort_proto::message::{Request, RequestFrame, Response, Why};
 use ringfort_runtime::join::join_all;
 
 use super::Indexes;
-use ringfort_kv::coordinator::bucket_gone;
 use ringfort_kv::list::walk::classes;
 use ringfort_kv::list::{Found, Listed};
 use ringfort_runtime::cluster::view::{Lane, View, rule};
@@ -178,8 +176,7 @@ impl Run<'_> {
         while self.left_ms() > 0 {
             let view = self.indexes.control.view();
             let bucket = self.search.index.bucket;
-            let known =
-                view.bucket(bucket).ok_or_else(|| bucket_gone(&IndexKey::in_partition(PartitionId(0), bucket, &[])))?;
+            let known = view.bucket(bucket).ok_or(NodeError::BucketGone)?;
             let rules: Vec<_> = view
                 .state
                 .layout
@@ -189,7 +186,14 @@ impl Run<'_> {
             let plan = match rows::plan(&rules, &classes(&self.indexes.keys, &rules), &self.without) {
                 Ok(plan) => plan,
                 Err(TooFew { there, need }) if !self.is_building => {
-                    return Err(NodeError::TooFewOwners { answered: there, need });
+                    let is_alone = view.state.layout.nodes.len() == 1;
+                    let gap = self.indexes.store.gaps().all().into_iter().find_map(|gap| gap.in_bucket(bucket));
+                    return Err(match gap.filter(|_| is_alone) {
+                        Some(gap) => {
+                            NodeError::Corrupt { detail: format!("partition {} has lost keys", gap.partition()) }
+                        }
+                        None => NodeError::TooFewOwners { answered: there, need },
+                    });
                 }
                 Err(_) if SteadyTime::now() >= self.began + BUILD_WAIT => {
                     return Err(NodeError::IndexBuilding(self.query.index.clone()));

@@ -9,7 +9,6 @@ use super::view::id_texts;
 use super::{Registers, Stored, check_time, from_json, put_json, register};
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_base::{checksum, codec, schema};
-use ringfort_kv::coordinator::bucket_gone;
 use ringfort_kv::list::{Listed, Range};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
@@ -66,7 +65,7 @@ impl Registers {
         state: &Stored,
     ) -> Result<(), NodeError> {
         let bucket = self.control.state().buckets.get(&refused_bucket(key.bucket())).map(|bucket| bucket.id);
-        let bucket = bucket.ok_or_else(|| bucket_gone(key))?;
+        let bucket = bucket.ok_or(NodeError::BucketGone)?;
         let prefix = key_of(key.user_key(), "");
         let range = Range { prefix: prefix.clone().into(), after: Vec::new(), way: Way::Forward };
         let (page, _) = self.keys.list_bucket(bucket, range, PAGE_MAX, Depth::Brief).await?;
@@ -84,7 +83,7 @@ impl Registers {
 
     async fn write_refused(&self, key: &IndexKey, name: &str, action: Action) -> Result<(), NodeError> {
         let view = self.control.view();
-        let bucket = view.state.buckets.get(&refused_bucket(key.bucket())).ok_or_else(|| bucket_gone(key))?;
+        let bucket = view.state.buckets.get(&refused_bucket(key.bucket())).ok_or(NodeError::BucketGone)?;
         Box::pin(self.keys.put_internal(&view, bucket, &Key::new(key_of(key.user_key(), name).into())?, action)).await
     }
 

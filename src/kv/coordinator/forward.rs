@@ -5,7 +5,7 @@ use futures_util::stream::FuturesUnordered;
 use ringfort_proto::kv::bucket::Kind;
 
 use crate::Keys;
-use crate::coordinator::{Done, WriteRequest, bucket_gone};
+use crate::coordinator::{Done, WriteRequest};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
@@ -38,7 +38,7 @@ impl Keys {
 
     async fn forward_by(&self, view: &View, wanted: &WriteRequest) -> Result<Round, NodeError> {
         let key = &wanted.key;
-        let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
+        let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let owners = self.0.cluster.nearest(view.assignment(key.partition()).write_owners(known.numbers).collect());
         let forwarding = self.0.cluster.begin_forward();
         let core = Forward::new(owners, SteadyTime::now().as_millis(), wanted.deadline.as_millis());

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::Keys;
-use crate::coordinator::bucket_gone;
 
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
@@ -45,7 +44,7 @@ impl Keys {
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let answer = loop {
             let (tell, told) = oneshot::channel();
-            let mut run = Run::begin(self, key, level, deadline, tell).ok_or_else(|| bucket_gone(key))?;
+            let mut run = Run::begin(self, key, level, deadline, tell).ok_or(NodeError::BucketGone)?;
             run.perform(self);
             if run.has_work() {
                 batch::join(self, run);
@@ -69,7 +68,7 @@ impl Keys {
         deadline: SteadyTime,
     ) -> Result<Option<Arc<Object>>, NodeError> {
         let view = self.view();
-        let known = view.bucket(key.bucket()).ok_or_else(|| bucket_gone(key))?;
+        let known = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?;
         let assignment = view.assignment(key.partition());
         for owner in self.0.cluster.nearest(rule(assignment.reads(known.numbers)).owners) {
             if owner == self.me() {

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::Keys;
 use crate::coordinator::read::Level;
-use crate::coordinator::{Done, WriteRequest, bucket_gone, write_rules};
+use crate::coordinator::{Done, WriteRequest, write_rules};
 use crate::maps::OPTIONAL_QUORUM_BUDGET;
 use crate::mint::{Minted, Rule, Version};
 use ringfort_base::id::NodeId;
@@ -25,20 +25,50 @@ use ringfort_store::partition::{Pending, StoreError};
 
 pub(crate) type PendingWrite = oneshot::Receiver<Result<Done, NodeError>>;
 
+/// A write that this node has applied, and not yet sent to the other owners.
+pub(crate) struct LocalWrite {
+    view: Arc<View>,
+    /// The partition's floor from before the key was read.
+    floor: u64,
+    minted: Minted,
+}
+
 impl Keys {
     /// Writes as an owner. Fails with [`NodeError::OutcomeUnknown`] if too few owners acknowledge in time.
     pub(crate) async fn coordinate(&self, wanted: WriteRequest) -> Result<Done, NodeError> {
-        self.bring_what_was_seen(&wanted).await?;
-        self.start_write(wanted, Rule::Always)?.ok_or(NodeError::Unknown)?.await.unwrap_or(Err(NodeError::Unknown))
+        let local = self.write_locally(&wanted).await?;
+        self.finish_write(wanted, local).await
+    }
+
+    /// The first half of [`Self::coordinate`]. After an error, the write has had no effect.
+    pub(crate) async fn write_locally(&self, wanted: &WriteRequest) -> Result<LocalWrite, NodeError> {
+        self.bring_what_was_seen(wanted).await?;
+        self.create_version(wanted, Rule::Always)
+    }
+
+    /// The second half of [`Self::coordinate`].
+    pub(crate) async fn finish_write(&self, wanted: WriteRequest, local: LocalWrite) -> Result<Done, NodeError> {
+        self.start_replication(wanted, local)?.ok_or(NodeError::Unknown)?.await.unwrap_or(Err(NodeError::Unknown))
     }
 
     /// Creates the version and starts to replicate it. This node must hold what the write replaces.
     /// `None` if the rule leaves the key as it is.
     pub(crate) fn start_write(&self, wanted: WriteRequest, rule: Rule<'_>) -> Result<Option<PendingWrite>, NodeError> {
+        let local = self.create_version(&wanted, rule)?;
+        self.start_replication(wanted, local)
+    }
+
+    fn create_version(&self, wanted: &WriteRequest, rule: Rule<'_>) -> Result<LocalWrite, NodeError> {
         let view = self.view();
         let floor = self.0.store.floor(wanted.key.partition());
-        let Minted { version, pending } = self.mint(&view, &wanted.key, &wanted.update, rule)?;
+        let minted = self.mint(&view, &wanted.key, &wanted.update, rule)?;
+        Ok(LocalWrite { view, floor, minted })
+    }
+
+    fn start_replication(&self, wanted: WriteRequest, local: LocalWrite) -> Result<Option<PendingWrite>, NodeError> {
+        let LocalWrite { view, floor, minted: Minted { version, pending } } = local;
         let Some(version) = version else { return Ok(None) };
+
         let (tell, told) = oneshot::channel();
         if version.is_repeat
             && let Some(done) = self.0.answered.find((wanted.key.bucket(), wanted.update.op))
@@ -179,7 +209,7 @@ impl Run {
         // A repeat stores at most a log entry.
         let sealed = pending.as_mut().filter(|_| !version.is_repeat).and_then(Pending::take_sealed);
         let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
-        let rules = write_rules(&view, &wanted.key, wanted.w).ok_or_else(|| bucket_gone(&wanted.key))?;
+        let rules = write_rules(&view, &wanted.key, wanted.w).ok_or(NodeError::BucketGone)?;
         let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let me = kv.me();
         let deadline = wanted.deadline;

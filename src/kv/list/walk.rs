@@ -187,7 +187,7 @@ impl Walk {
                 }
                 self.run = Some(run);
                 // If the bucket was removed, the rows may be only its remains.
-                return self.view().bucket(self.bucket).map(|_| ()).ok_or_else(|| self.bucket_gone());
+                return self.view().bucket(self.bucket).map(|_| ()).ok_or(NodeError::BucketGone);
             }
             if let Some(ahead) = ahead {
                 stale += 1;
@@ -230,7 +230,7 @@ impl Walk {
     fn begin(&self) -> Result<Result<Run, TooFew>, NodeError> {
         let view = self.view();
         let me = self.kv.me();
-        let known = view.bucket(self.bucket).ok_or_else(|| self.bucket_gone())?;
+        let known = view.bucket(self.bucket).ok_or(NodeError::BucketGone)?;
         let partitions = view.state.layout.assignments().filter(|(partition, _)| self.partitions.contains(*partition));
         let rules: Vec<(PartitionId, Quorum)> =
             partitions.map(|(partition, assignment)| (partition, rule(assignment.reads(known.numbers)))).collect();
@@ -387,10 +387,6 @@ impl Walk {
     fn too_few(&mut self, TooFew { there, need }: TooFew) -> NodeError {
         let why = self.why.take().filter(|_| (there, need) == (0, 1));
         why.unwrap_or(NodeError::TooFewOwners { answered: there, need })
-    }
-
-    fn bucket_gone(&self) -> NodeError {
-        NodeError::NoSuchBucket { name: format!("number {}", self.bucket.0) }
     }
 }
 

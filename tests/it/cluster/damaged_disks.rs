@@ -88,6 +88,11 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
     }
     assert!(refused.contains(&DAMAGED_KEY) && refused.len() <= 3, "only the keys of one block: {refused:?}");
 
+    let index = json!({ "field": "/n", "type": "number" }).to_string();
+    assert!(call(&cluster.client(0), "PUT", "/v1/buckets/t/indexes/n", &[], index).await.status < 300);
+    let query = call(&cluster.client(0), "GET", "/v1/kv/t?index=n&equals=1", &[], "").await;
+    assert_eq!(query.problem(), (500, "corrupt".into()));
+
     stop(&cluster, 0).await;
     accept_loss(&cluster, 0);
     let examined = damage::doctor(&cluster.data(0), &[], "");
@@ -208,6 +213,20 @@ async fn a_damaged_member_serves_its_other_keys_while_a_peer_is_down() {
     assert_eq!(call(&cluster.client(0), "PUT", &path, &[], "another owner takes it").await.status, 200);
     until_refilled(&cluster, 0).await;
     assert_eq!(total(&cluster, "ringfort_stored_keys").await, 903);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_write_that_meets_damage_goes_to_another_owner() {
+    let mut cluster = cluster().await;
+    damage_a_table(&mut cluster).await;
+    stop(&cluster, 0).await;
+    restart(&mut cluster, &[0]).await;
+
+    let client = cluster.client(0);
+    assert_eq!(call(&client, "PUT", &format!("/v1/kv/t/k{DAMAGED_KEY}"), &[], "new").await.status, 200);
+
+    let spare = async || call(&client, "GET", "/v1/status", &[], "").await.json()["survives"]["machines"] == 1;
+    until("no spare machine during the refill", async || !spare().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -201,7 +201,9 @@ async fn a_bucket_that_is_removed_is_gone_everywhere_and_one_of_its_name_is_empt
     let removed = call(&nodes[1].owner(), "DELETE", "/v1/buckets/b", &[], "").await;
     assert!(removed.status < 300, "{removed:?}");
     for node in &nodes {
-        let gone = eventually("the bucket is gone", async || listed(node, 100).await.err()).await;
+        let gone =
+            eventually("the bucket is gone", async || listed(node, 100).await.err().filter(|it| it.status != 503))
+                .await;
         assert_eq!(gone.problem(), (404, "no_such_bucket".to_owned()));
     }
     let made = call(&nodes[2].owner(), "PUT", "/v1/buckets/b", &[], "{}").await;

@@ -113,13 +113,14 @@ impl RefusalView {
 /// Whether a problem code means that the cluster failed, in which case other alarms report the cause. Hitting a limit,
 /// such as `busy`, is not a failure.
 fn is_cluster_failure(code: &str) -> bool {
-    const CODES: [&str; 13] = [
+    const CODES: [&str; 14] = [
         "no_quorum",
         "outcome_unknown",
         "no_control",
         "no_contact",
         "stopping",
         "restoring",
+        "bucket_changed",
         "not_a_member",
         "index_failed",
         "index_building",
