@@ -3,7 +3,7 @@
 pub(crate) mod progress;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -115,7 +115,12 @@ fn open(RestoreArguments { file, key, .. }: &RestoreArguments) -> Result<(Source
     let key = key.as_deref().map(|key| secret::read_whole(key, PEM_BYTES_MAX)).transpose()?;
     let bad = |why: String| Failure::new(Exit::BadData, format!("{}: {why}; nothing was sent", file.display()));
     let opened = |source: Source| encryption::decrypting_reader(source.reader, key.as_deref()).map_err(bad);
-    let source = Source::open(file)?;
+    let source = Source::open(file).map_err(|mut failure| {
+        if file.parent() == Some(Path::new("")) && !file.exists() {
+            failure.message += "; to restore a backup that `ringfort backups` lists, add `--listed` or `--s3`";
+        }
+        failure
+    })?;
     let mut len = source.len;
     if key.is_some() && len.is_some() {
         // A first pass finds damage before anything is sent, and the length.

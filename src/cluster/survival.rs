@@ -12,6 +12,7 @@ use ringfort_proto::cluster::ring::survives;
 use ringfort_proto::cluster::ring::survives::Cause;
 use ringfort_proto::control::State;
 use ringfort_proto::control::members::{Member, MemberState};
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::cluster::status::is_synced;
 
 /// How many machine failures this cluster survives.
@@ -36,7 +37,9 @@ impl Ring {
     pub fn survives(&self) -> Survives {
         let state = self.control.state();
         let live = self.cluster.reached();
-        let margins = survives::survives(&state.layout, &live, &state.user_numbers());
+        let mut intact = live.clone();
+        intact.retain(|node| !self.is_damaged(&state, *node));
+        let margins = survives::survives(&state.layout, &intact, &state.user_numbers());
         let data = margins.strict.or(margins.weak).map(|margins| margins.machines);
         let voters = self.control.group.voters();
         let votes = voters.iter().filter(|voter| live.contains(voter)).count().checked_sub(voters.len() / 2 + 1);
@@ -66,6 +69,12 @@ impl Ring {
         Survives { machines: u32::try_from(machines).unwrap_or(u32::MAX), reason, next: text, page }
     }
 
+    /// Whether a member lacks some of its copies. Each of the first two alarms alone can outlast the repair.
+    fn is_damaged(&self, state: &State, node: NodeId) -> bool {
+        let has = |code| self.cluster.has_alarm(node, code);
+        state.layout.has_others(node) && ((has(Code::ScrubFailed) && has(Code::CorruptRecord)) || has(Code::FilesGone))
+    }
+
     /// The operator's next step to survive more: the first case below that applies.
     fn next_step(&self, state: &State, live: &BTreeSet<NodeId>) -> Step {
         let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
@@ -77,6 +86,12 @@ impl Ring {
         if !down.is_empty() {
             let text = format!("start the {} machines that are down", down.len());
             return Step { text, page: "/members?show=trouble".to_owned() };
+        }
+        if let Some((id, member)) = state.members.iter().filter(there).find(|(id, _)| self.is_damaged(state, **id)) {
+            return Step {
+                text: format!("see the alarm about the disk of {}", member.name),
+                page: format!("/members/{id}"),
+            };
         }
         if let Some(staged) = state.staged.as_ref() {
             let text = format!("look at plan {}, which waits, and start it", staged.version);

@@ -13,6 +13,8 @@ use ringfort_store::gaps::Gap;
 
 const REFILL_ADVICE: &str = "Check the disk, and start any machine that is down: this one copies the keys back from the \
     others. If they have lost them too, stop each damaged machine and run `ringfort doctor --accept-loss`.";
+const BLOCKED_ADVICE: &str = "Check the disk. Another owner has lost its data too, so each waits for the other. To go on \
+    with the copies that are left, stop this machine and run `ringfort doctor --accept-loss`.";
 const RESTORE_ADVICE: &str = "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME \
     --replace`. That also undoes its changes since the backup. To give up only the destroyed keys, stop the machine and \
     run `ringfort doctor --accept-loss`.";
@@ -49,7 +51,13 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
     }
 
     let cause = format!("Damage on the disk has destroyed {}. All other keys are served.", losses.join(", and "));
-    let to_do = if has_copies {
+    let has_lost_owner = |gap: &Gap| {
+        let owners = &state.layout.assignment(gap.partition()).now.owners;
+        owners.iter().any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
+    };
+    let to_do = if has_copies && gaps.iter().any(has_lost_owner) {
+        BLOCKED_ADVICE
+    } else if has_copies {
         REFILL_ADVICE
     } else if restorable.is_empty() {
         GIVE_UP_ADVICE

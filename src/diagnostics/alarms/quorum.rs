@@ -117,7 +117,9 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
         [_] => (format!("While {} is missing, ", list_nodes(state, &missing)), "some", "the"),
         _ => (format!("While {} are missing, ", list_nodes(state, &missing)), "some", "the"),
     };
-    let (safe, to_do) = if partition_owners.iter().any(|owner| state.layout.is_lost(*owner)) {
+    let (safe, to_do) = if missing.iter().any(|owner| state.is_gone(*owner)) {
+        ("", "A recovery has excluded these machines. Give up their copies with `ringfort remove NAME --accept-loss`.")
+    } else if partition_owners.iter().any(|owner| state.layout.is_lost(*owner)) {
         ("", "Start any machine that is down, and see the alarm `recovering`.")
     } else {
         (

@@ -431,11 +431,8 @@ impl Code {
             Self::QueueUnattended => warning(54, "queue_unattended", "has a queue that no worker takes from"),
             Self::CopiesDiffer => warning(58, "copies_differ", "has data that stays different from its other copies")
                 .causes(&[Self::DiskFull, Self::CorruptRecord]),
-            Self::ScrubFailed => warning(59, "scrub_failed", "has data that failed the daily scrub").causes(&[
-                Self::CorruptRecord,
-                Self::FilesGone,
-                Self::DiskFull,
-            ]),
+            Self::ScrubFailed => warning(59, "scrub_failed", "has data that failed the daily scrub")
+                .causes(&[Self::FilesGone, Self::DiskFull]),
             Self::CleanupFailing => warning(60, "cleanup_failing", "cannot free the space of old data").causes(&[
                 Self::CorruptRecord,
                 Self::DiskFull,

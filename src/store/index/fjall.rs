@@ -499,6 +499,9 @@ fn poisoned(text: String) -> String {
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
         lsm_tree::Error::Io(error) => from_io(error),
+        lsm_tree::Error::ChecksumMismatch { .. } => {
+            IndexError::Corrupt { detail: "a block of the index does not match its checksum".to_owned() }
+        }
         // All other errors mean damaged data.
         other => IndexError::Corrupt { detail: other.to_string() },
     }

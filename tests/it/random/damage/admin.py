@@ -151,7 +151,8 @@ class Admin:
     def damaged_data(self, alarms):
         """One damaged member repairs itself."""
         damaged = [machine for machine in self.concerned(alarms, *DAMAGE_ALARMS) if failed_checks(machine)]
-        if len(self.site.machines) == 1 or self.has_lasted("damage", len(damaged) > 1):
+        incomplete = {*damaged, *self.concerned(alarms, "recovering")}
+        if len(self.site.machines) == 1 or self.has_lasted("damage", damaged and len(incomplete) > 1):
             for machine in damaged:
                 self.accept_loss(machine)
         require(not damaged, f"{[machine.name for machine in damaged]} have damaged data; the alarms are {alarms}")
