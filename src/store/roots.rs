@@ -11,7 +11,8 @@ use crate::marks;
 use crate::partition::files::Needed;
 
 /// Relative to the data directory. The index is not listed because it may be rebuilt.
-const WATCHED: [&str; 3] = ["", "journal", "identity"];
+const WATCHED: [&str; 3] = ["", JOURNAL, "identity"];
+const JOURNAL: &str = "journal";
 
 /// The identities of the watched directories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,14 +32,15 @@ impl Roots {
         Self(WATCHED.into_iter().filter_map(|name| Some((name, who(&data.join(name)).ok()?))).collect())
     }
 
-    /// The first directory that is missing or was replaced. One that cannot be checked counts as present.
+    /// The first directory that is missing or was replaced. One that cannot be checked counts as present. A missing
+    /// journal is left to [`Files`], because a start recovers it like its files.
     #[must_use]
     pub fn gone(&self, data: &Path) -> Option<PathBuf> {
         let is_gone = |(name, was): &(&'static str, Who)| {
             let path = data.join(name);
             match who(&path) {
                 Ok(now) => (now != *was).then_some(path),
-                Err(error) => (error.kind() == io::ErrorKind::NotFound).then_some(path),
+                Err(error) => (error.kind() == io::ErrorKind::NotFound && *name != JOURNAL).then_some(path),
             }
         };
         self.0.iter().find_map(is_gone)
@@ -141,7 +143,7 @@ mod tests {
         let roots = Roots::note(&data);
         assert_eq!(roots.gone(&data), None, "one that was never there is not missed");
         std::fs::rename(data.join("journal"), dir.path().join("aside")).unwrap();
-        assert_eq!(roots.gone(&data), Some(data.join("journal")));
+        assert_eq!(roots.gone(&data), None, "its files are reported");
         std::fs::create_dir(data.join("journal")).unwrap();
         assert_eq!(roots.gone(&data), Some(data.join("journal")), "another one");
         std::fs::remove_dir(data.join("journal")).unwrap();

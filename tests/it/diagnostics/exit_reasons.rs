@@ -272,7 +272,7 @@ async fn a_journal_that_is_taken_away_under_a_running_node_is_told_and_nothing_m
     };
     let alarm = eventually("another node tells it", async || told().await?).await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
-    assert!(cause.contains("/journal was removed or renamed while the node runs"), "{alarm}");
+    assert!(cause.contains("/journal/") && cause.contains("was removed or renamed while the node runs"), "{alarm}");
     let mut status = support::command(cluster.dir.path(), &["status", "--url", &cluster.urls()[0]]);
     status.env("RINGFORT_TOKEN", cluster.token());
     let status = support::ended(status);

@@ -1,6 +1,7 @@
 """Scenarios of three machines: the procedures of docs/operation/cluster.md."""
 import os
 import re
+import shutil
 
 from damage import disk
 from damage.admin import BAD_DATA
@@ -65,6 +66,9 @@ def journal_removed(round):
     victim = round.rng.choice(round.site.machines)
 
     round.bring_into(victim, "running")
+    if round.turn % 2:
+        round.begin("delete", "journal")
+        shutil.rmtree(f"{victim.data}/journal")
     for path in disk.files(victim.data, "journal-segment"):
         round.begin("delete", path)
         os.remove(f"{victim.data}/{path}")
@@ -254,6 +258,12 @@ def moved(round):
     when_allowed(round, "members", "find", *(f"127.0.0.1:{machine.peer_port}" for machine in others))
     site.await_rest()
 
+    # The image finds its original through the addresses in the invite.
+    def require_new_address():
+        member, = (it for it in others[0].get("/v1/members")["members"] if it["name"] == first.name)
+        require(f"127.0.0.1:{first.peer_port}" in member["addresses"], f"{first.name} has not announced its address")
+
+    round.host.wait_for("answer", require_new_address)
     round.begin("image")
     image.launch("--join", others[0].invite())
     round.host.wait_for("answer", lambda: require(image.exit_status() is not None, "an image of a member runs"))
