@@ -7,6 +7,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -16,6 +17,9 @@ use crate::machine::View;
 use crate::snapshot;
 use crate::snapshot::{Snapshot, Writer};
 use ringfort_base::id::ClusterId;
+use ringfort_base::time;
+
+const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// The copy that belongs to a control directory.
 #[must_use]
@@ -48,6 +52,8 @@ struct Progress {
     written: View,
     /// Whether the next newer state is written even if it has the same ids and members.
     is_due: bool,
+    /// When a failed write is repeated, even if the state has not changed.
+    retry_at: Option<Instant>,
     writing: Option<oneshot::Receiver<io::Result<()>>>,
 }
 
@@ -57,7 +63,7 @@ impl Keeper {
         let written = View::new(found.last, found.membership, Arc::new(found.state));
         Self {
             writer: Writer::new(path(dir)),
-            progress: Mutex::new(Progress { written, is_due: false, writing: None }),
+            progress: Mutex::new(Progress { written, is_due: false, retry_at: None, writing: None }),
         }
     }
 
@@ -74,21 +80,23 @@ impl Keeper {
                 Ok(Ok(())) | Err(TryRecvError::Closed) => {}
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "the copy of the control state could not be written");
-                    progress.is_due = true;
+                    progress.retry_at = Some(time::mono() + RETRY_AFTER);
                 }
             }
             progress.writing = None;
         }
 
         let written = &progress.written;
-        if view.next > written.next && (progress.is_due || has_essential_change(written, view)) {
-            *progress = Progress { written: view.clone(), is_due: false, writing: self.begin(view) };
+        let has_changed = view.next > written.next && (progress.is_due || has_essential_change(written, view));
+        if has_changed || progress.retry_at.is_some_and(|at| time::mono() >= at) {
+            *progress = Progress { written: view.clone(), is_due: false, retry_at: None, writing: self.begin(view) };
         }
     }
 
     /// Writes the last state and waits for it.
     pub fn close(&self, view: &View) {
-        if view.next > self.progress.lock().written.next {
+        let progress = self.progress.lock();
+        if view.next > progress.written.next || progress.retry_at.is_some() {
             self.begin(view);
         }
         self.writer.close();
