@@ -98,3 +98,26 @@ async fn a_directory_of_release_0_1_0_opens_whole() {
     assert_eq!(call(&owner, "GET", "/v1/users", &[], "").await.json()["users"][0]["name"], "ann");
     assert_eq!(call(&owner, "PUT", "/v1/kv/readings/room-7", &[], "new").await.status, 200);
 }
+
+/// It is a restored copy, has lost one block of a table, and was killed.
+#[tokio::test]
+async fn a_directory_of_format_level_4_opens_whole() {
+    let dir = tempfile::tempdir().unwrap();
+    let packed = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/data-level-4.tar.gz");
+    assert!(Command::new("tar").args(["-xzf", packed, "-C"]).arg(dir.path()).status().unwrap().success());
+    let node = Node::start(&dir.path().join("data")).await;
+    let owner = node.owner();
+    let read = async |key: &str| call(&owner, "GET", &format!("/v1/kv/{key}"), &[], "").await;
+
+    assert_eq!(read("readings/last").await.text(), "in the journal only");
+    let lost = [103, 125, 126, 127, 132, 134, 135, 136, 140, 146, 150, 162, 163, 170, 179];
+    for number in 100..200 {
+        let response = read(&format!("meters/m{number}")).await;
+        if lost.contains(&number) {
+            assert_eq!(response.problem(), (500, "corrupt".to_owned()));
+        } else {
+            assert_eq!(response.json(), format!("{number}.").repeat(40));
+        }
+    }
+    assert_eq!(call(&owner, "POST", "/v1/promote", &[], "").await.json()["was_copy"], true);
+}
