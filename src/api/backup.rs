@@ -1,6 +1,7 @@
 //! Backups and restores of the whole cluster.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -11,6 +12,7 @@ use futures_util::stream;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use tokio::sync::mpsc;
 
 use crate::describe;
 use crate::describe::{Content, OperationSpec};
@@ -33,6 +35,8 @@ use ringfort_proto::kv::backup;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::questions::Unanswered;
 use ringfort_runtime::disk::Pieces;
+use ringfort_runtime::error::NodeError;
+use ringfort_transfer::import::ImportProgress;
 
 const BACKUP_PARAM: Param = Param::from_pattern("/v1/backups/{name}");
 
@@ -194,11 +198,29 @@ async fn restore_listed(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let (parts, body) = request.into_parts();
-    let name = BACKUP_PARAM.extract(&parts.uri)?;
-    let request: RestoreRequest = body::document(&node, &parts.headers, body).await?;
+    let name = BACKUP_PARAM.extract(request.uri())?;
+    let backups = Arc::clone(&node.backups);
+    run_restore(
+        &node,
+        request,
+        move |options, to| async move { backups.restore_listed(&caller, &name, options, to).await },
+    )
+    .await
+}
 
-    let restore = move |to| async move { node.backups.restore_listed(&caller, &name, request.into(), to).await };
+/// Runs a restore with the options in the request's body, and streams its progress if the client asks for that.
+pub(crate) async fn run_restore<F>(
+    node: &Node,
+    request: Request,
+    restore: impl FnOnce(RestoreOptions, mpsc::Sender<ImportProgress>) -> F + Send + 'static,
+) -> Result<Response, Problem>
+where
+    F: Future<Output = Result<RestoreReport, NodeError>> + Send,
+{
+    let (parts, body) = request.into_parts();
+    let request: RestoreRequest = body::document(node, &parts.headers, body).await?;
+
+    let restore = move |to| restore(request.into(), to);
     if lines::are_wanted(&parts.headers) {
         return Ok(lines::tell(restore));
     }

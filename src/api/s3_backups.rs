@@ -1,21 +1,21 @@
 //! `/v1/s3-backups` lists the backups in S3 and restores them.
 
+use std::sync::Arc;
+
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::{Extension, Json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{RestoreRequest, describe_listed_restore};
+use crate::backup::{describe_listed_restore, run_restore};
 use crate::describe::{self, Content, ResponseSpec};
 use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
-use ringfort_backup::restore::listed::quietly;
 use ringfort_backup::s3::S3Backup;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
 use ringfort_http::route::Route;
-use ringfort_http::{body, lines};
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_runtime::caller::Caller;
@@ -58,13 +58,8 @@ async fn restore(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let (parts, body) = request.into_parts();
-    let name = BACKUP_PARAM.extract(&parts.uri)?;
-    let request: RestoreRequest = body::document(&node, &parts.headers, body).await?;
-
-    let restore = move |to| async move { node.s3_backups.restore(&caller, &name, request.into(), to).await };
-    if lines::are_wanted(&parts.headers) {
-        return Ok(lines::tell(restore));
-    }
-    Ok(Json(quietly(restore).await?).into_response())
+    let name = BACKUP_PARAM.extract(request.uri())?;
+    let backups = Arc::clone(&node.s3_backups);
+    run_restore(&node, request, move |options, to| async move { backups.restore(&caller, &name, options, to).await })
+        .await
 }
