@@ -116,13 +116,13 @@ pub async fn recover(data: &Path, accept_loss: bool) -> Result<Outcome, OfflineE
         return Ok(Outcome::Finished);
     }
     let known = recover::known(&dir.sub("control")).map_err(failed)?;
-    let said = ask_all(&dir, &identity, &known).await?;
+    let answers = ask_all(&dir, &identity, &known).await?;
     let may_vote = !memory::read(&dir.sub("journal")).map_err(failed)?.is_some_and(|memory| memory.pledge_broken);
-    let lost = match judge(identity.node, may_vote, &known, &said) {
+    let lost = match judge(identity.node, may_vote, &known, &answers) {
         Ok(lost) => lost,
         Err(reason) => return Ok(Outcome::Refused(reason)),
     };
-    let survey = survey(&identity, &known, &said, &lost, &holders::heard(data));
+    let survey = survey(&identity, &known, &answers, &lost, &holders::heard(data));
     if !accept_loss {
         return Ok(Outcome::Surveyed(survey));
     }
@@ -148,14 +148,14 @@ fn judge(
     me: NodeId,
     may_vote: bool,
     known: &Known,
-    said: &BTreeMap<NodeId, PeerAnswer>,
+    answers: &BTreeMap<NodeId, PeerAnswer>,
 ) -> Result<BTreeSet<NodeId>, String> {
     let members = &known.members;
     if known.state.member(me).is_none() {
         return Err(format!("node {me} is no member of this cluster any more, so that it cannot go on for it"));
     }
-    for (node, said) in said {
-        match said {
+    for (node, answer) in answers {
+        match answer {
             PeerAnswer::Later => {
                 return Err(format!("the cluster went on without this node: node {node} is of a later generation"));
             }
@@ -174,9 +174,9 @@ fn judge(
         }
     }
 
-    let answer = |node: u64| said.get(&NodeId(node));
+    let answer = |node: u64| answers.get(&NodeId(node));
     let is_there = |node| node == me.0 || !matches!(answer(node), None | Some(PeerAnswer::Nothing(_)));
-    let has_fork = said.values().any(|answer| matches!(answer, PeerAnswer::Diverged { .. }));
+    let has_fork = answers.values().any(|answer| matches!(answer, PeerAnswer::Diverged { .. }));
     let votes = |node| if node == me.0 { may_vote } else { matches!(answer(node), Some(PeerAnswer::Here(_))) };
     if !has_fork && (members.is_majority(votes) || members.is_majority(|node| node == me.0)) {
         let reason = "a majority of the voters is there, this node included: nothing is lost; start this node";
@@ -188,14 +188,14 @@ fn judge(
 fn survey(
     identity: &Identity,
     known: &Known,
-    said: &BTreeMap<NodeId, PeerAnswer>,
+    answers: &BTreeMap<NodeId, PeerAnswer>,
     lost: &BTreeSet<NodeId>,
     heard: &BTreeMap<NodeId, String>,
 ) -> Survey {
     let state = &known.state;
     let name = |node: &NodeId| state.members.get(node).map_or_else(|| "?".to_owned(), |member| member.name.clone());
     let voters: BTreeSet<NodeId> = known.members.voters.iter().flatten().copied().map(NodeId).collect();
-    let found = |node: &NodeId| match said.get(node) {
+    let found = |node: &NodeId| match answers.get(node) {
         _ if *node == identity.node => "this node".to_owned(),
         Some(PeerAnswer::Here(_)) => "is there, and knows no more".to_owned(),
         Some(PeerAnswer::NotVoting(_)) => "is there, but has lost its vote; it stays a member".to_owned(),
@@ -211,7 +211,7 @@ fn survey(
 
     let mut given_up = given_up(known, lost);
     let mut dropped_buckets = BTreeSet::new();
-    for (node, answer) in said {
+    for (node, answer) in answers {
         let PeerAnswer::Diverged { own_buckets, last_change } = answer else { continue };
         given_up.push(format!("the other history of node {node}, whose last change is of {last_change}"));
         dropped_buckets.extend(own_buckets.iter().cloned());
@@ -314,9 +314,9 @@ async fn ask_all(
     peers.left(state.member(identity.node).map(|me| me.addresses.clone()).unwrap_or_default());
     let lanes = Lanes::new(Some(peers.clone()));
     let asked = others.keys().map(|node| ask_one(&lanes, &peers, &ear, *node, known));
-    let said = join_all(asked).await;
+    let answers = join_all(asked).await;
     peers.close().await;
-    Ok(others.into_keys().zip(said).collect())
+    Ok(others.into_keys().zip(answers).collect())
 }
 
 async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId, known: &Known) -> PeerAnswer {

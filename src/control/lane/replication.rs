@@ -205,12 +205,12 @@ fn unreachable<E: std::error::Error>(error: LaneError) -> RpcError<E> {
 }
 
 fn unexpected<E: std::error::Error>(answer: &Response) -> RpcError<E> {
-    let said = AnyError::error(match answer {
+    let cause = AnyError::error(match answer {
         Response::Unable(reason) => reason.as_str(),
         Response::Over => "that node is of a later generation",
         _ => "that node answered something else",
     });
-    RPCError::Network(NetworkError::new(&said))
+    RPCError::Network(NetworkError::new(&cause))
 }
 
 impl RaftNetwork<Types> for Peer {

@@ -88,7 +88,7 @@ struct Peer {
     /// When its last direct message arrived.
     heard_ms: Option<u64>,
     /// The start number in that message.
-    heard_start: Option<u64>,
+    reported_start: Option<u64>,
     link: Link,
     /// When to announce to it next, and the wait after that.
     knock_ms: u64,
@@ -175,7 +175,7 @@ impl Membership {
         let seen = PeerState::unheard(now_ms);
         let link = Link::Unknown;
         self.peers
-            .insert(node, Peer { record: None, heard_ms: None, heard_start: None, link, knock_ms, wait_ms, seen });
+            .insert(node, Peer { record: None, heard_ms: None, reported_start: None, link, knock_ms, wait_ms, seen });
         self.look(now_ms);
     }
 
@@ -199,7 +199,7 @@ impl Membership {
         let Some(peer) = self.peers.get_mut(&from) else { return Err(Ignored::Stranger) };
         let (record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.heard_ms = Some(now_ms);
-        peer.heard_start = Some(record.start);
+        peer.reported_start = Some(record.start);
         let newer = |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(newer) {
             let went = record.goodbye.is_some().then_some(record.start);
@@ -288,7 +288,7 @@ impl Membership {
     #[must_use]
     pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
         let peer = self.peers.get(&node)?;
-        let heard = peer.heard_start?;
+        let heard = peer.reported_start?;
         let ids = self.swim.iter_membership_state().map(Member::id).filter(|id| id.node == node);
         let recorded = peer.record.as_ref().map(|(record, _)| record.start);
         ids.map(|id| id.start).chain(recorded).chain(remembered).max().filter(|known| *known > heard)
