@@ -318,15 +318,39 @@ impl Scrubber {
 
     /// Compares the files of a partition with their checksums, and repairs the damaged ones.
     async fn check_tables(&self, partition: PartitionId, priority: Priority) -> Result<(), NodeError> {
+        let mut damaged = BTreeSet::new();
+        let checked = self.find_damaged_tables(partition, priority, &mut damaged).await;
+        if damaged.is_empty() {
+            return checked;
+        }
+
+        match self.salvage(damaged.clone()).await {
+            // A salvage opens all tables, and those of other partitions may be damaged too.
+            Err(NodeError::Corrupt { .. }) => self.intact_tables.lock().clear(),
+            salvaged => return salvaged,
+        }
+        for partition in PartitionId::all() {
+            let _checked_after_the_salvage = self.find_damaged_tables(partition, priority, &mut damaged).await;
+        }
+        self.salvage(damaged).await
+    }
+
+    /// Adds the partition's damaged tables to `damaged`. Fails if one of its files could not be checked.
+    async fn find_damaged_tables(
+        &self,
+        partition: PartitionId,
+        priority: Priority,
+        damaged: &mut BTreeSet<u64>,
+    ) -> Result<(), NodeError> {
         // A failed scan may have met damage that is newer than the check of its table.
         let is_suspect = self.failed.lock().contains_key(&partition);
-        let mut damaged = BTreeSet::new();
         let mut unchecked = Ok(());
 
         let store = Arc::clone(&self.store);
         for check in worker::block("scrubbing", move || Ok(store.disk_checks(partition))).await? {
             let id = check.id();
-            if !is_suspect && self.intact_tables.lock().contains(&id) {
+            let is_known = matches!(id, CheckId::Table(table) if damaged.contains(&table));
+            if is_known || (!is_suspect && self.intact_tables.lock().contains(&id)) {
                 continue;
             }
 
@@ -343,7 +367,7 @@ impl Scrubber {
             }
         }
 
-        if damaged.is_empty() { unchecked } else { self.salvage(damaged).await }
+        unchecked
     }
 
     async fn salvage(&self, tables: BTreeSet<u64>) -> Result<(), NodeError> {

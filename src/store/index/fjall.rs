@@ -498,6 +498,10 @@ fn poisoned(text: String) -> String {
 #[expect(clippy::wildcard_enum_match_arm, reason = "a foreign enum that may grow")]
 pub(super) fn from_lsm(error: &lsm_tree::Error) -> IndexError {
     match error {
+        // The engine seeks to a table's trailer from the end, which fails so if the file is shorter than that.
+        lsm_tree::Error::Io(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            IndexError::Corrupt { detail: format!("a table of the index is truncated: {error}") }
+        }
         lsm_tree::Error::Io(error) => from_io(error),
         lsm_tree::Error::ChecksumMismatch { .. } => {
             IndexError::Corrupt { detail: "a block of the index does not match its checksum".to_owned() }

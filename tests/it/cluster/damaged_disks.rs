@@ -100,6 +100,31 @@ async fn the_scrub_finds_damage_behind_the_cache_and_the_doctor_removes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_salvage_includes_a_damaged_table_of_other_partitions() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.bucket("t", json!({})).await;
+    let client = cluster.client(0);
+    let mut keys = Vec::new();
+    for key in ["t/a", "t/b"] {
+        keys.push((call(&client, "GET", &format!("/v1/where/{key}"), &[], "").await.json()["partition"].as_u64(), key));
+    }
+    keys.sort();
+
+    // Each stop writes a table, which begins at the partition of its key.
+    for (_, key) in &keys {
+        put(&cluster, key, 1).await;
+        stop(&cluster, 0).await;
+        restart(&mut cluster, &[0]).await;
+    }
+    damage::tables(&cluster.data(0)).iter().for_each(|table| damage::cut(table, 10));
+
+    let path = format!("/v1/kv/{}", keys[0].1);
+    assert_eq!(call(&client, "GET", &path, &[], "").await.problem(), (500, "corrupt".into()));
+    until("the value from the journal", async || call(&client, "GET", &path, &[], "").await.status == 200).await;
+    assert_eq!(metric(&client, "ringfort_salvaged_tables_total").await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_members_replace_their_damaged_tables_without_a_restart() {
     let mut cluster = cluster().await;
     damage_a_table(&mut cluster).await;
