@@ -55,6 +55,8 @@ async fn a_rescue_console_is_quiet_closed_narrow_light_and_accessible_and_its_bu
     browser.size(1440, 900).await;
     browser.go(&at("/disk")).await;
     browser.click("button:text(Read and check everything)").await;
+    // A reload before the response would cancel the form's request.
+    browser.until("the check", "return /were read in|It is being read/.test(document.body.innerText)").await;
     while !browser.text().await.contains("were read in") {
         browser.go(&at("/disk")).await;
     }
