@@ -404,11 +404,11 @@ impl Alarms {
 
         let copies = match self.control.state().layout.has_others(self.cluster.who.node) {
             true => "The other machines serve it, unless its bucket has only one copy.",
-            false => "Only a backup has another copy.",
+            false => "This machine has the only copy.",
         };
         let cause = format!("Stored data cannot be read ({location}). {copies}");
         let to_do = "Check the disk. The machine repairs what it can, and another alarm names any keys that are still lost. \
-                     This alarm ends ten minutes after the last failed read.";
+                     This alarm ends a minute after the repair.";
         Some(Finding::new(Code::CorruptRecord, self.me(), cause, to_do))
     }
 

@@ -346,7 +346,7 @@ impl Code {
             }
             // Requests hit the record only now and then, so the alarm stays until none has for a long time.
             Self::CorruptRecord => critical(14, "corrupt_record", "found stored data that it cannot read")
-                .patience_ms(0, 600_000)
+                .patience_ms(0, 60_000)
                 .causes(&[Self::FilesGone]),
             Self::QuorumAtRisk => warning(15, "quorum_at_risk", "would refuse some requests after one more failure")
                 .patience_ms(1_500, 3_000)
