@@ -12,6 +12,7 @@ use crate::table::print_fields;
 use crate::{output, prompt};
 use ringfort_api::bucket::{BucketView, Buckets, PutBucketRequest};
 use ringfort_base::units;
+use ringfort_proto::control::replace;
 
 /// `ringfort bucket`.
 #[derive(Subcommand, Debug)]
@@ -113,7 +114,11 @@ pub async fn bucket(client: &Client, command: &BucketCommand, as_json: bool) -> 
                 prompt::confirm(&format!("This deletes bucket `{name}` with all its values."), name)?;
             }
             client.ask(Method::DELETE, &path(name)).await?;
-            output::note(format_args!("bucket {name} and all its data are removed"));
+            if replace::is_staging_bucket(name) {
+                output::note("the restore is given up, and the bucket that it was to replace keeps its content");
+            } else {
+                output::note(format_args!("bucket {name} and all its data are removed"));
+            }
             return Ok(());
         }
     };

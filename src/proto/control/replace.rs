@@ -8,10 +8,17 @@ use super::{Applied, Refused, State};
 use crate::log::sink::log_bucket;
 use ringfort_base::checksum;
 
+const STAGING_PREFIX: &str = "ringfort.restoring.";
+
 /// The bucket that a restore fills in order to replace `bucket`.
 #[must_use]
 pub fn staging_bucket(bucket: &str) -> String {
-    format!("ringfort.restoring.{:016x}", checksum::sha256_u64(&[bucket.as_bytes()]))
+    format!("{STAGING_PREFIX}{:016x}", checksum::sha256_u64(&[bucket.as_bytes()]))
+}
+
+#[must_use]
+pub fn is_staging_bucket(name: &str) -> bool {
+    name.starts_with(STAGING_PREFIX)
 }
 
 impl Unfinished {
