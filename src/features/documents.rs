@@ -204,11 +204,16 @@ impl DocumentService {
 
     /// The body of an old version needs a read quorum.
     pub async fn body(&self, content: &Content) -> Result<Blob, NodeError> {
+        let body = self.find_body(content).await?;
+        body.ok_or_else(|| NodeError::Corrupt { detail: "the body of this old version is missing".to_owned() })
+    }
+
+    /// `None` if the body was given up after damage.
+    async fn find_body(&self, content: &Content) -> Result<Option<Blob>, NodeError> {
         if let Some(body) = &content.body {
-            return Ok(body.clone());
+            return Ok(Some(body.clone()));
         }
-        let stored = Box::pin(self.keys.get_internal(BUCKET, &Key::new(content.key().into_bytes())?)).await?;
-        stored.ok_or_else(|| NodeError::Corrupt { detail: "the body of this old version is missing".to_owned() })
+        Box::pin(self.keys.get_internal(BUCKET, &Key::new(content.key().into_bytes())?)).await
     }
 
     /// Adds a version; without content it removes the document. Returns the version's number, and whether it is new.

@@ -102,7 +102,8 @@ impl DueRows {
     /// Runs a search on the local index. Returns `None` while the index is being built. Blocks the thread.
     pub(crate) fn candidates(&self, search: &mut Search) -> Option<Candidates> {
         loop {
-            match self.store.search(search) {
+            // The intact rows beside a lost one must not wait for its repair.
+            match self.store.search_despite_gaps(search) {
                 IndexResponse::Found(found) => return Some(found),
                 // Skip the partitions that this node cannot search. Their other owners find those rows.
                 IndexResponse::Without(lost) => lost.iter().for_each(|it| search.partitions.remove(it)),

@@ -33,6 +33,7 @@ use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::table::Table;
 use ringfort_proto::presence::{self, Intent, Row, TTL_MS_MAX, TTL_MS_MIN, Write};
 use ringfort_runtime::subsystem::Subsystem;
+use ringfort_store::partition::open::DiskStore;
 
 pub mod departures;
 mod room;
@@ -45,6 +46,7 @@ const STRIPES: usize = 2048;
 pub struct Presence {
     control: Arc<Control>,
     cluster: Arc<Cluster>,
+    store: Arc<DiskStore>,
     keys: Keys,
     watches: Arc<Watches>,
     stopping: Stopping,
@@ -91,6 +93,7 @@ impl Presence {
         Self {
             control: runtime.control.clone(),
             cluster: runtime.cluster.clone(),
+            store: runtime.store.clone(),
             keys,
             watches,
             stopping: runtime.stopping.clone(),

@@ -22,16 +22,23 @@ pub struct SavedVersion {
     pub cancelled: bool,
     /// The content type and the body in base64; none where the version removes the document.
     pub content: Option<(String, String)>,
+    /// In place of `content`, the description of a body that was given up after damage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost: Option<Content>,
 }
 
 impl DocumentService {
     pub async fn saved(&self, name: &str, version: &Version, sealed_ms: u64) -> Result<SavedVersion, NodeError> {
         let Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content } =
             version.clone();
-        let content = match content {
-            Some(content) => Some((content.content_type.clone(), codec::base64(&self.body(&content).await?.0))),
-            None => None,
+        let (content, lost) = match content {
+            None => (None, None),
+            Some(content) => match self.find_body(&content).await? {
+                Some(body) => (Some((content.content_type, codec::base64(&body.0))), None),
+                None => (None, Some(content)),
+            },
         };
+
         Ok(SavedVersion {
             document: name.to_owned(),
             number,
@@ -42,20 +49,31 @@ impl DocumentService {
             staged,
             cancelled,
             content,
+            lost,
         })
     }
 
     /// Appends a version after the one numbered `previous`, unless an earlier attempt did. Returns false, and changes
     /// nothing, if this cluster has another document of that name.
     pub async fn restore(&self, caller: &Caller, saved: SavedVersion, previous: u64) -> Result<bool, NodeError> {
-        let SavedVersion { document: name, number, from_ms, made_ms, sealed_ms, author, staged, cancelled, content } =
-            saved;
+        let SavedVersion {
+            document: name,
+            number,
+            from_ms,
+            made_ms,
+            sealed_ms,
+            author,
+            staged,
+            cancelled,
+            content,
+            lost,
+        } = saved;
         let decode = |(content_type, body): (String, String)| {
             let body = codec::from_base64(&body)
                 .ok_or_else(|| NodeError::Unsuitable(format!("document `{name}` is damaged")))?;
             Ok::<_, NodeError>(Content::new(content_type, Blob(body.into())))
         };
-        let content = content.map(decode).transpose()?;
+        let content = content.map(decode).transpose()?.or(lost.map(|lost| Content { body: None, ..lost }));
         let version =
             Version { number, from_ms, made_ms, author, was_staged: staged, is_cancelled: cancelled, content };
         if let Some(document) = self.all().all.get(&name).filter(|document| document.last_number() != previous) {

@@ -1,6 +1,7 @@
 //! The background work for one bucket with presence. It applies row changes to the roster, notifies the bucket's
 //! watchers, and removes the rows of ids that have stopped renewing.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,14 +12,18 @@ use tokio::time::sleep;
 use super::{Presence, Tracked};
 use crate::watch::event::Change;
 use crate::watch::subscription::{Event, Subscription};
+use ringfort_base::id::PartitionId;
 use ringfort_base::limits::ROWS_MAX;
 use ringfort_base::time::{SteadyTime, WallTime};
 use ringfort_kv::list::Range;
+use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Sibling;
 use ringfort_proto::kv::rows::Way;
 use ringfort_proto::presence::roster::{self, Roster};
 use ringfort_proto::presence::{self, Intent, Row};
 use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
@@ -114,11 +119,39 @@ impl Presence {
             }
             true
         });
-        read.await?;
+        let read = read.await;
+        if matches!(read, Err(NodeError::Corrupt { .. })) {
+            self.observe_intact_rows(tracked).await?;
+        }
+        read?;
+
         *tracked.roster.lock() = Some(roster);
         tracked.sweeps_from_ms.store((SteadyTime::now() + SETTLE_TIME).as_millis(), Ordering::Relaxed);
         if !announces_each {
             self.watches.announce_reset(tracked.bucket);
+        }
+        Ok(())
+    }
+
+    /// A list fails at the first lost row, but the ids of all other rows must still time out.
+    async fn observe_intact_rows(&self, tracked: &Tracked) -> Result<(), NodeError> {
+        let (store, bucket) = (Arc::clone(&self.store), tracked.rows);
+        let read = worker::block("reading presence rows", move || {
+            let mut keys = Vec::new();
+            for partition in PartitionId::all() {
+                store.scan_keys(partition, bucket, None, &mut |stored| {
+                    keys.extend(IndexKey::parse(stored.key));
+                    Ok(ControlFlow::Continue(()))
+                })?;
+            }
+            keys.into_iter()
+                .map(|key| Ok((skip_damaged(store.read(&key))?, key)))
+                .collect::<Result<Vec<_>, NodeError>>()
+        });
+
+        for (object, key) in read.await? {
+            let rows = object.as_deref().map(Row::all_of).unwrap_or_default();
+            self.observe(tracked, &String::from_utf8_lossy(key.user_key()), &rows);
         }
         Ok(())
     }

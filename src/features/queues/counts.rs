@@ -149,6 +149,9 @@ impl Queues {
                     view.bucket(queue.id).map(|bucket| view.assignment(partition).reads(bucket.numbers).owners);
                 let next = replicas.and_then(|owners| owners.iter().copied().find(|owner| responsive.contains(owner)));
                 let next = next.filter(|_| view.check_read_quorums(queue.id, &responsive).is_ok());
+                if next.is_none() && self.store.gaps().all().iter().any(|gap| gap.in_bucket(queue.id).is_some()) {
+                    return Err(NodeError::Corrupt { detail: "the queue has lost keys".to_owned() });
+                }
                 let why = "it cannot count its part of the queue now";
                 shares.entry(next.ok_or(NodeError::PeerUnavailable { node, why })?).or_default().insert(partition);
             }

@@ -1,6 +1,7 @@
 //! Logs the values that a bucket holds, for a new sink or one that has lost them. The first live member walks the
 //! bucket by quorum, and records each page in the control state so that another member can continue.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -31,6 +32,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 impl SinkService {
     pub(super) async fn keep_copying(&self) {
         let mut moved = self.control.watch_index();
+        let mut stalled = BTreeSet::new();
         loop {
             moved.mark_unchanged();
             let view = self.control.view();
@@ -50,7 +52,16 @@ impl SinkService {
             let mut has_moved = false;
             for (name, (bucket, feed)) in if self.copies() { copying } else { Vec::new() } {
                 match self.copy_page(&view, bucket, feed, name == SITE).await {
-                    Ok(()) => has_moved = true,
+                    Ok(()) => {
+                        has_moved = true;
+                        if stalled.remove(&feed.id) {
+                            self.errors.lock().remove(name);
+                        }
+                    }
+                    Err(error @ NodeError::Corrupt { .. }) => {
+                        stalled.insert(feed.id);
+                        self.errors.lock().insert(name.clone(), format!("the copy of `{bucket}` waits: {error}"));
+                    }
                     Err(error) => tracing::debug!(sink = name, %error, "the copy of a sink waits"),
                 }
             }

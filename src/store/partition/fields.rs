@@ -166,13 +166,16 @@ impl<D: Disk, I: Index> Store<D, I> {
     /// Returns the next matching positions, for the objects that the main index held when the search began. Blocks.
     #[must_use]
     pub fn search(&self, search: &Search) -> IndexResponse {
-        let fields = &self.shared.fields;
         let bucket = search.index.bucket;
         let is_lost = |partition: &PartitionId| self.shared.gaps.affects(*partition, bucket, Leaves::ALL, [None, None]);
         let lost: Partitions = search.partitions.iter().filter(is_lost).collect();
-        if !lost.is_empty() {
-            return IndexResponse::Without(lost);
-        }
+        if lost.is_empty() { self.search_despite_gaps(search) } else { IndexResponse::Without(lost) }
+    }
+
+    /// Like [`Self::search`], but the result may lack lost keys, or name them.
+    #[must_use]
+    pub fn search_despite_gaps(&self, search: &Search) -> IndexResponse {
+        let fields = &self.shared.fields;
         let tree = fields.tree.read();
         let built = fields.built(&search.index);
         let unbuilt: Partitions = search.partitions.iter().filter(|partition| !built.contains(*partition)).collect();
