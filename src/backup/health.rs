@@ -33,7 +33,8 @@ impl Subsystem for Backups {
     }
 
     fn findings(&self) -> Vec<Finding> {
-        self.missing_backup_finding().into_iter().chain(self.restored_copy_finding()).collect()
+        let findings = [self.missing_backup_finding(), self.restored_copy_finding(), self.recovered_buckets_finding()];
+        findings.into_iter().flatten().collect()
     }
 
     fn own_findings(&self, me: Subject) -> Vec<Finding> {

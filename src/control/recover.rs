@@ -20,6 +20,7 @@ use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
 use ringfort_proto::control::State;
+use ringfort_proto::control::format::Format;
 use ringfort_proto::control::history::{History, Lineage};
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::recovery::Recovery;
@@ -35,8 +36,15 @@ const AHEAD: u64 = 1 << 40;
 /// How far its term jumps ahead. Raft orders entries by term first, and other nodes may have seen many more elections.
 const TERMS_AHEAD: u64 = 1 << 20;
 
-/// Finds the buckets that have values on this node.
-pub type FindStored<'a> = dyn Fn() -> std::io::Result<StoredBuckets> + 'a;
+/// What the rest of a data directory shows about lost entries.
+#[derive(Default)]
+pub struct Evidence {
+    pub buckets: StoredBuckets,
+    /// The highest format level that the directory has had.
+    pub format: Option<Format>,
+}
+
+pub type FindEvidence<'a> = dyn Fn() -> std::io::Result<Evidence> + 'a;
 
 struct Found {
     snapshot: Snapshot,
@@ -183,13 +191,13 @@ pub fn recover(dir: &Path, aside: &Path, me: NodeId, recovery: Recovery) -> Resu
 /// Replaces a damaged control directory, and returns a description of each loss. A single node keeps all that is
 /// readable. A member loses nothing: it gets the rest from its peers. The damaged files are moved to `aside`.
 ///
-/// `find_stored` reads the node's data. It is called only if entries are lost.
+/// `find_evidence` reads the node's data. It is called only if entries are lost.
 pub fn accept_loss(
     dir: &Path,
     aside: &Path,
     me: NodeId,
     birth: Birth,
-    find_stored: &FindStored<'_>,
+    find_evidence: &FindEvidence<'_>,
 ) -> Result<Vec<String>, JournalError> {
     if finish_earlier(dir)? {
         return Ok(salvage::recorded_losses(&examine(dir)?.0));
@@ -198,7 +206,7 @@ pub fn accept_loss(
     let remains = salvage::Remains::read(dir, Birth { node: me, ..birth })?;
     match remains.for_member()? {
         Some(start) => remains.rejoin(aside, &start).map(|()| Vec::new()),
-        None => remains.repair_alone(aside, find_stored),
+        None => remains.repair_alone(aside, find_evidence),
     }
 }
 

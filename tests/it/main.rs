@@ -287,6 +287,7 @@ mod storage {
     mod damage;
     mod full_disk;
     mod kill_recovery;
+    mod lone_repairs;
     mod million;
     mod reclaim;
     mod syncs;

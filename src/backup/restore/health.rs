@@ -3,6 +3,7 @@
 use crate::Backups;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::copy::RestoredCopy;
+use ringfort_proto::control::orphans::is_recovered_bucket;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore;
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -36,6 +37,18 @@ impl Backups {
         let cause = format!("A restore{of_backup} was interrupted. These buckets answer 503: {closed}.");
         let remedy = format!("Run the same `ringfort restore` command again, on any machine. {give_up}");
         Some(Finding::new(Code::RestoreUnfinished, Subject::Node(node), cause, remedy))
+    }
+
+    pub(crate) fn recovered_buckets_finding(&self) -> Option<Finding> {
+        let state = self.control.state();
+        let count = state.buckets.keys().filter(|name| is_recovered_bucket(name)).count();
+
+        let cause = format!(
+            "A repair has lost the names of buckets, so some are missing or empty. Buckets with their values: {count}."
+        );
+        let remedy = "Keep devices from writing. Move the values of each bucket `ringfort.recovered.N` back as the manual \
+            says under \"Damaged control files\", and then remove it.";
+        (count > 0).then(|| Finding::new(Code::RestoreUnfinished, Subject::Cluster, cause, remedy))
     }
 
     pub(crate) fn restored_copy_finding(&self) -> Option<Finding> {

@@ -8,6 +8,7 @@ use crate::format::BucketHeader;
 use crate::refusal_error;
 use ringfort_base::message;
 use ringfort_proto::app::row::ALARMS_INDEX;
+use ringfort_proto::control::orphans::is_recovered_bucket;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::{Bucket, State};
 use ringfort_proto::kv::bucket::{Kind, PartitionBy};
@@ -43,10 +44,19 @@ pub(super) fn adopt_definition(state: &State, name: &str, saved: &mut BucketHead
     // The other site would send its newer values back.
     state.check_not_linked(name)?;
 
+    // A recovered bucket has lost its indexes.
+    let has_objects = saved.indexes.contains_key(ALARMS_INDEX) || is_recovered_bucket(&saved.name);
+    // Without a conflict, the values of a `siblings` bucket look like any others.
+    if is_recovered_bucket(&saved.name)
+        && (saved.definition.kind, present.definition.kind) == (Kind::Lww, Kind::Siblings)
+    {
+        saved.definition.kind = Kind::Siblings;
+    }
+
     let differences = [
         (present.definition.kind != saved.definition.kind, "has another kind than the saved one"),
         (schema.strong != saved.strong_fields, "has other strong fields than the saved one"),
-        (state.holds_objects(name) && !saved.indexes.contains_key(ALARMS_INDEX), "holds objects, unlike the saved one"),
+        (state.holds_objects(name) && !has_objects, "holds objects, unlike the saved one"),
     ];
     if let Some((_, why)) = differences.into_iter().find(|(differs, _)| *differs) {
         return Err(refusal_error(format!(

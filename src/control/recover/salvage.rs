@@ -10,14 +10,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::log::record::Record;
-use crate::recover::{FindStored, examine, finish_earlier, new_group, replace};
+use crate::recover::{Evidence, FindEvidence, examine, finish_earlier, new_group, replace};
 use crate::snapshot::Snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use crate::{copy, snapshot};
 use ringfort_base::id::NodeId;
 use ringfort_base::rng;
-use ringfort_base::time::WallTime;
+use ringfort_base::time::{self, WallTime};
 use ringfort_proto::access::audit::{Attribution, Via};
+use ringfort_proto::control::copy::RestoredCopy;
 use ringfort_proto::control::orphans::StoredBuckets;
 use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::number_of;
@@ -31,7 +32,7 @@ use ringfort_store::{data_dir, memory};
 /// Losses that the audit entry of a repair names. The doctor prints all.
 const AUDITED_LOSSES_MAX: usize = 20;
 /// What a lost entry may have been.
-const CONSEQUENCES: &str = "check buckets, tokens, users and settings";
+const CONSEQUENCES: &str = "check buckets, tokens, users, fleets, documents and settings";
 
 /// Replaces the control directory of a member if it is damaged, and returns the damage and where the old files are.
 /// Damage on a single node is an error.
@@ -176,7 +177,7 @@ impl Remains {
     }
 
     /// Returns a description of each loss.
-    pub fn repair_alone(self, aside: &Path, find_stored: &FindStored<'_>) -> Result<Vec<String>, JournalError> {
+    pub fn repair_alone(self, aside: &Path, find_evidence: &FindEvidence<'_>) -> Result<Vec<String>, JournalError> {
         // Damaged marks are the doctor's next finding, and only a state without a copy depends on them.
         let adopted = MarksFile::open(&self.journal_dir()).map_or(0, |marks| marks.read(|marks| marks.adopted));
         let mut repair = Repair { current: self.base.clone(), adopted, unknown_buckets: None, lost: Vec::new() };
@@ -203,8 +204,14 @@ impl Remains {
 
         let Repair { current: Snapshot { last, mut state, .. }, unknown_buckets, mut lost, .. } = repair;
         if let Some(unknown) = unknown_buckets {
-            let stored = find_stored().map_err(JournalError::io("looking for the data of lost buckets"))?;
-            lost.extend(keep_orphans(&mut state, &stored, unknown));
+            let Evidence { buckets, format } = find_evidence().map_err(JournalError::io("reading the node's data"))?;
+            if let Some(format) = format.filter(|format| format.level > state.level()) {
+                state.sections.format = Some(format);
+            }
+            lost.extend(keep_orphans(&mut state, &buckets, unknown));
+
+            // The later entries may have set fences back to values that were issued.
+            state.skip_lost_ids(adopted);
         }
 
         let named = lost.iter().take(AUDITED_LOSSES_MAX).map(String::as_str).collect::<Vec<_>>().join("; ");
@@ -277,12 +284,21 @@ impl Repair {
         let raised = command.level().format().map_or(Ok(()), |format| new.apply(Command::RaiseLevel(format)).map(drop));
         let change = format!("the change that {}", command.in_words_at(old));
         if let Err(refused) = raised.and_then(|()| new.apply(Command::clone(command))) {
-            return self.lost.push(format!("{change} ({refused})"));
+            // The node's own records, such as the runs of a task, would bury the operator's changes.
+            let is_operators = matches!(**command, Command::Ordered { .. } | Command::Audited { .. });
+            return self.lost.extend(is_operators.then(|| format!("{change} ({refused})")));
         }
 
         // A later entry may have revoked it by its old number.
         if new.next_ids().numbered != old.next_ids().numbered {
             return self.lost.push(format!("{change}, because its number is unknown; make it again"));
+        }
+
+        // A whole restore first marks the cluster as a copy. If that entry is lost, the site's servers must not be called.
+        if new.sections.restored_ms > old.sections.restored_ms && !new.is_restored_copy() {
+            let made = time::rfc3339(new.sections.restored_ms);
+            new.sections.restored_copy = Some(RestoredCopy { cluster: "unknown".to_owned(), made });
+            self.lost.push("whether this cluster is a restored copy; it is one until `ringfort promote`".to_owned());
         }
         self.current.state = new;
     }
@@ -295,9 +311,15 @@ fn keep_orphans(state: &mut State, stored: &StoredBuckets, unknown: Range<u32>) 
     let mut lost: Vec<_> =
         recreated.map(|(name, _)| format!("the id of bucket `{name}`, which is therefore empty")).collect();
 
-    lost.extend(state.adopt_orphans(stored, unknown).into_iter().map(|name| {
-        format!("the name and settings of a bucket, whose values are now in `{name}`; see \"Damaged control files\" in the manual")
+    let adopted = state.adopt_orphans(stored, unknown);
+    lost.extend(adopted.iter().map(|(name, kind)| {
+        format!("the name and settings of a bucket, whose values are now in `{name}` (kind {})", kind.name())
     }));
+
+    // It would otherwise begin every object anew.
+    if !adopted.is_empty() && state.sections.app.current().is_some() {
+        state.sections.app_site.is_held = true;
+    }
     lost
 }
 

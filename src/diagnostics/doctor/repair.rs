@@ -1,6 +1,7 @@
 //! `ringfort doctor --accept-loss`: repairs the directory of a stopped node, and gives up what is not readable. A member of a
 //! cluster then gets that back from its peers, as far as they have it. Every step can be interrupted and repeated.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use ringfort_base::time::WallTime;
 use ringfort_control::consensus::Consensus;
 use ringfort_control::group::Group;
 use ringfort_control::lane::Nobody;
+use ringfort_control::recover::Evidence;
 use ringfort_control::{group, recover};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::audit::{Attribution, Via};
@@ -95,8 +97,11 @@ fn repair_control(dir: &DataDir, identity: &Identity, ledger: &mut Ledger) -> Re
     let tag = rng::nonzero_u64().map_err(failed)?;
     let birth = Birth { cluster: identity.cluster, node: identity.node, generation: 0, tag };
     let aside = free_name(&control);
-    let find_stored = || repair::stored_buckets(&dir.sub("journal"), &dir.sub("index")).map_err(std::io::Error::other);
-    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_stored).map_err(failed)?;
+    let find_evidence = || {
+        let buckets = repair::stored_buckets(&dir.sub("journal"), &dir.sub("index")).map_err(io::Error::other)?;
+        Ok(Evidence { buckets, format: identity::level(&dir.sub("identity")).format() })
+    };
+    let lost = recover::accept_loss(&control, &aside, identity.node, birth, &find_evidence).map_err(failed)?;
 
     ledger.note(format!("the damaged control journal is kept as {}", aside.display()));
     ledger.record(lost.into_iter().map(|text| Loss::Control { text })).map_err(failed)

@@ -75,7 +75,12 @@ impl State {
     }
 
     /// Adds a bucket together with its internal buckets and indexes.
-    pub(super) fn create_bucket(&mut self, name: String, definition: &Definition, partition_by: PartitionBy) {
+    pub(super) fn create_bucket(
+        &mut self,
+        name: String,
+        definition: &Definition,
+        partition_by: PartitionBy,
+    ) -> BucketId {
         let id = self.add_partitioned_bucket(name, definition.clone(), partition_by);
         if definition.kind == Kind::Register {
             self.add_register(id, definition);
@@ -86,6 +91,7 @@ impl State {
         if definition.kind == Kind::File {
             self.add_chunks_bucket(id, definition);
         }
+        id
     }
 
     /// Changes a bucket together with its internal buckets.

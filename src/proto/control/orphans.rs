@@ -1,35 +1,63 @@
 //! Keeps the data of buckets whose entries a single node has lost from its control log. Objects name their bucket only by
 //! its id, so each such bucket gets a new name, and the kind that its objects show. Otherwise its data would be deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use serde::de::IgnoredAny;
+
 use super::State;
-use super::format::Level;
 use crate::kv::bucket::{Definition, Kind, PartitionBy, number_of};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
 use crate::log::entry::LOG_BIT;
-use crate::{files, queue};
+use crate::{files, queue, register};
 use ringfort_base::id::BucketId;
 
-/// The buckets that have values on a disk.
+const NAME_PREFIX: &str = "ringfort.recovered.";
+/// More than any map has strong fields.
+const FIELDS_MAX: usize = 256;
+
+#[must_use]
+pub fn is_recovered_bucket(name: &str) -> bool {
+    name.starts_with(NAME_PREFIX)
+}
+
+/// The buckets that have values on a disk, by their numbers.
 #[derive(Debug, Default)]
-pub struct StoredBuckets(BTreeMap<u32, (BucketId, Kind)>);
+pub struct StoredBuckets(BTreeMap<u32, Stored>);
+
+#[derive(Debug)]
+struct Stored {
+    id: BucketId,
+    kind: Kind,
+    /// The fields of its values, if all of them are JSON objects in strong keys.
+    fields: Option<BTreeSet<String>>,
+}
 
 impl StoredBuckets {
-    pub fn add(&mut self, bucket: BucketId, object: &Object) {
-        let Some(kind) = apparent_kind(object).filter(|_| bucket.0 & LOG_BIT == 0) else { return };
+    pub fn add(&mut self, id: BucketId, object: &Object) {
+        let Some(kind) = apparent_kind(object).filter(|_| id.0 & LOG_BIT == 0) else { return };
+        let stored = self.0.entry(number_of(id)).or_insert(Stored { id, kind, fields: Some(BTreeSet::new()) });
 
         // If the objects disagree, take the kind that can show all of them.
-        let (_, known) = self.0.entry(number_of(bucket)).or_insert((bucket, kind));
-        if *known != kind {
-            *known = if kind.is_strong() { Kind::Strong } else { Kind::Siblings };
+        if stored.kind != kind {
+            stored.kind = if kind.is_strong() { Kind::Strong } else { Kind::Siblings };
         }
+
+        stored.fields = stored.fields.take().filter(|_| kind == Kind::Strong).and_then(|mut fields| {
+            let record: BTreeMap<String, IgnoredAny> = serde_json::from_slice(strong_value(object)?).ok()?;
+            fields.extend(record.into_keys());
+            (fields.len() <= FIELDS_MAX).then_some(fields)
+        });
     }
 }
 
-/// `None` for an object without a value. A register counts as a strong bucket, because its fences are unknown.
+fn strong_value(object: &Object) -> Option<&[u8]> {
+    Some(&cell::value(object)?.live(0)?.1.0)
+}
+
+/// `None` for an object without a value.
 fn apparent_kind(object: &Object) -> Option<Kind> {
     if !cell::is_cell(object) {
         object.live(0).next()?;
@@ -40,39 +68,59 @@ fn apparent_kind(object: &Object) -> Option<Kind> {
         });
     }
 
-    let (_, body) = cell::value(object)?.live(0)?;
-    Some(if files::Row::decode(&body.0).is_ok() {
+    let value = strong_value(object)?;
+    // Encoding it again excludes a user's value that merely has a field `fence`.
+    let is_same = |row: register::Row| serde_json::to_vec(&row).is_ok_and(|encoded| encoded == value);
+    Some(if files::Row::decode(value).is_ok() {
         Kind::File
-    } else if queue::row::Row::decode(&body.0).is_some() {
+    } else if queue::row::Row::decode(value).is_some() {
         Kind::Queue
+    } else if serde_json::from_slice(value).is_ok_and(is_same) {
+        Kind::Register
     } else {
         Kind::Strong
     })
 }
 
 impl State {
-    /// Defines the stored buckets that have `skipped` numbers, and returns their names.
-    pub fn adopt_orphans(&mut self, stored: &StoredBuckets, skipped: Range<u32>) -> Vec<String> {
+    /// Defines the stored buckets that have `skipped` numbers, and returns their names and kinds.
+    pub fn adopt_orphans(&mut self, stored: &StoredBuckets, skipped: Range<u32>) -> Vec<(String, Kind)> {
         let next_bucket = std::mem::replace(&mut self.next_bucket, skipped.start);
-        let mut names = Vec::new();
+        let mut adopted = Vec::new();
 
-        for (&number, &(id, kind)) in stored.0.range(skipped) {
-            // A file bucket has also taken the next id, for its chunks.
+        for (&number, bucket) in stored.0.range(skipped) {
+            // The previous bucket has also taken this id, for its chunks, its strong fields or its refused states.
             if number < self.next_bucket {
                 continue;
             }
 
-            let name = format!("recovered-{number}");
+            // The strong fields of a map have the id after its own, and the map may have no other values.
+            let strong_fields_at = |number| self.strong_fields_like(stored.0.get(&number)?);
+            let is_previous_free = number > self.next_bucket;
+            let (number, kind, strong) = match strong_fields_at(number).filter(|_| is_previous_free) {
+                Some(strong) => (number - 1, Kind::Map, Some(strong)),
+                None => (number, bucket.kind, strong_fields_at(number + 1).filter(|_| bucket.kind == Kind::Map)),
+            };
+
+            let name = format!("{NAME_PREFIX}{number}");
+            let definition = Definition { kind, ..Definition::default() };
+            let partition_by = PartitionBy::of(bucket.id);
             self.next_bucket = number;
-            self.create_bucket(name.clone(), &Definition { kind, ..Definition::default() }, PartitionBy::of(id));
-            names.push(name);
+            let id = self.create_bucket(name.clone(), &definition, partition_by);
+            if let Some(strong) = strong {
+                self.add_strong_fields(id, &definition, strong);
+            }
+            adopted.push((name, kind));
         }
 
-        // The entries that raised the level may be lost, and the data must not meet a release that cannot read it.
-        if !names.is_empty() && self.level() < Level::THREE {
-            self.sections.format = Level::THREE.format();
-        }
         self.next_bucket = next_bucket;
-        names
+        adopted
+    }
+
+    /// The strong fields of a known map, if they include all fields of a stored bucket.
+    fn strong_fields_like(&self, bucket: &Stored) -> Option<BTreeSet<String>> {
+        let fields = bucket.fields.as_ref().filter(|fields| !fields.is_empty())?;
+        let known = self.sections.schemas.values().map(|schema| &schema.strong);
+        known.filter(|strong| strong.is_superset(fields)).min_by_key(|strong| strong.len()).cloned()
     }
 }

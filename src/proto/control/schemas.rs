@@ -196,13 +196,17 @@ impl State {
             return Err(Reason::Conflict.because(why));
         }
         let id = partition_by.id(self.next_bucket);
-        let companion = strong_like(&definition);
-        let applied = self.put_partitioned_bucket(name, definition, partition_by)?;
+        let applied = self.put_partitioned_bucket(name, definition.clone(), partition_by)?;
         if applied == Applied::Made && !strong.is_empty() {
-            self.add_partitioned_bucket(strong_bucket(id), companion, partition_by);
-            self.sections.schemas.insert(id, Schema { strong, ..Schema::default() });
+            self.add_strong_fields(id, &definition, strong);
         }
         Ok(applied)
+    }
+
+    /// Gives a map that was just created its strong fields, and the bucket that stores them.
+    pub(super) fn add_strong_fields(&mut self, map: BucketId, definition: &Definition, strong: BTreeSet<String>) {
+        self.add_partitioned_bucket(strong_bucket(map), strong_like(definition), PartitionBy::of(map));
+        self.sections.schemas.insert(map, Schema { strong, ..Schema::default() });
     }
 
     /// The bucket of a map's strong fields, as it must be when the map gets this definition. Changes only `layout`.

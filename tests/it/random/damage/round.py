@@ -165,9 +165,20 @@ class Round:
         ensure("lost", self.losses.is_control_reported(), f"{what} is gone, and no message says so")
         ensure("implausible", self.losses.is_control_plausible, f"{what} is gone, although its entry was intact")
 
+    def remove_recovered_buckets(self, node):
+        """The doctor has named their loss. `tests/it/cluster/control_files.rs` moves such values back."""
+        names = [bucket["name"] for bucket in node.get("/v1/buckets")["buckets"]]
+        recovered = [name for name in names if name.startswith("ringfort.recovered.")]
+        for name in recovered:
+            self.require_control_loss(f"the name of `{name}`")
+            node.command("bucket", "rm", name)
+        if recovered and node.get("/v1/app").get("versions"):
+            node.command("app", "start")
+
     def take_stock(self):
         """Finds out what is lost, and creates the lost definitions again. Returns the keys that cannot be read."""
         node = self.site.machines[0]
+        self.remove_recovered_buckets(node)
         gone, incomplete = self.checks.missing_definitions(node)
         for bucket in gone:
             ensure("lost", self.losses.is_control_reported(), f"`{bucket.name}` is gone, and no message says so")
