@@ -1,8 +1,9 @@
 //! Keeps a second copy of the control state beside the control directory, in the format of a snapshot.
 //!
 //! A log entry does not name the ids that it issues, so after a lost entry the ids of later buckets would be unknown.
-//! The copy is therefore written whenever ids, buckets, credentials or members change, with each snapshot, and at the close. It also replaces a
-//! damaged snapshot, gives a member its peers' addresses and keys, and shows that older files were put back.
+//! The copy is therefore written whenever ids or members change, after each change of an operator, with each snapshot,
+//! and at the close. It also replaces a damaged snapshot, gives a member its peers' addresses and keys, and shows that
+//! older files were put back.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -115,6 +116,9 @@ fn has_essential_change(old: &View, new: &View) -> bool {
         || old.state.members != new.state.members
         // An older state would reopen a finished restore, whose remedies then drop the data.
         || old.state.buckets != new.state.buckets
+        // Each change of an operator has an audit entry, such as the block of a device.
+        || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()
+        || old.state.access_audit.entries().next_back() != new.state.access_audit.entries().next_back()
         || old.state.is_restored_copy() != new.state.is_restored_copy()
         || old.state.tokens != new.state.tokens
         || old.state.users != new.state.users

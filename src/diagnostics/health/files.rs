@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::health::DiskMonitor;
 use ringfort_runtime::worker;
+use ringfort_store::journal::superblock;
 
 impl DiskMonitor {
     pub(super) async fn check_files(self: &Arc<Self>) {
@@ -12,7 +13,11 @@ impl DiskMonitor {
             let store = &this.store;
             let journal = this.disk.dir().join("journal");
             let mut files = this.files.lock();
-            Ok(files.taken(|| store.files(&journal)))
+            Ok(files.taken(|| {
+                let mut needed = store.files(&journal);
+                needed.journal.insert(this.disk.dir().join("control").join(superblock::NAME));
+                needed
+            }))
         });
         let taken = match looked.await {
             Ok(taken) => taken,
