@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Ballot, Id, Line, Members, MembershipEntry};
 use ringfort_base::codec;
 use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
 use ringfort_proto::control::history::Lineage;
 use ringfort_proto::control::{Applied, Refused};
 
@@ -139,6 +140,8 @@ pub struct Comparison {
     pub lineage: Lineage,
     /// The responder's buckets that it has created since the histories forked, if they did.
     pub own_buckets: Vec<String>,
+    /// The names and ids of all its buckets. The requester's history may have removed or replaced some.
+    pub buckets: Vec<(String, BucketId)>,
     /// Its last audit entry, as a phrase.
     pub last_change: String,
 }

@@ -329,7 +329,10 @@ async fn ask_one(lanes: &Lanes, peers: &Peers, ear: &RemovalInbox, node: NodeId,
                 if let Some(theirs) = recover::compare(lanes, node, known, RECOVERY_ASK).await
                     && is_other_history(known, status.last, &theirs.lineage)
                 {
-                    return PeerAnswer::Diverged { own_buckets: theirs.own_buckets, last_change: theirs.last_change };
+                    let is_gone = |id: &_| known.state.buckets.values().all(|bucket| bucket.id != *id);
+                    let gone_here = theirs.buckets.into_iter().filter(|(_, id)| is_gone(id)).map(|(name, _)| name);
+                    let own_buckets = theirs.own_buckets.into_iter().chain(gone_here).collect();
+                    return PeerAnswer::Diverged { own_buckets, last_change: theirs.last_change };
                 }
                 let is_lost = recover::confirms_lost_vote(lanes, node, generation, RECOVERY_ASK).await;
                 return if is_lost { PeerAnswer::NotVoting(status.last) } else { PeerAnswer::Here(status.last) };

@@ -110,7 +110,9 @@ impl Inner {
         let state = Arc::clone(&self.view.borrow().state);
         let first = lineage.history.first_disputed_bucket(&other.history).unwrap_or(u32::MAX);
         let last_change = state.last_change();
-        Response::Compared(Box::new(Comparison { lineage, own_buckets: state.buckets_from(first), last_change }))
+        let own_buckets = state.buckets_from(first);
+        let buckets = state.user_buckets().map(|(name, bucket)| (name.clone(), bucket.id)).collect();
+        Response::Compared(Box::new(Comparison { lineage, own_buckets, buckets, last_change }))
     }
 
     pub(super) async fn compare_with(self: Arc<Self>, peer: NodeId) {

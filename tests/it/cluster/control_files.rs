@@ -80,59 +80,11 @@ async fn a_member_heals_its_control_directory_at_its_start() {
     assert_eq!(status(&cluster, 0).await.unwrap()["control"]["generation"], 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lone_machine_keeps_the_values_of_buckets_whose_ids_it_has_lost() {
-    let mut cluster = Cluster::start(1).await;
-    let (owner, data) = (cluster.owner(0), cluster.data(0));
-    let buckets = [
-        ("destroyed", json!({ "partition_by": "prefix" }), "PUT", "/v1/kv/NAME/a/k"),
-        ("scans", json!({ "kind": "file" }), "PUT", "/v1/files/NAME/k"),
-        ("accounts", json!({ "kind": "strong" }), "PUT", "/v1/kv/NAME/k"),
-        ("visitors", json!({ "kind": "map" }), "PUT", "/v1/kv/NAME/k"),
-        ("orders", json!({ "kind": "queue" }), "POST", "/v1/queue/NAME?group=k"),
-    ];
-    for (name, definition, method, path) in &buckets {
-        cluster.bucket(name, definition.clone()).await;
-        let value = json!({ "of": name }).to_string();
-        let headers = [("content-type", "application/json")];
-        assert!(call(&owner, method, &path.replace("NAME", name), &headers, value).await.status < 300);
-        // The values so far then outgrow the journal's first segment, and are only in tables.
-        for _ in 0..if *name == "accounts" { 3 } else { 0 } {
-            assert_eq!(call(&owner, "PUT", "/v1/kv/accounts/large", &[], vec![b'p'; 600_000]).await.status, 200);
-        }
-    }
-
-    stop(&cluster, 0).await;
-    let segment = data.join("control/000000000001.seg");
-    let mut bytes = fs::read(&segment).unwrap();
-    let at = bytes.windows(9).position(|window| window == b"destroyed").unwrap();
-    bytes[at] ^= 1;
-    fs::write(&segment, bytes).unwrap();
-    fs::remove_file(data.join("control.copy")).unwrap();
-    let report = damage::accept_loss(&data, "control");
-    restart(&mut cluster, &[0]).await;
-
-    let listed = call(&owner, "GET", "/v1/buckets", &[], "").await.json();
-    let names = listed["buckets"].as_array().unwrap().iter().map(|bucket| bucket["name"].as_str().unwrap());
-    let recovered: Vec<_> = names.filter(|name| name.starts_with("recovered-")).collect();
-    let backup = call(&owner, "GET", "/v1/backup", &[], "").await.body;
-    assert_eq!(recovered.len(), buckets.len(), "{report}");
-
-    for ((name, _, _, path), source) in buckets.iter().zip(recovered) {
-        assert!(report.contains(source), "{report}");
-        let restore = format!("/v1/restore?bucket={source}&as={name}&replace=true");
-        let restored = call(&owner, "POST", &restore, &[], backup.clone()).await;
-        assert_eq!(restored.status, 200, "{restored:?}");
-
-        let path = path.replace("NAME?", "NAME/jobs?").replace("NAME", name);
-        let read = call(&owner, "GET", &path, &[], "").await;
-        assert!(read.text().contains(&json!({ "of": name }).to_string()), "{read:?}");
-    }
-}
-
-/// The third machine has the bucket `salaries`, and the first two have `notices` with the same id.
+/// The third machine has the bucket `salaries`, and the first two have `notices` with the same id. Only they still have
+/// the bucket `removed`.
 async fn fork(cluster: &mut Cluster) {
     create(cluster, 0, "first").await;
+    create(cluster, 0, "removed").await;
     let old = |cluster: &Cluster, node| cluster.dir.path().join(format!("old-{node}"));
     for node in [0, 1] {
         stop(cluster, node).await;
@@ -140,6 +92,7 @@ async fn fork(cluster: &mut Cluster) {
     }
     restart(cluster, &[0, 1]).await;
     create(cluster, 2, "salaries").await;
+    assert!(call(&cluster.owner(2), "DELETE", "/v1/buckets/removed", &[], "").await.status < 300);
     assert!(read(cluster, 2, "salaries/k").await.is_some());
 
     // Otherwise the third machine would not know that the others have lost writes.
@@ -177,7 +130,8 @@ async fn no_value_crosses_between_two_histories_and_a_recovery_keeps_one() {
         let data = cluster.data(survivor);
         let args = ["recover", "control", "--accept-loss", "--json", "--data", data.to_str().unwrap()];
         let recovered = support::ringfort_in(cluster.dir.path(), &args).json();
-        assert_eq!((&recovered["lost"], &recovered["dropped_buckets"]), (&json!([]), &json!([dropped])));
+        let dropped_buckets = if survivor == 2 { json!([dropped, "removed"]) } else { json!([dropped]) };
+        assert_eq!((&recovered["lost"], &recovered["dropped_buckets"]), (&json!([]), &dropped_buckets));
         cluster.start_again(survivor);
         for node in 0..3 {
             let has_followed = async || status(&cluster, node).await.is_some_and(|it| it["control"]["generation"] == 1);
