@@ -134,6 +134,9 @@ pub async fn restore(State(node): State<Node>, visit: Visit, request: Request) -
     };
 
     let restored = match text("listed") {
+        Some(_) if !fields.file_name.is_empty() => {
+            Err(NodeError::Unsuitable("choose either a listed backup or a file; nothing was changed".to_owned()))
+        }
         Some(name) => {
             match node.backups.restore_detached(restore_listed(node.clone(), visit.caller.clone(), name, options)) {
                 Ok(()) => return Ok(page::see_other(PROGRESS)),

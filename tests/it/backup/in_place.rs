@@ -263,6 +263,8 @@ async fn a_backup_that_one_machine_lists_is_restored_at_any_machine_and_in_the_c
     let fields = [("bucket", "l"), ("replace", "yes"), ("listed", &name), ("file", "")]
         .map(|(field, value)| format!("--b\r\nContent-Disposition: form-data; name=\"{field}\"\r\n\r\n{value}\r\n"));
     let form = [("content-type", "multipart/form-data; boundary=b")];
+    let with_file = fields.concat().replace("name=\"file\"", "name=\"file\"; filename=\"other.gz\"") + "--b--\r\n";
+    assert_refused(&call(&first, "POST", "/settings/backups/restore", &form, with_file).await, 422, "hoose either");
     let started = call(&first, "POST", "/settings/backups/restore", &form, fields.concat() + "--b--\r\n").await;
     assert_eq!(started.status, 303, "{started:?}");
     until(&first, "/settings/backups/progress", "is restored", true).await;
