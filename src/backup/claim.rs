@@ -162,8 +162,8 @@ impl Claim {
             if time::mono() >= deadline {
                 let names = unaware.iter().filter_map(|node| Some(&view.state.member(*node)?.name));
                 return Err(refusal_error(format!(
-                    "{} cannot be reached, and could go on acknowledging writes to `{name}`; start or remove each such \
-                     machine, or restore under another name (`--as`)",
+                    "{} cannot be reached, and could go on acknowledging writes to `{name}`, so start or remove each \
+                     such machine, or restore under another name with `--as`",
                     quoted(names)
                 )));
             }

@@ -51,6 +51,9 @@ impl Ring {
         };
         let (machines, reason) = match (data.map(|margin| (margin.left, margin.cause)), votes) {
             _ if state.layout.nodes.len() == 1 => (0, of_one_owner(&state)),
+            (Some((None | Some(0), _)), _) if intact != live => {
+                (0, "a machine has lost some of its copies to damage".to_owned())
+            }
             (Some((None, cause)), _) => (0, of_data(cause)),
             (Some((Some(0), _)), Some(_)) => {
                 (0, "if one more machine fails, some requests are refused until it is back; nothing is lost".to_owned())

@@ -138,7 +138,7 @@ impl Backups {
                     self.sinks
                         .restore(caller, name.clone(), sink::Document { buckets: buckets.clone(), ..saved.clone() })
                         .await?;
-                    report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`"));
+                    report.notes.push(format!("sink `{name}` is paused until you run `ringfort sink resume {name}`; if it pushes, give it a secret first"));
                 }
             }
             feeds.extend(buckets.into_iter().map(|bucket| (name.clone(), bucket)));

@@ -18,6 +18,8 @@ const BLOCKED_ADVICE: &str = "Check the disk. Another owner has lost its data to
 const RESTORE_ADVICE: &str = "Check the disk, and restore each of these buckets: `ringfort restore FILE --bucket NAME \
     --replace`. That also undoes its changes since the backup. To give up only the destroyed keys, stop the machine and \
     run `ringfort doctor --accept-loss`.";
+const LINKED_ADVICE: &str = "Check the disk. Stop the machine, run `ringfort doctor --accept-loss`, and start it. Then run \
+    `ringfort site copy` at the second site, which sends its keys of the linked buckets back. Restore any other bucket.";
 const GIVE_UP_ADVICE: &str = "Check the disk. No restore of a bucket brings these keys back, and backups may fail \
     meanwhile. To give them up, stop the machine and run `ringfort doctor --accept-loss`.";
 
@@ -55,10 +57,14 @@ pub(super) fn finding(state: &State, gaps: &[Gap], me: Subject) -> Option<Findin
         let owners = &state.layout.assignment(gap.partition()).now.owners;
         owners.iter().any(|owner| Subject::Node(*owner) != me && state.layout.is_lost(*owner))
     };
+    let link = state.site_link().filter(|link| link.terms.direction.receives());
+    let is_received = link.is_some_and(|link| restorable.iter().any(|name| link.terms.buckets.contains(*name)));
     let to_do = if has_copies && gaps.iter().any(has_lost_owner) {
         BLOCKED_ADVICE
     } else if has_copies {
         REFILL_ADVICE
+    } else if is_received {
+        LINKED_ADVICE
     } else if restorable.is_empty() {
         GIVE_UP_ADVICE
     } else {

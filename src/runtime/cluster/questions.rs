@@ -10,7 +10,7 @@ use ringfort_base::codec::Blob;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::{Link, PeerState, Status};
-use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame, Why};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -154,6 +154,9 @@ impl Cluster {
             .unwrap_or(Err(NotAnswered::Silent))
         {
             Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
+            Ok(ResponseFrame { response: Response::Refused(Why::NotYet), .. }) => {
+                Err("it is starting, or runs an older release")
+            }
             Ok(_) => Err(NOT_UNDERSTOOD),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),

@@ -121,7 +121,7 @@ async fn a_salvage_includes_a_damaged_table_of_other_partitions() {
     let path = format!("/v1/kv/{}", keys[0].1);
     assert_eq!(call(&client, "GET", &path, &[], "").await.problem(), (500, "corrupt".into()));
     until("the value from the journal", async || call(&client, "GET", &path, &[], "").await.status == 200).await;
-    assert_eq!(metric(&client, "ringfort_salvaged_tables_total").await, 2);
+    until("both tables", async || metric(&client, "ringfort_salvaged_tables_total").await == 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
