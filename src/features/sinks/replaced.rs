@@ -46,7 +46,10 @@ impl SinkService {
                 }
                 page.last_key_value().is_some_and(|(last, _)| key < last.as_slice())
             };
-            self.keys.visit_objects(staging, range, PAGE_KEYS, strike_off).await?;
+            // A restored value replaces no sibling at the receiver, so there every old one needs its delete.
+            if present.definition.kind != Kind::Siblings {
+                self.keys.visit_objects(staging, range, PAGE_KEYS, strike_off).await?;
+            }
 
             bytes += page.keys().map(|key| key.len() + size_of::<Change>()).sum::<usize>();
             if bytes > DELETES_BYTES_MAX {

@@ -144,7 +144,7 @@ async fn the_objects_timers_jobs_and_files_of_a_running_app_return_to_the_backup
 #[tokio::test]
 async fn a_sink_keeps_its_undelivered_changes_and_its_receiver_ends_with_the_restored_content() {
     let example = code_blocks(MANUAL, "sh").into_iter().find(|block| block.contains("--replace")).unwrap();
-    for kind in ["lww", "strong"] {
+    for kind in ["lww", "strong", "siblings"] {
         let shop = Shop::start().await;
         shell(&shop.node, &format!("ringfort bucket rm orders; ringfort bucket create orders --kind {kind}"), 0);
         shop.push(Value::Null).await;
@@ -158,7 +158,9 @@ async fn a_sink_keeps_its_undelivered_changes_and_its_receiver_ends_with_the_res
         assert!(shell(&shop.node, example, 0).contains("sink `erp` sends the restored values"));
         shell(&shop.node, "ringfort sink resume erp", 0);
         sinks::put(&shop.client, "next", json!(1)).await;
-        let events = shop.receiver.has(6).await;
+        let events = shop.receiver.has(if kind == "siblings" { 7 } else { 6 }).await;
+        let is_replaced = |old: &Value| events.iter().any(|event| event["replaces"] == old["version"]);
+        assert!(kind != "siblings" || events.iter().filter(|event| event["data"] == "wrong").all(is_replaced));
         assert_eq!(events.iter().filter(|event| event["data"] == "wrong").count(), 2, "{kind}");
         assert_eq!(json!(table(&events)), json!({ "k": "saved", "next": 1 }), "{kind}");
     }
