@@ -53,7 +53,24 @@ struct Found {
     report: Report,
 }
 
+/// An empty file that marks a control directory as older than the node's data.
+const OUTDATED: &str = "OUTDATED";
+
+/// Records that the data has ids which this directory has not issued, so that the doctor repairs it.
+pub fn mark_outdated(dir: &Path) -> std::io::Result<()> {
+    data_dir::write_whole(&dir.join(OUTDATED), &[])
+}
+
+fn is_outdated(dir: &Path) -> Result<bool, JournalError> {
+    dir.join(OUTDATED).try_exists().map_err(JournalError::io("reading the control directory"))
+}
+
 fn look(dir: &Path) -> Result<Found, JournalError> {
+    if is_outdated(dir)? {
+        let reason = "it is older than the stored data, which has buckets that it does not know".to_owned();
+        return Err(JournalError::Corrupt { place: "the control directory".to_owned(), reason });
+    }
+
     // The copy first, because on a running node it could overtake a journal that was read earlier.
     let disk = FsDisk::new(dir.to_owned());
     let copied = recovery::owner(&disk)?.and_then(|(cluster, _)| copy::read(dir, cluster)?.last);

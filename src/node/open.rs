@@ -256,6 +256,7 @@ pub async fn open(options: NodeOptions, on_poison: impl Fn() -> OnPoison) -> Res
     control_files::drop_disputed_buckets(&dir, &state, owner, || Ok(open_store()?.0))?;
     let (store, report) = open_store()?;
     tell("store", &report);
+    control_files::refuse_older_state(&dir, &group.state(), &store)?;
     // At the first start, the journal's directory must stay empty until here.
     begin_incarnation(&marks, start, &store);
     // A joining node receives values that are older than itself.

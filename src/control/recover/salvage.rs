@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::log::record::Record;
-use crate::recover::{Evidence, FindEvidence, examine, finish_earlier, new_group, replace};
+use crate::recover::{Evidence, FindEvidence, examine, finish_earlier, is_outdated, new_group, replace};
 use crate::snapshot::Snapshot;
 use crate::types::{Ballot, Content, Id, Line, Members, MembershipEntry};
 use crate::{copy, snapshot};
@@ -89,6 +89,7 @@ impl Remains {
         let journal = salvage::read(&Arc::new(FsDisk::new(dir.to_owned())))?;
         let generation = journal.superblock.map_or(birth.generation, |known| known.generation) + 1;
         let last_group = journal.groups.keys().next_back().copied();
+        let is_closed = journal.superblock.is_some_and(|known| known.clean && last_group == Some(known.durable_group));
         let mut remains = Self {
             dir: dir.to_owned(),
             birth: Birth { generation, ..birth },
@@ -96,7 +97,7 @@ impl Remains {
             lines: BTreeMap::new(),
             ballot: None,
             committed: None,
-            has_end: journal.superblock.is_some_and(|known| known.clean && last_group == Some(known.durable_group)),
+            has_end: is_closed && !is_outdated(dir)?,
         };
 
         let mut stretch = 0;

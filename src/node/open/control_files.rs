@@ -8,7 +8,7 @@ use ringfort_base::id::PartitionId;
 use ringfort_base::time;
 use ringfort_control::copy;
 use ringfort_control::fork::Fork;
-use ringfort_control::recover::salvage;
+use ringfort_control::recover::{self, salvage};
 use ringfort_proto::control::State;
 use ringfort_proto::kv::bucket::number_of;
 use ringfort_store::data_dir::DataDir;
@@ -37,6 +37,24 @@ pub(super) fn prepare(dir: &DataDir, identity: &Identity, birth: Birth) -> Resul
         );
     }
     Ok(())
+}
+
+/// Refuses a single node whose control files were put back without its data. A new bucket would get the id, and so the
+/// values, of an earlier one. A member gets the missing entries from its peers.
+pub(super) fn refuse_older_state(dir: &DataDir, state: &State, store: &DiskStore) -> Result<(), NodeOpenError> {
+    let is_older = |state: &State| store.highest_bucket_number().is_some_and(|number| number >= state.next_bucket);
+    if state.members.keys().filter(|node| state.member(**node).is_some()).count() > 1 || !is_older(state) {
+        return Ok(());
+    }
+
+    // The group may not have applied its whole log yet.
+    let control = dir.sub("control");
+    let examine = || recover::examine(&control).map_err(NodeOpenError::Control);
+    if is_older(&examine()?.0) {
+        let failed = |source| NodeOpenError::Io { doing: "marking the control directory as outdated", source };
+        recover::mark_outdated(&control).map_err(failed)?;
+    }
+    examine().map(drop)
 }
 
 /// If this node has left its history, drops the data of the buckets whose ids mean something else now. An interrupted

@@ -9,6 +9,7 @@ use crate::partition::scan::{end_of_bucket, end_of_partition};
 use crate::partition::summaries::{Before, footprint};
 use crate::partition::{Store, StoreError};
 use ringfort_base::id::{BucketId, PartitionId};
+use ringfort_proto::kv::bucket::number_of;
 use ringfort_proto::kv::key::IndexKey;
 
 /// The index takes no writes while it applies a page.
@@ -16,6 +17,19 @@ const PAGE_KEYS: usize = 2000;
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 impl<D: Disk, I: Index> Store<D, I> {
+    /// The highest number of a bucket that has data here. It reads only memory, and misses a partition without a summary.
+    #[must_use]
+    pub fn highest_bucket_number(&self) -> Option<u32> {
+        let in_partition = |partition| {
+            // The overlay comes first, because a version leaves it only after the index has it.
+            let pending = self.shared.lock(partition).overlay.keys().map(|key| number_of(key.bucket())).max();
+            let stored =
+                self.shared.summaries.read(partition, |summary| summary.buckets().map(|(id, _)| number_of(id)).max());
+            pending.max(stored.flatten())
+        };
+        PartitionId::all().filter_map(in_partition).max()
+    }
+
     /// Deletes one page of a partition's removed buckets, and seeks past the others. Returns the cursor of the next page.
     pub fn remove_buckets_page(
         &self,

@@ -135,6 +135,36 @@ async fn the_values_of_buckets_whose_ids_are_lost_can_be_moved_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn control_files_that_are_put_back_give_no_bucket_the_values_of_another() {
+    let mut cluster = Cluster::start(1).await;
+    let (owner, data) = (cluster.owner(0), cluster.data(0));
+    let old = cluster.dir.path().join("old");
+    stop(&cluster, 0).await;
+    damage::copy(&data, &old);
+
+    restart(&mut cluster, &[0]).await;
+    cluster.bucket("salaries", json!({})).await;
+    ask(&owner, "PUT", "kv/salaries/k", json!("secret")).await;
+    stop(&cluster, 0).await;
+    fs::remove_dir_all(data.join("control")).unwrap();
+    for name in ["control", "control.copy"] {
+        damage::copy(&old.join(name), &data.join(name));
+    }
+
+    cluster.start_again(0);
+    until("the refused start", async || data.join("control/OUTDATED").exists()).await;
+    until("the exit", async || damage::text(&damage::doctor(&data, &[], "")).contains("older than the stored data"))
+        .await;
+    let report = damage::accept_loss(&data, "control");
+    restart(&mut cluster, &[0]).await;
+
+    cluster.bucket("notices", json!({})).await;
+    assert_eq!(call(&owner, "GET", "/v1/kv/notices/k", &[], "").await.status, 404);
+    let recovered = report.split('`').find(|text| text.starts_with("ringfort.recovered.")).unwrap();
+    assert_eq!(get(&owner, &format!("kv/{recovered}/k")).await, "secret");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_copy_stays_one_without_the_entry_that_marks_it() {
     let site = Cluster::start(1).await;
     site.bucket("orders", json!({})).await;
