@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::cluster::{Cluster, kill};
 use crate::support::copies::{restart, stop};
 use crate::support::queues::until_alarm;
-use crate::support::timing::until;
+use crate::support::timing::{TIMEOUT, until};
 use crate::support::{self, Ask, call, damage, eventually};
 
 async fn create(cluster: &Cluster, node: usize, bucket: &str) {
@@ -135,7 +135,9 @@ async fn no_value_crosses_between_two_histories_and_a_recovery_keeps_one() {
         cluster.start_again(survivor);
         for node in 0..3 {
             let has_followed = async || status(&cluster, node).await.is_some_and(|it| it["control"]["generation"] == 1);
-            until("the new generation", has_followed).await;
+            let followed = tokio::time::timeout(TIMEOUT * 9 / 10, until("the new generation", has_followed)).await;
+            let log = || fs::read_to_string(cluster.dir.path().join("log")).unwrap();
+            assert!(followed.is_ok(), "machine {node} does not follow the recovery at machine {survivor}:\n{}", log());
         }
 
         // Two owners have lost writes, so their refill needs an operator.
