@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{Presence, Tracked};
 use crate::watch::event::Change;
@@ -27,6 +27,8 @@ use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
+/// Each try reads all rows, and fails again until the lost ones are repaired or overwritten.
+const DAMAGE_RETRY: Duration = Duration::from_secs(120);
 /// Departures that are written at once. They share syncs, and leave room for the requests of devices.
 const DEPARTURES_AT_ONCE: usize = 128;
 /// A node that was cut off needs this long to hear from all others again. Until then it would treat them as lost.
@@ -71,6 +73,18 @@ impl Presence {
             self.failed(&error);
             *tracked.roster.lock() = None;
             self.watches.announce_reset(tracked.bucket);
+            sleep(RETRY).await;
+
+            if matches!(error, NodeError::Corrupt { .. }) {
+                let _unchanged = timeout(DAMAGE_RETRY, self.gaps_change()).await;
+            }
+        }
+    }
+
+    /// Returns at once if this node has no gap: the damage is then a peer's, or already repaired.
+    async fn gaps_change(&self) {
+        let known = self.store.gaps().all();
+        while !known.is_empty() && self.store.gaps().all() == known {
             sleep(RETRY).await;
         }
     }

@@ -288,10 +288,10 @@ impl Membership {
     #[must_use]
     pub fn higher_start_of(&self, node: NodeId, remembered: Option<u64>) -> Option<u64> {
         let peer = self.peers.get(&node)?;
-        let heard = peer.reported_start?;
+        let reported = peer.reported_start?;
         let ids = self.swim.iter_membership_state().map(Member::id).filter(|id| id.node == node);
         let recorded = peer.record.as_ref().map(|(record, _)| record.start);
-        ids.map(|id| id.start).chain(recorded).chain(remembered).max().filter(|known| *known > heard)
+        ids.map(|id| id.start).chain(recorded).chain(remembered).max().filter(|known| *known > reported)
     }
 
     /// Sets this node's report on itself. Changes that peers act on are sent at once; the rest goes with later
