@@ -18,6 +18,7 @@ use ringfort_api::routes;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{PanicRecord, Stage};
 use ringfort_base::{allocator, exit, file_size, flight, memory, pulse};
+use ringfort_cli::install::replace;
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
@@ -43,6 +44,7 @@ mod preflight;
 mod reload;
 mod rescue;
 
+use launch::takeover::LauncherState;
 use reload::{Reloader, SetLogFilter};
 
 /// How long shutdown waits for the stop event and for the counts of crashes, so that a hung disk cannot block it.
@@ -61,6 +63,18 @@ pub fn main() -> u8 {
 
     ringfort_runtime::drill::age::begin();
     memory::outlive_file_limit();
+
+    let words: Vec<OsString> = std::env::args_os().skip(1).collect();
+    if let Some(state) = LauncherState::inherited() {
+        return exit_code(resume_launcher(words, state));
+    }
+    if let [command, archive, keys] = words.as_slice()
+        && command == replace::COMMAND
+    {
+        return exit_code(replace::run(Path::new(archive), Path::new(keys)).map(|()| Exit::Ok.code()));
+    }
+    launch::takeover::delegate(&words);
+
     let arguments = match Arguments::read() {
         Ok(arguments) => arguments,
         Err(usage) => {
@@ -70,7 +84,12 @@ pub fn main() -> u8 {
         }
     };
 
-    match run(&arguments) {
+    exit_code(run(&arguments))
+}
+
+/// Prints the message of a failure.
+fn exit_code(result: Result<u8, Failure>) -> u8 {
+    match result {
         Ok(code) => code,
         Err(Failure { exit, message, .. }) => {
             if !message.is_empty() {
@@ -188,6 +207,15 @@ fn run_process(run_args: &RunArguments, supervisor_pid: Option<u32>) -> Result<u
         }
         failure
     })
+}
+
+fn resume_launcher(arguments: Vec<OsString>, state: LauncherState) -> Result<u8, Failure> {
+    let logs = Logs::new();
+    logs.listen(&state.log);
+
+    let runtime = runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let ended = runtime.and_then(|runtime| runtime.block_on(launch::resume(arguments, state, &logs)));
+    ended.map_err(|error| Failure::io("starting the worker", &error))
 }
 
 fn run_worker(run_args: &RunArguments, config: &Config, logs: Logs) -> Result<u8, Failure> {

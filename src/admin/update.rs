@@ -11,6 +11,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex, watch};
 
+use crate::update::program::InstalledProgram;
 use crate::update::view::UpdateView;
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::release;
@@ -36,8 +37,9 @@ use ringfort_runtime::vendor::Channel;
 use ringfort_runtime::{Runtime, worker};
 use ringfort_store::{data_dir, slots};
 
-mod archive;
+pub mod archive;
 pub mod machine;
+mod program;
 mod slot_digest;
 pub mod view;
 
@@ -95,6 +97,7 @@ pub struct Updates {
     disk: Arc<DataDisk>,
     stopping: Stopping,
     telemetry: Arc<Telemetry>,
+    program: InstalledProgram,
     /// Ensures that one release is received at a time.
     receiving: Mutex<()>,
     slot_digest: Arc<slot_digest::SlotDigest>,
@@ -112,6 +115,7 @@ impl Updates {
             disk: runtime.disk.clone(),
             stopping: runtime.stopping.clone(),
             telemetry: runtime.telemetry.clone(),
+            program: InstalledProgram::new(runtime),
             receiving: Mutex::default(),
             slot_digest: Arc::default(),
             switches: watch::Sender::default(),
@@ -240,6 +244,14 @@ impl Updates {
         let _nobody_left = switches.wait_for(|switches| *switches).await;
     }
 
+    /// Brings the launcher and the installed program to this release, when that is due.
+    pub async fn run_program_update(self: Arc<Self>) {
+        tokio::select! {
+            () = self.stopping.begun() => {}
+            () = self.program.update() => {}
+        }
+    }
+
     /// Whether the installed program is testing this release.
     pub async fn is_on_probation(&self) -> Result<bool, NodeError> {
         let data = self.disk.dir().to_owned();
@@ -346,7 +358,7 @@ impl Updates {
 
 impl Subsystem for Updates {
     fn own_findings(&self, me: Subject) -> Vec<Finding> {
-        self.finding(me).into_iter().collect()
+        self.finding(me).into_iter().chain(self.program.finding(me)).collect()
     }
 
     fn bundle_part(&self) -> Option<BundlePart<'_>> {

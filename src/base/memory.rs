@@ -67,6 +67,15 @@ pub fn inherited_socket(number: c_int) -> Option<OwnedFd> {
     })
 }
 
+/// Like [`inherited_socket`], for a pipe.
+#[must_use]
+pub fn inherited_pipe(number: c_int) -> Option<OwnedFd> {
+    inherited_if(number, |seen| {
+        let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(seen).ok()?.st_mode);
+        kind.is_fifo().then_some(())
+    })
+}
+
 fn inherited_if(number: c_int, is_ours: impl Fn(BorrowedFd<'_>) -> Option<()>) -> Option<OwnedFd> {
     // Never take the standard streams.
     if number <= 2 {

@@ -7,6 +7,10 @@ use std::path::{Path, PathBuf};
 const OWN: &str = "/proc/self/exe";
 /// Follows the path of a file that was removed or replaced (proc(5)).
 const GONE: &str = " (deleted)";
+/// Where `ringfort install` puts the program.
+pub const INSTALLED: &str = "/usr/local/bin/ringfort";
+/// Every file and directory that `ringfort install` has made, a path a line.
+pub const INSTALLED_LIST: &str = "/etc/ringfort/installed";
 /// Where the Debian package puts the program.
 pub const PACKAGED: &str = "/usr/bin/ringfort";
 

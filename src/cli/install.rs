@@ -18,21 +18,24 @@ use ringfort_api::admin::ClaimCodeResponse;
 use ringfort_api::config::Configuration;
 use ringfort_base::exit::Exit;
 use ringfort_base::listen::EVERYWHERE;
-use ringfort_base::program;
+use ringfort_base::program::{self, INSTALLED_LIST as LIST};
 use ringfort_config as config;
 use ringfort_config::Config;
 use ringfort_diagnostics::status::Status;
 
 mod data;
 mod package;
+pub mod replace;
 mod uninstall;
 
 pub use uninstall::{UninstallArguments, uninstall};
 
-const BINARY: &str = "/usr/local/bin/ringfort";
 const UNIT: &str = "/etc/systemd/system/ringfort.service";
-/// Every file and directory that was made, a path a line.
-const LIST: &str = "/etc/ringfort/installed";
+/// The units through which root updates the program.
+const UPDATE_UNITS: [(&str, &str); 2] = [
+    ("/etc/systemd/system/ringfort-update.path", include_str!("../../installer/ringfort-update.path")),
+    ("/etc/systemd/system/ringfort-update.service", include_str!("../../installer/ringfort-update.service")),
+];
 /// Whose the service and its data are.
 const USER: &str = "ringfort";
 const SHELLS: [(clap_complete::Shell, &str); 3] = [
@@ -133,10 +136,13 @@ fn pieces(options: &InstallArguments) -> Result<Vec<Piece>, Failure> {
         options.listen.clone()
     };
     let mut pieces = vec![
-        Piece { path: BINARY, mode: 0o755, bytes: own },
+        Piece { path: program::INSTALLED, mode: 0o755, bytes: own },
         Piece { path: UNIT, mode: 0o644, bytes: unit(&listen).into_bytes() },
         Piece { path: MANUAL, mode: 0o644, bytes: manual()? },
     ];
+    for (path, unit) in UPDATE_UNITS {
+        pieces.push(Piece { path, mode: 0o644, bytes: unit.into() });
+    }
     for (shell, path) in SHELLS {
         pieces.push(Piece { path, mode: 0o644, bytes: completions(shell) });
     }

@@ -469,7 +469,11 @@ impl Gossiper {
             handoff: figures.handoff,
             durable_positions: self.membership.durability.durable_positions(),
             wall_ms: figures.wall_ms,
-            alarms: self.membership.cluster.own_alarms().for_level(view.state.level()),
+            alarms: self
+                .membership
+                .cluster
+                .own_alarms()
+                .for_level(view.state.level().max(Level::of(view.state.agreed_release()))),
             // Recompute this digest, because it changes faster than the rest and peers compare it with their own.
             digests: figures.digests.map(|digests| Digests {
                 members: digest_of_members(&view.state, &self.membership.cluster.live()),

@@ -78,7 +78,7 @@ const INSTALLED_SOCKET: &str = "/run/ringfort/ctl.sock";
 /// Before the name of every variable.
 const ENVIRONMENT_PREFIX: &str = "RINGFORT_";
 /// Variables of ours that are not configuration of a node.
-const OTHER_VARIABLES: [&str; 19] = [
+const OTHER_VARIABLES: [&str; 20] = [
     "RINGFORT_URL",
     "RINGFORT_TOKEN",
     "RINGFORT_CA",
@@ -95,6 +95,7 @@ const OTHER_VARIABLES: [&str; 19] = [
     "RINGFORT_TEST_PROBATION",
     "RINGFORT_TEST_SMALL_CACHES",
     "RINGFORT_LAUNCHED_BY",
+    "RINGFORT_LAUNCHER_STATE",
     "RINGFORT_LISTENERS",
     "RINGFORT_INSTALLED",
     "RINGFORT_REHEARSAL",

@@ -1,19 +1,19 @@
 //! The launcher of `ringfort run` chooses the release: this program, or one that an update installed. It chooses again
 //! when another release takes over. It also runs the probation (the health checks after a new release's first start),
 //! so that a new release never validates itself, and it starts the previous release when the new one keeps crashing
-//! together with its supervisor.
+//! together with its supervisor. When the way back closes, the new release becomes the launcher ([`takeover`]).
 
 use std::ffi::OsString;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use rustix::process::{Pid, Signal};
-use tokio::process::{Child, Command};
+use rustix::process::Signal;
 
-use ringfort_admin::update::machine::INSTALLED;
+use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
@@ -32,15 +32,19 @@ use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{Choice, Slots, Trial};
 use ringfort_store::{data_dir, slots};
 
+mod child;
 mod output;
 mod probation;
+pub mod takeover;
 
+use child::Child;
 use output::StderrTail;
+use takeover::LauncherState;
 
 /// The environment variable with the launcher's pid. It is set for a supervisor that the launcher has started.
 pub const LAUNCHER_PID_ENV: &str = "RINGFORT_LAUNCHED_BY";
-/// How long an abandoned release may take to stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often the launcher checks whether a newer release that it runs has settled.
+const TAKEOVER_CHECK: Duration = Duration::from_secs(1);
 /// How often the launcher tries to persist which release runs.
 const SLOT_WRITE_TRIES: u32 = 60;
 const SLOT_WRITE_PAUSE: Duration = Duration::from_secs(1);
@@ -54,13 +58,16 @@ enum Outcome {
 
 struct Launcher {
     data: PathBuf,
-    client: Client,
+    socket: PathBuf,
+    log: String,
     arguments: Vec<OsString>,
-    /// Inherited by every process started from here, to hand over the listeners.
-    pair: Option<Pair>,
+    /// Names the socket pair through which workers hand over the listeners. Every process started here inherits it.
+    listeners: Option<String>,
     signals: Signals,
     /// A release whose program cannot be executed.
     unusable: Option<String>,
+    /// A release that could not take over as the launcher.
+    failed_takeover: Option<String>,
     /// The recent crashes of a release that has passed its probation, to detect a crash loop.
     crash_history: Lives,
 }
@@ -78,37 +85,108 @@ pub fn check_owner(data: &Path) -> Result<(), Failure> {
 
 /// Runs one release after another, until one exits and is neither restarted nor replaced. Returns the exit status.
 pub async fn run(arguments: Vec<OsString>, config: &Config, logs: &Logs) -> io::Result<u8> {
-    let client = Client::new(Target::Socket(config.control_socket()), None);
-    let mut launcher = Launcher {
-        data: config.data(),
-        client,
-        arguments,
-        pair: Pair::new(),
-        signals: Signals::new()?,
-        unusable: None,
-        crash_history: Lives::default(),
-    };
+    takeover::remove_stale_record(&config.data());
 
-    loop {
-        let end = match launcher.choose_release() {
-            Choice::Installed => {
-                let environment = launcher.environment();
-                let code = supervisor::run(&launcher.arguments, &launcher.data, logs, &environment).await?;
-                if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) }
-            }
-            Choice::Slot(release) => launcher.run_release(&release, None).await?,
-            Choice::Trial(trial) => launcher.run_release(&trial.release, Some(&trial)).await?,
-        };
-        match end {
-            Outcome::Finished(code) => return Ok(code),
-            // A stop signal may have arrived while nothing was waiting for one.
-            Outcome::Next if launcher.stop_requested() => return Ok(Exit::Ok.code()),
-            Outcome::Next => {}
+    let pair = Pair::new();
+    let state = LauncherState {
+        pid: std::process::id(),
+        data: config.data().into(),
+        socket: config.control_socket().into(),
+        log: config.log().to_owned(),
+        supervisor: None,
+        output: None,
+    };
+    Launcher::new(arguments, state, pair.as_ref().map(Pair::names))?.run(logs).await
+}
+
+/// Like [`run`], in the place of an earlier release's launcher.
+pub async fn resume(arguments: Vec<OsString>, state: LauncherState, logs: &Logs) -> io::Result<u8> {
+    let (supervisor, output) = (state.supervisor, state.output);
+    let mut launcher = Launcher::new(arguments, state, std::env::var(handover::LISTENERS).ok())?;
+    tracing::info!(release = release::own(), "the launcher of this release has taken over");
+
+    if let Some(pid) = supervisor {
+        let outcome = launcher.watch(Child::adopt(pid)?, StderrTail::adopt(output)?, release::own(), None).await?;
+        if let Some(code) = launcher.exit_code_after(&outcome) {
+            return Ok(code);
         }
     }
+    launcher.run(logs).await
 }
 
 impl Launcher {
+    fn new(arguments: Vec<OsString>, state: LauncherState, listeners: Option<String>) -> io::Result<Self> {
+        Ok(Self {
+            data: state.data.into(),
+            socket: state.socket.into(),
+            log: state.log,
+            arguments,
+            listeners,
+            signals: Signals::new()?,
+            unusable: None,
+            failed_takeover: None,
+            crash_history: Lives::default(),
+        })
+    }
+
+    async fn run(mut self, logs: &Logs) -> io::Result<u8> {
+        loop {
+            if let Some(release) = self.successor() {
+                self.hand_over(release, None);
+            }
+
+            let outcome = match self.choose_release() {
+                Choice::Installed => {
+                    let code = supervisor::run(&self.arguments, &self.data, logs, &self.environment()).await?;
+                    if code == Exit::Switched.code() { Outcome::Next } else { Outcome::Finished(code) }
+                }
+                Choice::Slot(release) => self.run_release(&release, None).await?,
+                Choice::Trial(trial) => self.run_release(&trial.release, Some(&trial)).await?,
+            };
+            if let Some(code) = self.exit_code_after(&outcome) {
+                return Ok(code);
+            }
+        }
+    }
+
+    /// `None` if another release is to start.
+    fn exit_code_after(&mut self, outcome: &Outcome) -> Option<u8> {
+        match outcome {
+            Outcome::Finished(code) => Some(*code),
+            // A stop signal may have arrived while nothing was waiting for one.
+            Outcome::Next => self.stop_requested().then_some(Exit::Ok.code()),
+        }
+    }
+
+    /// The release that is due to take over as the launcher.
+    fn successor(&self) -> Option<String> {
+        takeover::newer_launcher(&self.data).filter(|release| self.failed_takeover.as_ref() != Some(release))
+    }
+
+    /// Replaces this process by the launcher of `release`, which adopts the running supervisor. Returns only if that
+    /// fails.
+    fn hand_over(&mut self, release: String, running: Option<(&Child, &StderrTail)>) {
+        let execute = || -> io::Result<io::Error> {
+            let pipe = running.map(|(_, output)| output.inheritable()).transpose()?.flatten();
+            let state = LauncherState {
+                pid: std::process::id(),
+                data: self.data.clone().into(),
+                socket: self.socket.clone().into(),
+                log: self.log.clone(),
+                supervisor: running.map(|(child, _)| child.id()),
+                output: pipe.as_ref().map(AsRawFd::as_raw_fd),
+            };
+
+            let mut environment = self.environment();
+            environment.push(state.variable()?);
+            Ok(takeover::become_launcher(&self.data, &release, &self.arguments, &environment))
+        };
+
+        let (Ok(error) | Err(error)) = execute();
+        tracing::error!(%error, release, "the launcher of this release cannot take over");
+        self.failed_takeover = Some(release);
+    }
+
     /// Chooses the release to start. A release on probation is chosen only if its start can be recorded on disk.
     fn choose_release(&self) -> Choice {
         let mut slots = Slots::read(&self.data);
@@ -145,32 +223,43 @@ impl Launcher {
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
-        self.pair.iter().map(|pair| (handover::LISTENERS, pair.names())).collect()
+        self.listeners.iter().map(|names| (handover::LISTENERS, names.clone())).collect()
     }
 
     /// Runs one release to its end.
     async fn run_release(&mut self, release: &str, trial: Option<&Trial>) -> io::Result<Outcome> {
         tracing::info!(release, "starting the release that this machine was updated to");
         let mut command = Command::new(slots::program(&self.data, release));
-        command.args(&self.arguments).envs(self.environment()).env(INSTALLED, release::own());
+        command.args(&self.arguments).envs(self.environment()).env(LAUNCHER_RELEASE, release::own());
         // The new supervisor notifies systemd's watchdog. During the probation this process does so too.
-        command.env(LAUNCHER_PID_ENV, std::process::id().to_string()).env_remove("WATCHDOG_PID").kill_on_drop(true);
-        let mut beat = trial.and_then(|_trial| Beat::begin());
-        let mut output = StderrTail::capture(&mut command);
+        command.env(LAUNCHER_PID_ENV, std::process::id().to_string()).env_remove("WATCHDOG_PID");
+        let output = StderrTail::capture(&mut command);
 
-        let began = time::mono();
         let started = command.spawn();
         // Close this process's writing end of the pipe, which the command holds, so that the reader can reach EOF.
         drop(command);
-        let mut child = match started {
-            Ok(child) => child,
+        match started {
+            Ok(child) => self.watch(Child::adopt(child.id())?, output, release, trial).await,
             Err(error) => {
                 self.unusable = Some(release.to_owned());
-                return Ok(self.abandon_release(&format!("its program cannot be started: {error}")));
+                Ok(self.abandon_release(&format!("its program cannot be started: {error}")))
             }
-        };
+        }
+    }
 
-        let client = self.client.clone();
+    /// Tests a running release if it is on probation, and waits for its end.
+    async fn watch(
+        &mut self,
+        mut child: Child,
+        mut output: StderrTail,
+        release: &str,
+        trial: Option<&Trial>,
+    ) -> io::Result<Outcome> {
+        let began = time::mono();
+        let mut beat = trial.and_then(|_trial| Beat::begin());
+        let is_newer = release::is_newer(release, release::own());
+
+        let client = Client::new(Target::Socket(self.socket.clone()), None);
         let mut probation_result = std::pin::pin!(probation::run(&client, trial));
         let mut is_probation_over = trial.is_none();
         loop {
@@ -193,7 +282,7 @@ impl Launcher {
                     return Ok(self.handle_crash(status, uptime, &reason).await);
                 }
                 signal = self.signals.next() => {
-                    send_signal(&child, signal);
+                    child.signal(signal);
                     if signal == Signal::TERM {
                         // A requested stop is no failure, so this start does not count against the release.
                         if !is_probation_over {
@@ -209,11 +298,16 @@ impl Launcher {
                     is_probation_over = true;
                     drop(beat.take());
                     if let Err(reason) = verdict {
-                        stop(&mut child).await;
+                        child.stop().await;
                         return Ok(self.abandon_release(&reason));
                     }
                     tracing::info!("the new release has proved itself");
                     self.update_slots(Slots::approve).await;
+                }
+                () = tokio::time::sleep(TAKEOVER_CHECK), if is_newer && is_probation_over => {
+                    if let Some(settled) = self.successor().filter(|settled| settled == release) {
+                        self.hand_over(settled, Some((&child, &output)));
+                    }
                 }
             }
         }
@@ -256,21 +350,6 @@ impl Launcher {
             }
             tokio::time::sleep(SLOT_WRITE_PAUSE).await;
         }
-    }
-}
-
-async fn stop(child: &mut Child) {
-    send_signal(child, Signal::TERM);
-    if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-        let _gone = child.kill().await;
-    }
-}
-
-fn send_signal(child: &Child, signal: Signal) {
-    let pid = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-    if let Some(pid) = pid {
-        // The child may have just exited.
-        let _ended = rustix::process::kill_process(pid, signal);
     }
 }
 

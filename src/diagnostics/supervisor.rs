@@ -22,7 +22,7 @@ use tokio::signal::unix::SignalKind;
 use crate::crashes::{classify, crash_sender, refused_start};
 use crate::logs::Logs;
 use crate::rescue::look::DataLocation;
-use ringfort_admin::update::machine::INSTALLED;
+use ringfort_admin::update::machine::LAUNCHER_RELEASE;
 use ringfort_base::exit::Exit;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
@@ -194,7 +194,7 @@ impl Supervisor<'_> {
     /// Includes a fall-back that an operator ordered in the rescue console. Only a launcher can start the other
     /// release.
     fn has_fallen_back(&self) -> bool {
-        std::env::var_os(INSTALLED).is_some() && Slots::read(self.data).has_left(release::own())
+        std::env::var_os(LAUNCHER_RELEASE).is_some() && Slots::read(self.data).has_left(release::own())
     }
 
     /// Pauses between two workers. Returns the exit status if a stop is requested.

@@ -69,6 +69,7 @@ pub fn keep_all(node: &Node) {
     kept("operators", &node.identity_files, IdentityFiles::run);
     kept("trust", &node.trust, TrustService::run);
     kept("updates", &node.updates, Updates::run);
+    worker::spawn("installed program", node.updates.clone().run_program_update());
     kept("tasks", &node.tasks, TaskService::run);
     kept("documents", &node.documents, DocumentService::run);
     kept("indexes", &node.indexes, Indexes::run);

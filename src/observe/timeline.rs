@@ -501,6 +501,7 @@ fn rules_for_raised(code: Code) -> Vec<Rule> {
         | Code::QueueUnattended
         | Code::RestoreUnfinished
         | Code::UpdateFailed
+        | Code::ProgramOutdated
         | Code::DiskFull
         | Code::IndexFailed
         | Code::CorruptRecord
@@ -603,6 +604,7 @@ fn rules_for_cleared(code: Code) -> Vec<Rule> {
         | Code::LogFull
         | Code::RestoreUnfinished
         | Code::UpdateFailed
+        | Code::ProgramOutdated
         | Code::Twin
         | Code::DiskFull
         | Code::IndexFailed

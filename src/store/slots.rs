@@ -13,6 +13,8 @@ use crate::{data_dir, identity};
 use ringfort_base::release;
 use ringfort_proto::control::format::Level;
 
+pub mod launcher;
+
 /// Starts allowed on probation. A machine may lose power during one, but not during each.
 const STARTS_MAX: u32 = 2;
 /// How long an unreferenced release is kept.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use tokio::process;
 
+use crate::update::program::launcher_release;
 use crate::update::{Updates, about, io_error, slot_digest};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::NodeId;
@@ -43,8 +44,8 @@ const ROLLBACK_OPEN: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// This variable makes the program check the files and the configuration of a running machine instead of starting.
 pub const PREFLIGHT: &str = "RINGFORT_REHEARSAL";
-/// This variable holds the installed release while a different one runs.
-pub const INSTALLED: &str = "RINGFORT_INSTALLED";
+/// This variable holds the release of the launcher that has started a slot.
+pub const LAUNCHER_RELEASE: &str = "RINGFORT_INSTALLED";
 
 const TICK: Duration = Duration::from_secs(1);
 /// The check interval while idle. Only the rollback window can expire then.
@@ -53,10 +54,6 @@ const REST: Duration = Duration::from_secs(3600);
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit on the error message of a failed preflight.
 const REASON_BYTES_MAX: usize = 500;
-
-fn installed() -> String {
-    std::env::var(INSTALLED).unwrap_or_else(|_none| release::own().to_owned())
-}
 
 /// A lower bound on an update's age. Closing the rollback window is final, so a clock jump does not count. If a wrong
 /// clock dated the update, the uptime is used, because the update restarted this process.
@@ -93,9 +90,9 @@ impl Missing {
 }
 
 /// The release that this machine could start in place of its own.
-fn previous_here(rollout: &Rollout, data: &Path) -> Option<String> {
-    let is_in_a_slot = |name: &str| release::is_newer(name, &installed()) && slots::program(data, name).exists();
-    rollout.previous(release::own()).filter(|name| *name == installed() || is_in_a_slot(name)).map(str::to_owned)
+fn previous_here(rollout: &Rollout, data: &Path, launcher: &str) -> Option<String> {
+    let is_in_a_slot = |name: &str| release::is_newer(name, launcher) && slots::program(data, name).exists();
+    rollout.previous(release::own()).filter(|name| *name == launcher || is_in_a_slot(name)).map(str::to_owned)
 }
 
 impl Updates {
@@ -134,10 +131,11 @@ impl Updates {
         let data = self.disk.dir().to_owned();
         let (wanted, digests) = (rollout.clone(), self.slot_digest.clone());
         let look = move || {
-            let is_there = digests.has_release(&data, &wanted).map_err(io_error)?;
-            Ok::<_, NodeError>((Slots::read(&data), is_there, previous_here(&wanted, &data)))
+            let launcher = launcher_release(&data);
+            let has_release = digests.has_release(&data, &wanted).map_err(io_error)? || wanted.release == launcher;
+            Ok::<_, NodeError>((Slots::read(&data), has_release, previous_here(&wanted, &data, &launcher)))
         };
-        let (slots, is_there, previous) = worker::block("reading which release runs", look).await?;
+        let (slots, has_release, previous) = worker::block("reading which release runs", look).await?;
         let has_previous = previous.is_some();
         // The launcher writes the same file at the end of a probation.
         if slots.previous != previous && slots.trial.is_none() {
@@ -151,7 +149,7 @@ impl Updates {
         let local = Local {
             running: release::own(),
             on_probation: slots.trial.is_some(),
-            has_release: is_there || rollout.release == installed(),
+            has_release,
             refused: refused.map(|refused| refused.reason.as_str()),
             is_well: self.cluster.is_serving() && self.cluster.has_met() && self.cluster.misses().is_empty(),
             others_are_well: away.is_empty() && is_synced(&state),
@@ -177,7 +175,15 @@ impl Updates {
             Action::Fetch => {}
             Action::Report(Progress::Ready) => {
                 self.decide(|slots| slots.refused = None).await?;
-                let progress = match self.preflight(&rollout.release).await {
+                // The start of an update closes the last one's way back. The new release needs that launcher.
+                let launcher = if state.update.has_settled(release::own()) {
+                    self.program.settle().await?
+                } else {
+                    let data = self.disk.dir().to_owned();
+                    worker::block("reading which release runs", move || Ok(launcher_release(&data))).await?
+                };
+
+                let progress = match self.preflight(&rollout.release, &launcher).await {
                     Ok(()) => Progress::Ready,
                     Err(reason) => Progress::Failed { reason },
                 };
@@ -362,14 +368,15 @@ impl Updates {
     }
 
     /// Has the new program check this machine's configuration and files before anything stops.
-    async fn preflight(&self, release: &str) -> Result<(), String> {
+    async fn preflight(&self, release: &str, launcher: &str) -> Result<(), String> {
         let program = slots::program(self.disk.dir(), release);
-        if release == installed() || !program.exists() {
-            // The installed program has already run here. It starts even if a refused upload has left a slot.
+        if release == launcher || !program.exists() {
+            // The launcher's own release has already run here. It starts even if a refused upload has left a slot.
             return Ok(());
         }
         let mut command = process::Command::new(program);
         command.args(std::env::args_os().skip(1)).env(PREFLIGHT, release).env_remove(WORKER_OF);
+        command.env(LAUNCHER_RELEASE, launcher);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
         let ended = tokio::time::timeout(PREFLIGHT_TIMEOUT, command.output()).await;
         let failed = |why: &str| format!("release {release} does not run on this machine: {why}");

@@ -31,9 +31,12 @@ pub fn link(code: Code) -> &'static str {
             "/manual/operation/alarms#resources"
         }
         Code::LinkBroken | Code::LinkFlaps | Code::LinkSlow | Code::MemberFlaps => "/manual/operation/alarms#network",
-        Code::ClockSkew | Code::ConfigRefused | Code::CertificateEnds | Code::ProgramReplaced | Code::UpdateFailed => {
-            "/manual/operation/alarms#clock-configuration-and-updates"
-        }
+        Code::ClockSkew
+        | Code::ConfigRefused
+        | Code::CertificateEnds
+        | Code::ProgramReplaced
+        | Code::UpdateFailed
+        | Code::ProgramOutdated => "/manual/operation/alarms#clock-configuration-and-updates",
         Code::AccessRefused | Code::RequestsRefused => "/manual/operation/refusals-and-failing-jobs#refused-requests",
         Code::CheckInFailing => "/manual/operation/hub#when-a-check-in-fails",
         Code::WebPortFailing => "/manual/operation/alarms#the-app",

@@ -3,15 +3,16 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
+use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::process::Command;
 use tokio::sync::oneshot;
 
+use ringfort_base::memory;
 use ringfort_diagnostics::crashes::whole_program;
 use ringfort_diagnostics::logs;
 
@@ -22,33 +23,54 @@ const LINE_BYTES_MAX: u64 = 4096;
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Forwards a release's standard error, and keeps its last lines.
+#[derive(Default)]
 pub struct StderrTail {
     lines: Arc<Mutex<VecDeque<String>>>,
-    ended: oneshot::Receiver<()>,
+    /// The pipe, and the signal for its end.
+    source: Option<(Arc<PipeReader>, oneshot::Receiver<()>)>,
 }
 
 impl StderrTail {
     /// Captures the command's standard error. If no pipe or thread can be created, the command is left unchanged.
     pub fn capture(command: &mut Command) -> Self {
-        let lines = Arc::default();
-        let (end, ended) = oneshot::channel();
-        let kept = Arc::clone(&lines);
-        let piped = io::pipe().and_then(|(reader, writer)| {
-            std::thread::Builder::new().name("output".to_owned()).spawn(move || {
-                forward_lines(reader, &kept);
-                drop(end);
-            })?;
-            Ok(writer)
-        });
-        if let Ok(writer) = piped {
-            command.envs(logs::journal_through(&writer)).stderr(writer);
+        let piped = io::pipe().and_then(|(reader, writer)| Ok((Self::follow(reader)?, writer)));
+        let Ok((tail, writer)) = piped else { return Self::default() };
+
+        command.envs(logs::journal_through(&writer)).stderr(writer);
+        tail
+    }
+
+    /// Continues with the pipe that an earlier launcher has passed on.
+    pub fn adopt(descriptor: Option<i32>) -> io::Result<Self> {
+        match descriptor.and_then(memory::inherited_pipe) {
+            // The clone is closed in child processes.
+            Some(pipe) => Self::follow(pipe.try_clone()?.into()),
+            None => Ok(Self::default()),
         }
-        Self { lines, ended }
+    }
+
+    fn follow(reader: PipeReader) -> io::Result<Self> {
+        let (lines, reader) = (Arc::default(), Arc::new(reader));
+        let (end, ended) = oneshot::channel();
+
+        let (kept, pipe) = (Arc::clone(&lines), Arc::clone(&reader));
+        std::thread::Builder::new().name("output".to_owned()).spawn(move || {
+            forward_lines(&pipe, &kept);
+            drop(end);
+        })?;
+        Ok(Self { lines, source: Some((reader, ended)) })
+    }
+
+    /// A copy of the pipe that stays open in the next program of this process.
+    pub fn inheritable(&self) -> io::Result<Option<OwnedFd>> {
+        Ok(self.source.as_ref().map(|(pipe, _)| rustix::io::dup(pipe)).transpose()?)
     }
 
     /// Waits for the rest of the output.
     pub async fn wait_for_eof(&mut self) {
-        let _still_open = tokio::time::timeout(EOF_TIMEOUT, &mut self.ended).await;
+        if let Some((_, ended)) = self.source.take() {
+            let _still_open = tokio::time::timeout(EOF_TIMEOUT, ended).await;
+        }
     }
 
     /// Stores a crash report with the output, and returns the report's reason.
@@ -57,7 +79,7 @@ impl StderrTail {
     }
 }
 
-fn forward_lines(reader: PipeReader, kept: &Mutex<VecDeque<String>>) {
+fn forward_lines(reader: &PipeReader, kept: &Mutex<VecDeque<String>>) {
     let mut reader = BufReader::new(reader);
     let mut line = Vec::new();
     while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|bytes| bytes > 0) {

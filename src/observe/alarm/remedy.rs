@@ -80,6 +80,9 @@ fn page_and_advice(code: Code) -> ((&'static str, &'static str), Option<Resource
         Code::UpdateFailed => {
             (("/settings/updates", "Settings › Updates"), None, "Then resume the update, or roll it back.")
         }
+        Code::ProgramOutdated => {
+            (("/settings/updates", "Settings › Updates"), None, "This step needs a shell on that machine.")
+        }
         Code::CheckInFailing => {
             (("/support/check-ins", "Diagnostics › Support › Check-ins"), None, "Fix the cause, then check in again.")
         }

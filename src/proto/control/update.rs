@@ -155,6 +155,16 @@ impl Update {
         let open = self.rollout.iter().filter(|rollout| rollout.stage != Stage::Finished);
         open.flat_map(|rollout| [rollout.before.as_str(), rollout.release.as_str()])
     }
+
+    /// Whether no machine will go back from this release any more. An outdated state never claims that wrongly, because
+    /// it requires the rollout to name the release.
+    #[must_use]
+    pub fn has_settled(&self, release: &str) -> bool {
+        self.rollout.as_ref().is_some_and(|rollout| {
+            let is_way_back = release == if rollout.is_back { &rollout.release } else { &rollout.before };
+            is_way_back || (release == rollout.release && rollout.stage == Stage::Finished)
+        })
+    }
 }
 
 impl Rollout {

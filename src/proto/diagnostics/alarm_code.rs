@@ -121,6 +121,8 @@ pub enum Code {
     LogFull,
     /// A new release failed on a node.
     UpdateFailed,
+    /// A node's launcher or installed program is older than its release.
+    ProgramOutdated,
     /// The vendor's hub or list of releases stays unreachable.
     CheckInFailing,
     /// Lines of the log were dropped, or the device contacts cannot be saved.
@@ -128,7 +130,7 @@ pub enum Code {
 }
 
 /// In the order of the enum.
-pub const CODES: [Code; 66] = [
+pub const CODES: [Code; 67] = [
     Code::Removed,
     Code::Twin,
     Code::ControlDiverged,
@@ -193,6 +195,7 @@ pub const CODES: [Code; 66] = [
     Code::CleanupFailing,
     Code::LogFull,
     Code::UpdateFailed,
+    Code::ProgramOutdated,
     Code::CheckInFailing,
     Code::LogDropped,
 ];
@@ -447,6 +450,7 @@ impl Code {
             }
             Self::RestoreUnfinished => critical(37, "restore_unfinished", "did not finish a restore"),
             Self::UpdateFailed => warning(36, "update_failed", "has stopped an update"),
+            Self::ProgramOutdated => warning(67, "program_outdated", "has an outdated installed program"),
             Self::CheckInFailing => warning(62, "check_in_failing", "cannot check in with the vendor"),
             // Drops are counted only now and then, so the alarm clears after a minute without any.
             Self::LogDropped => warning(27, "log_dropped", "loses diagnostic records")

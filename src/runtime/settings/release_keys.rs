@@ -1,5 +1,7 @@
 //! The public keys whose releases this machine accepts: the built-in ones, and those in `update_keys`.
 
+use std::path::Path;
+
 use rust_embed::RustEmbed;
 use self_update::VerifyingKey;
 use zipsign_api::keys::{parse_signing_key, parse_verifying_key};
@@ -23,11 +25,14 @@ fn parse(bytes: &[u8]) -> Result<VerifyingKey, String> {
 fn read(word: &str) -> Result<VerifyingKey, String> {
     match word.strip_prefix(INLINE) {
         Some(hex) => codec::from_hex(hex).ok_or_else(|| format!("`{INLINE}` needs 64 hex digits")),
-        None => std::fs::read(word)
-            .map_err(|error| error.to_string())
-            .and_then(|bytes| parse(&bytes))
-            .map_err(|why| format!("{word}: {why}")),
+        None => read_file(Path::new(word)),
     }
+}
+
+/// Blocks.
+pub fn read_file(path: &Path) -> Result<VerifyingKey, String> {
+    let key = std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
+    key.map_err(|why| format!("{}: {why}", path.display()))
 }
 
 /// Blocks.
