@@ -12,6 +12,7 @@ use tokio::runtime;
 use tokio::signal::unix;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
 
 use ringfort_admin::update::machine;
 use ringfort_api::routes;
@@ -22,17 +23,22 @@ use ringfort_cli::install::replace;
 use ringfort_cli::output::Failure;
 use ringfort_cli::place::RunArguments;
 use ringfort_cli::{Arguments, Command, dispatch, output};
+use ringfort_cluster::announce::Declaration;
 use ringfort_cluster::last_words;
+use ringfort_cluster::peers::Way;
 use ringfort_config::{Config, JOIN_FILE};
 use ringfort_console as console;
 use ringfort_diagnostics::crashes::{crash_sender, panic_hook, refused_start, stacks};
 use ringfort_diagnostics::logs::Logs;
 use ringfort_diagnostics::{rescue as node_rescue, supervisor};
 use ringfort_http::route::RouteSet;
+use ringfort_http::server::Listeners;
 use ringfort_http::{served, server};
+use ringfort_net::peer::Peers;
 use ringfort_node::open::{NodeOpenError, NodeOptions, OpenNode};
-use ringfort_node::{background, open};
+use ringfort_node::{Node, background, open};
 use ringfort_proto::cluster::invite::JoinToken;
+use ringfort_proto::migrate;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_runtime::worker;
 use ringfort_store::data_dir;
@@ -355,14 +361,24 @@ async fn serve(
     let _may_be_missing = std::fs::remove_file(config.data().join(JOIN_FILE));
     node.black_box.keep_log(logs);
 
-    let reloader = Reloader::start(run_args, config, &node, log_filter_setter(logs));
-    let reloader = reloader.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
-    let listeners = server::bind(&config.listen(), reloader.tls(), Some(&config.control_socket())).await;
-    let listeners =
-        listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
-    let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
-    tracing::info!(?addresses, authority = node.authority.now().fingerprint, "serving");
-    node.addresses.set(addresses);
+    let peers = way.peers.clone();
+    let ((reloader, listeners), membership_task) = if migrate::is_pending(&node.control.state()) {
+        // Clients are refused meanwhile, and so try another machine.
+        let membership_task = join_cluster(&node, way, said);
+        let ended = tokio::select! {
+            raised = ringfort_node::migrate::raise_level(&node) => {
+                raised.err().map(|older| Err(Failure::new(Exit::Unavailable, older.to_string())))
+            }
+            () = signals.stop.wait() => Some(Ok(Exit::Ok)),
+        };
+        if let Some(ended) = ended {
+            node.stopping.begin();
+            return close(node, membership_task, None, peers).await.and(ended);
+        }
+        (listen(run_args, config, logs, &node).await?, membership_task)
+    } else {
+        (listen(run_args, config, logs, &node).await?, join_cluster(&node, way, said))
+    };
 
     supervisor::service::is_ready();
     // `ringfort dev` makes the first user itself.
@@ -374,12 +390,9 @@ async fn serve(
         node.alarms.note_no_socket(why.to_owned());
     }
 
-    let peers = way.peers.clone();
-    background::keep_all(&node);
+    background::keep_services(&node);
     let timeline_task = worker::vital("timeline", node.timeline.clone().run());
     worker::vital("crashes", node.crash_reports.clone().run(panics));
-    let membership_task = worker::vital("members", node.membership.clone().run(way));
-    worker::vital("said", node.membership.clone().announce(said));
     let reloading = worker::vital("reload", reloader.watch(signals.hangup, node.configuration.reload_requests()));
 
     let mut listener_copies = listeners.duplicates();
@@ -410,9 +423,50 @@ async fn serve(
     let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, node.crash_reports.save_last_repeats()).await;
     node.restarts.wait_for_peers_to_catch_up().await;
 
+    close(node, membership_task, Some(timeline_task), peers).await?;
+    drop(dir);
+    Ok(exit)
+}
+
+/// Starts gossip, and what else this node needs to take part in the control group.
+fn join_cluster(node: &Node, way: Way, said: Declaration) -> JoinHandle<()> {
+    background::keep_membership(node);
+    let membership_task = worker::vital("members", node.membership.clone().run(way));
+    worker::vital("said", node.membership.clone().announce(said));
+    membership_task
+}
+
+/// Binds the ports for clients.
+async fn listen(
+    run_args: &RunArguments,
+    config: &Config,
+    logs: &Logs,
+    node: &Node,
+) -> Result<(Reloader, Listeners), Failure> {
+    let reloader = Reloader::start(run_args, config, node, log_filter_setter(logs));
+    let reloader = reloader.map_err(|reason| Failure::new(Exit::Config, format!("{reason}; nothing was started")))?;
+    let listeners = server::bind(&config.listen(), reloader.tls(), Some(&config.control_socket())).await;
+    let listeners =
+        listeners.map_err(|error| Failure::new(Exit::Unavailable, format!("{error}; nothing was started")))?;
+
+    let addresses: Vec<String> = listeners.addresses().iter().map(ToString::to_string).collect();
+    tracing::info!(?addresses, authority = node.authority.now().fingerprint, "serving");
+    node.addresses.set(addresses);
+    Ok((reloader, listeners))
+}
+
+/// Leaves the cluster, and closes the store.
+async fn close(
+    node: Node,
+    membership_task: JoinHandle<()>,
+    timeline_task: Option<JoinHandle<()>>,
+    peers: Option<Peers>,
+) -> Result<(), Failure> {
     node.closing.begin();
     let _ended = membership_task.await;
-    let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, timeline_task).await;
+    if let Some(timeline_task) = timeline_task {
+        let _timed_out = tokio::time::timeout(LAST_WRITE_TIMEOUT, timeline_task).await;
+    }
     if let Some(peers) = peers {
         peers.close().await;
     }
@@ -420,8 +474,7 @@ async fn serve(
     let closing = blocking::run(move || node.close());
     closing.await.map_err(|error| Failure::new(Exit::Internal, format!("closing the store: {error}")))?;
     tracing::info!("stopped in order");
-    drop(dir);
-    Ok(exit)
+    Ok(())
 }
 
 /// The signals that make a worker stop or reload its configuration.

@@ -2,7 +2,7 @@
 //! rollout. `proto::control::update` holds the state that the cluster agreed on.
 
 use std::fs::File;
-use std::io::{Seek, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -19,7 +19,7 @@ use ringfort_base::time::WallTime;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::format::Level;
-use ringfort_proto::control::update::preview::Preview;
+use ringfort_proto::control::update::preview::{Origin, Preview};
 use ringfort_proto::control::update::{Progress, ReleaseFile, UpdateCommand};
 use ringfort_proto::control::{Command, Refused};
 use ringfort_proto::diagnostics::alarm_code::Code;
@@ -35,7 +35,7 @@ use ringfort_runtime::subsystem::{BundlePart, Subsystem};
 use ringfort_runtime::telemetry::Telemetry;
 use ringfort_runtime::vendor::Channel;
 use ringfort_runtime::{Runtime, worker};
-use ringfort_store::{data_dir, slots};
+use ringfort_store::slots;
 
 pub mod archive;
 pub mod machine;
@@ -74,8 +74,8 @@ impl Order {
     }
 }
 
-/// Writes a release into a file. Returns false if there is none. Blocks.
-pub type Download = Box<dyn FnOnce(&mut File) -> Result<bool, String> + Send>;
+/// Downloads a release into the data directory. `None` if there is none. Blocks.
+pub type Download = Box<dyn FnOnce(&Path) -> Result<Option<File>, String> + Send>;
 
 /// What the vendor has said about a download.
 #[derive(Debug, Clone)]
@@ -127,7 +127,10 @@ impl Updates {
         let _alone = self.receiving.lock().await;
         self.receive(pieces).await?;
         let preview = self.verify_received(None).await?;
-        self.offer_verified(caller, preview, waits).await
+        if waits {
+            return self.await_confirmation(caller, preview, Origin::Upload).await;
+        }
+        self.begin(caller, preview).await
     }
 
     /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already runs it.
@@ -141,27 +144,27 @@ impl Updates {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
         let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
-        let download = move |file: &mut File| Ok(vendor.fetch_newest_release(release::own(), channel, file)?.is_some());
+        let download = move |data: &Path| vendor.fetch_newest_release(release::own(), channel, data);
 
         let Some(preview) = self.download(Box::new(download), None).await? else { return Ok(None) };
-        self.offer_verified(caller, preview, waits).await.map(Some)
+        if waits {
+            return self.await_confirmation(caller, preview, Origin::List).await.map(Some);
+        }
+        self.begin(caller, preview).await.map(Some)
     }
 
     /// Downloads and verifies a release, and stores it on this machine.
     pub async fn download(&self, download: Download, expected: Option<Expected>) -> Result<Option<Preview>, NodeError> {
         let data = self.disk.dir().to_owned();
         // Download into a separate file, so that a slow vendor does not block an upload.
-        let fetched = worker::block(RECEIVING, move || {
-            let mut file = data_dir::unnamed(&data).map_err(io_error)?;
-            Ok(download(&mut file).map_err(NodeError::Unsuitable)?.then_some(file))
-        });
+        let fetched = worker::block(RECEIVING, move || download(&data).map_err(NodeError::Unsuitable));
         let Some(mut file) = fetched.await? else { return Ok(None) };
 
         let _alone = self.receiving.lock().await;
         let upload = self.incoming().await?.join("upload");
         let sha256 = expected.as_ref().and_then(|it| it.sha256);
         let copy = move || {
-            file.rewind().and_then(|()| io::copy(&mut file, &mut File::create(&upload)?)).map_err(io_error)?;
+            File::create(&upload).and_then(|mut copy| io::copy(&mut file, &mut copy)).map_err(io_error)?;
             if sha256.is_some() && sha256 != Some(about(&upload).map_err(io_error)?.sha256) {
                 fs::remove_file(&upload).map_err(io_error)?;
                 return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
@@ -172,34 +175,23 @@ impl Updates {
         self.verify_received(expected.map(|it| it.release)).await.map(Some)
     }
 
-    /// Offers a release that this machine has stored to all machines. The rollout starts at once unless `waits` is set.
-    pub async fn offer_verified(
-        &self,
-        caller: &Caller,
-        preview: Preview,
-        waits: bool,
-    ) -> Result<UpdateView, NodeError> {
-        if waits {
-            return self.await_confirmation(caller, preview, None).await;
-        }
-
-        begin(&self.control, caller, preview).await?;
+    /// Begins the rollout of a release that this machine has stored.
+    pub async fn begin(&self, caller: &Caller, Preview { release, file }: Preview) -> Result<UpdateView, NodeError> {
+        let offer = UpdateCommand::Offer { release, file, at_ms: WallTime::now().as_millis(), waits: false };
+        self.control.submit(caller, Command::Update(offer)).await?;
         Ok(self.view())
     }
 
-    /// Lets a verified release wait for `update resume`. `offered` is its SHA-256 at the hub, if it came from there.
+    /// Lets a verified release wait for `update resume`.
     pub async fn await_confirmation(
         &self,
         caller: &Caller,
         preview: Preview,
-        offered: Option<[u8; 32]>,
+        origin: Origin,
     ) -> Result<UpdateView, NodeError> {
         let state = self.control.state();
-        let replaced = state.check_offer(&preview.release, preview.file, Level::NEWEST).map_err(NodeError::Control)?;
-        let record = match offered.filter(|_| state.level() >= Level::THREE) {
-            Some(sha256) => preview.audit_record_of_offer(sha256),
-            None => preview.audit_record(AuditAction::CheckRelease),
-        };
+        let replaced = state.check_offer(&preview.release, preview.file).map_err(NodeError::Control)?;
+        let record = preview.audit_record_of_check(origin);
         drop(state);
 
         if replaced.is_some() {
@@ -216,11 +208,7 @@ impl Updates {
                 control.require_level(caller, Level::of(release::own())).await?;
                 return Ok(self.view());
             }
-            (Order::Resume, Some((preview, ..))) => {
-                begin(control, caller, preview).await?;
-                return Ok(self.view());
-            }
-            // In release 0.2.0 only `rollback` cancels.
+            (Order::Resume, Some((preview, ..))) => return self.begin(caller, preview).await,
             (Order::Cancel | Order::RollBack, Some((preview, ..))) => {
                 control
                     .record_audit(caller, preview.audit_record(AuditAction::CancelRelease), preview.cancellation_text())
@@ -250,12 +238,6 @@ impl Updates {
             () = self.stopping.begun() => {}
             () = self.program.update() => {}
         }
-    }
-
-    /// Whether the installed program is testing this release.
-    pub async fn is_on_probation(&self) -> Result<bool, NodeError> {
-        let data = self.disk.dir().to_owned();
-        worker::block("reading which release runs", move || Ok(slots::Slots::read(&data).trial.is_some())).await
     }
 
     /// Creates an empty directory for an incoming release.
@@ -327,7 +309,7 @@ impl Updates {
             }
             // The slot may hold the way back, or the file of the current rollout.
             if let Some(file) = offered.filter(|_| place.exists())
-                && let Err(refused) = control.state().check_offer(release, file, Level::NEWEST)
+                && let Err(refused) = control.state().check_offer(release, file)
             {
                 fs::remove_dir_all(&incoming).map_err(io_error)?;
                 return Err(NodeError::Control(refused));
@@ -364,15 +346,6 @@ impl Subsystem for Updates {
     fn bundle_part(&self) -> Option<BundlePart<'_>> {
         Some(BundlePart::new("update", async { json!(self.view()) }))
     }
-}
-
-async fn begin(control: &Control, caller: &Caller, Preview { release, file }: Preview) -> Result<(), NodeError> {
-    let is_taken_at = |level| control.state().check_offer(&release, file, level).is_ok();
-    if !is_taken_at(Level::BASE) && is_taken_at(Level::ONE) {
-        control.require_level(caller, Level::ONE).await?;
-    }
-    let offer = UpdateCommand::Offer { release, file, at_ms: WallTime::now().as_millis(), waits: false };
-    control.submit(caller, Command::Update(offer)).await.map(drop)
 }
 
 fn about(path: &Path) -> io::Result<ReleaseFile> {

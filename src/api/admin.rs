@@ -28,7 +28,9 @@ use ringfort_http::{body, cookie, host, query};
 use ringfort_node::Node;
 use ringfort_proto::access::rights::Rights;
 use ringfort_proto::access::scope::{Need, Scope};
+use ringfort_proto::control::access::check_groups;
 use ringfort_runtime::caller::Caller;
+use ringfort_runtime::error::NodeError;
 
 const TOKEN_PARAM: Param = Param::from_pattern("/v1/tokens/{id}");
 const USER_PARAM: Param = Param::from_pattern("/v1/users/{name}");
@@ -135,7 +137,6 @@ pub struct ClaimCodeResponse {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "TokenWish")]
 pub struct CreateTokenRequest {
     #[schemars(transform = schema::name, extend("not" = { "pattern": "^[0-9]*$" }))]
     pub name: String,
@@ -159,7 +160,6 @@ impl CreateTokenRequest {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "UserWish")]
 pub struct PutUserRequest {
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
     pub password: Option<String>,
@@ -179,7 +179,6 @@ fn non_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Scope>>, D:
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "PasswordWish")]
 pub struct ChangePasswordRequest {
     pub current: String,
     #[schemars(length(min = PASSWORD_CHARS_MIN, max = PASSWORD_BYTES_MAX), extend("format" = "password"))]
@@ -188,7 +187,6 @@ pub struct ChangePasswordRequest {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "LinkWish")]
 pub struct SignInLinkRequest {
     #[schemars(transform = schema::name)]
     pub user: String,
@@ -266,7 +264,7 @@ pub async fn put_user(
     let scopes = document.scopes.map(normalize_scopes).transpose()?;
     let groups = document.groups.map(std::collections::BTreeSet::from_iter);
     if let Some(groups) = &groups {
-        node.access.check_groups(&caller, groups).await?;
+        check_groups(groups).map_err(NodeError::from)?;
     }
 
     let is_new = match (document.password.map(Redacted::new), scopes) {

@@ -92,7 +92,6 @@ pub enum Consistency {
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "BucketWish")]
 pub struct PutBucketRequest {
     #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
     pub kind: Option<String>,

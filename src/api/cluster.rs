@@ -153,7 +153,6 @@ pub struct Invites {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "InviteWish")]
 pub struct CreateInviteRequest {
     #[schemars(transform = schema::duration)]
     pub ttl: Option<String>,
@@ -180,7 +179,6 @@ pub struct ReplaceMemberRequest {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "DrainWish")]
 pub struct DrainRequest {
     pub reason: Option<String>,
     #[serde(rename = "for")]

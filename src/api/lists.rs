@@ -15,13 +15,11 @@ use ringfort_http::reach::Touches;
 use ringfort_http::route::Route;
 use ringfort_kv::list::{Bounds, Found, Listed, Range};
 use ringfort_node::Node;
-use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::index;
 use ringfort_proto::kv::index::POSITION_BYTES_MAX;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::rows::Way;
-use ringfort_runtime::caller::Caller;
 use ringfort_runtime::telemetry::Operation;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -100,11 +98,7 @@ fn build_row(Listed { key, size, at_ms }: Listed, object: Option<&Object>, now_m
     ListRow { key, key_b64, size, at: time::rfc3339(at_ms), etag, expires_in_ms, value, siblings }
 }
 
-async fn list(
-    State(node): State<Node>,
-    Extension(caller): Extension<Caller>,
-    uri: Uri,
-) -> Result<impl IntoResponse, Problem> {
+async fn list(State(node): State<Node>, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let bucket = path::bucket(uri.path())?;
     let query = parameter::parse(&uri, PARAMETERS)?;
     // Take the time before the read, so that no value expires between being read and being rendered.
@@ -113,8 +107,6 @@ async fn list(
         let mut found = node.indexes.query(&bucket, &parse_index_query(index, &query)?).await?;
         let next = found.next.take().map(|position| codec::base64url(&position));
         (found.rows, (next, None))
-    } else if is_probation_of_files(&node, &caller, &bucket, &uri).await? {
-        (Vec::new(), (None, None))
     } else {
         let mut found = list_by_key(&node, &bucket, &query).await?;
         let next = found.next.take().map(text_or_base64).unwrap_or_default();
@@ -132,14 +124,6 @@ async fn list(
 
     let json = page::write(rows, (next, next_b64), now_ms);
     Ok((Extension(remark), [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))], json))
-}
-
-/// Whether the installed program lists a file bucket to test this release. Up to 0.4.0 it lists the first bucket of any
-/// kind, and would undo the update after a refusal.
-async fn is_probation_of_files(node: &Node, caller: &Caller, bucket: &str, uri: &Uri) -> Result<bool, Problem> {
-    let is_probe = caller.via == Via::Local && uri.query() == Some("limit=1");
-    let holds_files = || node.control.state().check_no_files(bucket).is_err();
-    Ok(is_probe && holds_files() && node.updates.is_on_probation().await?)
 }
 
 async fn list_by_key(node: &Node, bucket: &str, query: &Query) -> Result<Found, Problem> {

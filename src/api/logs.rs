@@ -79,7 +79,6 @@ const RECONNECT_DELAY_MS: u32 = 2000;
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "LevelWish")]
 pub struct SetLogLevelRequest {
     pub target: String,
     #[schemars(with = "Level")]

@@ -62,7 +62,6 @@ pub(crate) fn routes() -> Routes {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "CertificateWish")]
 pub struct UploadCertificateRequest {
     pub certificate: String,
     #[serde(default)]

@@ -42,6 +42,7 @@ use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::object::coding;
 use ringfort_proto::queue::id::Receipt;
+use ringfort_proto::queue::id::Tag;
 use ringfort_proto::queue::options::{self, JobOptions, TRIES_MAX};
 use ringfort_proto::queue::step::Report;
 use ringfort_proto::queue::{GROUP_NAME_BYTES_MAX, JOB_BYTES_MAX};
@@ -281,11 +282,7 @@ async fn put(
         tries: query.number("tries")?,
         backoff: duration("backoff")?,
         since: None,
-        device: caller
-            .share
-            .as_ref()
-            .filter(|share| share.is_of_device())
-            .and_then(|share| node.queues.device_tag(share.number().get())),
+        device: caller.share.as_ref().filter(|share| share.is_of_device()).map(|share| Tag(share.number().get())),
     };
 
     check_access(&caller, Need::WriteValues, &name, options.group.as_deref())?;

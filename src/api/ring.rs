@@ -104,7 +104,6 @@ pub struct CommitPlanResponse {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "PauseWish")]
 pub struct PauseRequest {
     pub reason: Option<String>,
     #[serde(rename = "for")]

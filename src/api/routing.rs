@@ -34,8 +34,6 @@ use ringfort_runtime::telemetry::Operation;
 
 /// The response header with the version of the routing table that resolved the request.
 const TABLE_VERSION_HEADER: HeaderName = HeaderName::from_static("ringfort-routes");
-/// The routing table is stored as the document `routes`. This path to it requires the same scopes as `/v1/routes`.
-const ALIAS_PATH: &str = "/v1/documents/routes";
 const DEVICE_PATH: &str = "/d/{*path}";
 const VERSION_PATH: &str = "/v1/routes/versions/{number}";
 
@@ -85,12 +83,6 @@ pub(crate) fn routes() -> Routes {
                 .described(documents::describe_cancel),
             Route::get("/v1/routes/diff", Need::ReadRoutes, "Compare two routing table versions", documents::diff)
                 .described(documents::describe_diff),
-            Route::get(ALIAS_PATH, Need::ReadRoutes, "Get the routing table (alias of /v1/routes)", documents::read)
-                .described(documents::describe_read),
-            Route::put(ALIAS_PATH, Need::Routes, "Replace the routing table (alias of /v1/routes)", documents::write)
-                .described(describe_write),
-            Route::delete(ALIAS_PATH, Need::Routes, "Remove the routing table, keeping its history", documents::remove)
-                .described(documents::describe_remove),
         ],
         in_path: vec![
             parameter::path("number", "The version", ParameterType::AtLeast(1), "43"),

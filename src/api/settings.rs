@@ -67,7 +67,6 @@ pub struct SettingsTestResult {
 
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "SettingWish")]
 pub struct PutSettingRequest {
     #[schemars(extend("type" = ["string", "number", "boolean", "array"], "items" = { "type": "string" }))]
     pub value: Value,

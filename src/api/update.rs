@@ -95,7 +95,7 @@ pub async fn apply_action(
     Ok(Json(node.hub.order_update(&caller, order).await?))
 }
 
-/// Parses a query flag leniently, for compatibility with earlier releases. Any value, even an empty one, means true,
+/// Parses a query flag leniently. Any value, even an empty one, means true,
 /// except for the usual spellings of false.
 fn is_set(flag: Option<&str>) -> bool {
     flag.is_some_and(|value| !["false", "0", "no", "off"].iter().any(|unset| value.eq_ignore_ascii_case(unset)))

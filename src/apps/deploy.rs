@@ -24,7 +24,6 @@ use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
 use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, Rollback, export_of};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -66,7 +65,6 @@ pub struct Review {
     pub package: Bytes,
     has_way_back: bool,
     changes_setup: bool,
-    raises_level: bool,
 }
 
 impl Review {
@@ -75,7 +73,6 @@ impl Review {
     pub fn why_admin_is_needed(&self) -> Option<&'static str> {
         let reasons = [
             (!self.plan.new_rights.is_empty(), "it gives the app new rights"),
-            (self.raises_level, "it raises the cluster's format level"),
             (self.changes_setup, "it changes the site's set-up, which no rollback restores"),
             (self.plan.raises_format || !self.has_way_back, "it could not be rolled back"),
         ];
@@ -148,7 +145,6 @@ impl Deployments {
             package: package.bytes.clone(),
             has_way_back: has_code(&package) && self.host.package().is_some_and(|running| has_code(&running)),
             changes_setup: !steps.is_empty(),
-            raises_level: setup::required_level(&package) > self.control.state().level(),
         })
     }
 
@@ -165,7 +161,6 @@ impl Deployments {
     /// Deploys a package, and waits for the nodes to switch to it. The plan's notes name any node that has not.
     pub async fn apply(&self, caller: &Caller, bytes: Bytes, options: ApplyOptions) -> Result<Plan, NodeError> {
         let _guard = self.deploy_lock.lock().await;
-        Box::pin(self.control.require_level(caller, Level::TWO)).await?;
         let (package, mut plan, steps) = Box::pin(self.prepare(bytes)).await?;
         if options.revision.is_some_and(|seen| seen != plan.revision) && !plan.changes.is_empty() {
             return Err(Reason::Conflict
@@ -173,7 +168,6 @@ impl Deployments {
                 .into());
         }
 
-        Box::pin(self.control.require_level(caller, setup::required_level(&package))).await?;
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
@@ -267,9 +261,7 @@ impl Deployments {
         };
 
         let differing = &before ^ &next.manifest.output_buckets();
-        if !differing.is_subset(&state.sections.app_site.outputs)
-            && self.control.try_raise_level(caller, Level::THREE).await
-        {
+        if !differing.is_subset(&state.sections.app_site.outputs) {
             self.control.submit(caller, Command::App(AppCommand::AddOutputs(differing))).await?;
         }
         Ok(())
@@ -309,13 +301,6 @@ impl Deployments {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
         }
         notes.extend(notes_on_older_runtimes(&state));
-        if state.level() < Level::THREE && setup::required_level(&package) == Level::THREE {
-            notes.push(
-                "this package needs format level 3, from which the cluster cannot go back to release 0.4".to_owned(),
-            );
-        } else if state.level() < Level::TWO {
-            notes.push("an app needs format level 2, from which the cluster cannot go back to release 0.3".to_owned());
-        }
         if manifest.web.is_some() && self.configuration.now().web.port.is_none() {
             notes.push("its pages are off until `ringfort config set web_port 7443`".to_owned());
         }

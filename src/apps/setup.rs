@@ -43,19 +43,12 @@ pub fn check(package: &Package) -> Result<(), String> {
     Setup::plan(package, &State::default(), 1).map(drop)
 }
 
-/// The format level at which every machine can read this package's manifest.
-pub(crate) fn required_level(package: &Package) -> Level {
-    let manifest = &package.manifest;
-    let has_prefix_bucket = manifest.buckets.values().any(|bucket| bucket.partition_by.is_some());
-    if has_prefix_bucket || manifest.web.is_some() || !manifest.secrets.is_empty() { Level::THREE } else { Level::TWO }
-}
-
 impl<'p> Setup<'p> {
     pub(crate) fn plan(package: &'p Package, state: &State, at_ms: u64) -> Result<Self, String> {
         let manifest = &package.manifest;
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
-        // Plan at the format level that the package needs. The deployment checks that level separately.
-        setup.state.sections.format = state.level().max(required_level(package)).format();
+        // `app pack` plans against an empty state, which has no level.
+        setup.state.sections.format = state.level().max(Level::OLDEST).format();
 
         for (name, bucket) in &manifest.buckets {
             setup.add_step(&["buckets", name], setup.bucket_command(name, bucket))?;

@@ -133,7 +133,7 @@ impl Host {
     }
 
     pub async fn log(&self, after: Cursor) -> LogView {
-        // No app has ever been deployed, so peers may run an older release that cannot decode the request.
+        // No app has ever been deployed, so no peer has a log.
         if self.control.state().sections.app.revision == 0 {
             return LogView::default();
         }

@@ -218,7 +218,6 @@ impl AppPackages for PackageStore {
                 return Ok(current.package == package.id);
             }
 
-            self.control.require_level(caller, crate::setup::required_level(&package)).await?;
             self.put(caller, &package).await?;
             self.declare_buckets(&package).await?;
             let activate = AppCommand::Activate {

@@ -19,7 +19,6 @@ use ringfort_base::time;
 use ringfort_features::queues::take::TakeOptions;
 use ringfort_features::queues::view::JobView;
 use ringfort_features::queues::{Queue, Queues};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::queue::id::Receipt;
 use ringfort_proto::queue::step::Report;
 use ringfort_runtime::caller::Caller;
@@ -230,7 +229,6 @@ impl Workers {
             self.queues.charge_run(queue, &run, device);
         }
         if outcome.is_err()
-            && self.control.state().level() >= Level::THREE
             && let Some(progress) = run.unsaved_progress()
         {
             self.report(queue, &receipt, Report::Save(progress), Instant::now() + LEASE_DURATION).await?;

@@ -13,7 +13,6 @@ use crate::{Backups, refusal_error};
 use ringfort_base::time;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::replace::staging_bucket;
 use ringfort_proto::control::restore::{Attempt, Obstacle, RestoreCommand, Start, Unfinished, quoted};
 use ringfort_proto::control::{Applied, Bucket, Command};
@@ -125,11 +124,10 @@ impl Claim {
 
         targets.retain(|name| claim.must_fill(name));
         targets.extend(claim.leftovers.iter().chain(&claim.replaced).cloned());
-        let level = backups.control.state().level();
         let record = Unfinished { attempt: Some(attempt), closed: targets, ..earlier.clone() };
         backups
             .control
-            .submit_with_record(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier, level))
+            .submit_with_record(caller, AuditAction::Restore, audit_text, record.clone().replacing(&earlier))
             .await?;
 
         // A bucket that was created since the plan may hold acknowledged writes, so it must not stay closed.
@@ -137,7 +135,7 @@ impl Claim {
         let state = backups.control.state();
         let is_taken = |name: &&String| state.buckets.contains_key(*name) && Some(*name) != record.replaced();
         if let Some(name) = record.closed.difference(&claim.leftovers).find(is_taken) {
-            let undo = record.retaining(|name| claim.leftovers.contains(name), level);
+            let undo = record.retaining(|name| claim.leftovers.contains(name));
             backups
                 .control
                 .submit_with_record(caller, AuditAction::Internal, "gives up a restore".to_owned(), undo)
@@ -244,7 +242,7 @@ impl Claim {
         let audit_text = format!("opens {} of {} buckets of the restore", filled.len(), old.closed.len());
         self.backups
             .control
-            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old, Level::THREE))
+            .submit_with_record(&self.caller, AuditAction::Internal, audit_text, new.replacing(&old))
             .await
             .map(drop)
     }

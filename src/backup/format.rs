@@ -1,7 +1,7 @@
 //! The backup file format: gzipped JSON lines, so that standard tools can always read it (`gunzip -c FILE | less`).
 //!
 //! ```text
-//! {"backup":{"format":1,"release":"0.2.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
+//! {"backup":{"format":4,"release":"0.6.0","cluster":"…","node":"n1","at":"2026-12-20T12:00:00.000Z"}}
 //! {"access":{"users":{…},"tokens":[…],"layout_commit":"auto"}}
 //! {"fleet":{"name":"meters","definition":{…},"blocked":[…]}}        format 2; more lines for more blocked ids
 //! {"version":{"document":"tariff","number":1,…}}                    format 2
@@ -36,25 +36,17 @@ use ringfort_features::fleets::manage::SavedFleet;
 use ringfort_features::sinks::saved::SavedChange;
 use ringfort_features::tasks::saved::SavedTask;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::LayoutCommit;
 use ringfort_proto::control::{Token, User};
 use ringfort_proto::kv::bucket::{Definition, Kind, PartitionBy};
 use ringfort_proto::log::sink;
 use ringfort_proto::sources;
 
-/// The newest format. Format 2 adds what needs format level 1, and format 3 adds files and the app,
+/// The newest format. Format 2 adds fleets, documents, sinks and further kinds of bucket, and
+/// format 3 adds files and the app,
 /// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
 /// bucket's `partition_by` and `left_out`.
-pub const FORMAT: u32 = format_for_level(Level::NEWEST);
-
-/// The backup format for a cluster's format level, which is the data format version that all its nodes support. Every
-/// release that supports the level can restore the backup, so it stays usable after a rollback.
-#[must_use]
-pub const fn format_for_level(level: Level) -> u32 {
-    // Level 4 adds nothing to a backup.
-    if level.0 > Level::THREE.0 { 4 } else { level.0 as u32 + 1 }
-}
+pub const FORMAT: u32 = 4;
 
 /// A line must hold the largest object that merging replicas can produce, in base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;

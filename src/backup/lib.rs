@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use ringfort_proto::control::{Bucket, Refused, State};
+use ringfort_proto::control::{Bucket, State};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -33,7 +33,6 @@ use ringfort_kv::Keys;
 use ringfort_kv::snapshot::Snapshot;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::row::ALARMS_INDEX;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::documents::Documents;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Stamp;
@@ -61,6 +60,7 @@ pub mod file_buckets;
 mod files;
 pub mod format;
 mod health;
+mod migrate;
 mod pace;
 mod plan;
 pub mod progress;
@@ -168,7 +168,7 @@ impl Backups {
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
     async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
         let head = BackupHeader {
-            format: format::format_for_level(state.level()),
+            format: format::FORMAT,
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),
@@ -195,8 +195,7 @@ impl Backups {
         self.start_backup_excluding(&Caller::local(), self.excluded_buckets()).await
     }
 
-    /// The buckets whose values automatic backups omit. Empty below format level 3, because an older release would
-    /// silently restore them as empty.
+    /// The buckets whose values automatic backups omit.
     pub fn excluded_buckets(&self) -> BTreeSet<String> {
         let state = self.control.state();
         let mut names = self.configuration.now().backup_without.clone();
@@ -206,7 +205,7 @@ impl Backups {
         let is_optional = |bucket: &Bucket| {
             !state.schema(bucket.id).indexes.contains_key(ALARMS_INDEX) || bucket.definition.kind != Kind::Strong
         };
-        names.retain(|name| state.level() >= Level::THREE && state.buckets.get(name).is_some_and(is_optional));
+        names.retain(|name| state.buckets.get(name).is_some_and(is_optional));
         names
     }
 
@@ -244,8 +243,7 @@ impl Backups {
             return Ok(None);
         }
 
-        let why = "a backup of an app or a queue needs release 0.5.0 on most machines; let the update reach them";
-        self.keys.snapshot().await?.ok_or_else(|| Refused::Level(why.to_owned()).into()).map(Some)
+        self.keys.snapshot().await.map(Some)
     }
 
     /// Spawns the task that writes the backup, and returns its unencrypted output.
@@ -297,8 +295,7 @@ impl Backups {
 
                 let row_weight = planned.row_weight();
                 let output = Output { to: &to, pace: &pace, has_values: &has_values, job: &job, row_weight };
-                let stamp_floor =
-                    (state.level() >= Level::THREE).then(|| state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
+                let stamp_floor = Some(state.stamp_floor(bucket.id).unwrap_or(Stamp(0)));
                 saved = if bucket.definition.kind == Kind::File {
                     Box::pin(file_buckets::save(writer, head, &files, snapshot.as_ref(), (name, bucket.id), &output))
                         .await

@@ -154,8 +154,7 @@ impl RestoreOptions {
     }
 
     fn includes_bucket(&self, bucket: &str) -> bool {
-        // A marker bucket records an unfinished restore. Skip it, because release 0.2.0 included it in backups.
-        !restore::is_marker(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
+        !crate::migrate::is_stray(bucket) && self.bucket.as_deref().is_none_or(|wanted| wanted == bucket)
     }
 
     /// The name under which a bucket is restored.
@@ -254,13 +253,6 @@ impl Backups {
         if options.bucket.is_none() && !has_definitions {
             let fits = manage::check_restore(&self.control.state(), &contents.fleets);
             fits.map_err(|why| NodeError::Unsuitable(format!("a fleet of this backup does not fit in here: {why}")))?;
-            self.control.require_level(caller, Level::TWO).await?;
-        }
-
-        let has_outputs = !contents.app.is_empty() && !contents.access.app_outputs.is_empty();
-        let has_floors = !contents.stamp_floors(&options, self.cluster.time_ms()).is_empty();
-        if options.hold_app || has_outputs || has_floors || wanted.iter().any(|head| !head.partition_by.is_key()) {
-            self.control.require_level(caller, Level::THREE).await?;
         }
 
         let names = wanted.into_iter().map(|head| head.name).collect();
@@ -415,7 +407,7 @@ impl Restore {
         });
 
         let is_full_restore = self.options.bucket.is_none();
-        let opens_early = is_full_restore && claim.is_exclusive() && backups.control.state().level() >= Level::THREE;
+        let opens_early = is_full_restore && claim.is_exclusive();
         let stages = if opens_early { stages::group_into_stages(targets) } else { vec![targets] };
 
         let mut last_filled = Default::default();

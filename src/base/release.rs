@@ -5,6 +5,9 @@ use std::sync::OnceLock;
 
 use semver::Version;
 
+/// The oldest release that runs in one cluster with this one, and whose launcher can test it.
+pub const OLDEST_PEER: &str = "0.5.0";
+
 /// Lets a debug build pass for another release: tests need one to update to.
 pub const PRETENDED: &str = "RINGFORT_TEST_RELEASE";
 
@@ -23,7 +26,13 @@ pub fn is_one(name: &str) -> bool {
     Version::parse(name).is_ok()
 }
 
-/// Whether this names a release such as `0.4.0-rc.1`.
+/// Whether a peer or a launcher may be of this release.
+#[must_use]
+pub fn is_supported(name: &str) -> bool {
+    !is_newer(OLDEST_PEER, name)
+}
+
+/// Whether this names a release such as `1.0.0-rc.1`.
 #[must_use]
 pub fn is_pre_release(name: &str) -> bool {
     Version::parse(name).is_ok_and(|version| !version.pre.is_empty())
@@ -50,9 +59,9 @@ mod tests {
         assert!(
             is_newer("0.10.0", "0.9.9")
                 && is_newer("1.0.0", "1.0.0-rc.1")
-                && is_newer("0.1.0", "")
+                && is_newer("0.0.1", "")
                 && !is_newer("", "")
         );
-        assert!(!is_newer("0.2.0", "0.2.0"));
+        assert!(!is_newer("1.2.0", "1.2.0"));
     }
 }

@@ -219,10 +219,8 @@ fn print_users(Users { users }: Users) {
 
 async fn link(client: &Client, name: &str, ttl: &str, as_json: bool) -> Done {
     let request = SignInLinkRequest { user: name.to_owned(), ttl: Some(ttl.to_owned()) };
-    let CreatedSignInLink { url, path, expires } =
+    let CreatedSignInLink { url, expires, .. } =
         read(&client.tell(Method::POST, "/v1/sign-in-links", &request).await?)?;
-    // Release 0.1.0 gives only the path.
-    let url = if url.is_empty() { path } else { url };
     if as_json {
         output::json(&json!({ "url": url, "expires": expires }));
     } else {

@@ -277,11 +277,7 @@ pub async fn key_location(client: &Client, arguments: &WhereArguments, as_json: 
     })
 }
 
-pub(crate) fn show_invite(mut made: Invitation, as_json: bool) {
-    // Release 0.1.0 gives only the token.
-    if made.command.is_empty() {
-        made.command = format!("ringfort run --join {}", made.token);
-    }
+pub(crate) fn show_invite(made: Invitation, as_json: bool) {
     if as_json {
         return output::json(&json!(made));
     }
@@ -293,9 +289,8 @@ pub(crate) fn show_invite(mut made: Invitation, as_json: bool) {
     if made.command.contains("ringfort install") {
         output::note("run it as root; it begins with `ringfort` for the Debian package, `./ringfort` for a download");
     }
-    if let Some(id) = made.id {
-        output::note(format_args!("keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"));
-    }
+    let id = made.id;
+    output::note(format_args!("keep it as secret as an admin's password; `ringfort invite rm {id}` cancels it"));
     output::note(format_args!(
         "firewall: the new machine must reach {} over TCP, and all of them must reach the new machine at TCP port 7400 (or \
          the port of its --peer-listen); if it is behind NAT, add --advertise ADDRESS",

@@ -2,7 +2,7 @@
 //! console is there, else from the files of its directory, without any network.
 
 use clap::Args;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use serde_json::Value;
 
 use crate::client::{Client, Target};
@@ -56,8 +56,6 @@ async fn look(config: &Config) -> Result<Value, Failure> {
     let client = Client::new(Target::Socket(config.control_socket()), None);
     if config.control_socket().exists()
         && let Ok(answer) = client.send(Method::GET, "/v1/rescue", &[], full_body("")).await
-        // A node of an older release knows no such path, and runs.
-        && answer.head.status != StatusCode::NOT_FOUND
     {
         return answer.json().await;
     }

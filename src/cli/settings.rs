@@ -137,7 +137,7 @@ async fn add(client: &Client, key: &str, entries: &str, as_json: bool) -> Done {
     output::answer(&client.tell(Method::PUT, &path(key), &document).await?, as_json, print_change)
 }
 
-/// The new value replaces the whole list. An older node cannot tell what it has left out.
+/// The new value replaces the whole list.
 async fn note_cut_off(client: &Client) {
     let Ok(ContactList { contacts, .. }) = client.get("/v1/contacts").await else { return };
     for Contact { address, purpose, .. } in contacts.iter().filter(|it| !it.allowed) {

@@ -336,7 +336,6 @@ async fn listed<Page: DeserializeOwned>(
     Ok(all)
 }
 
-/// An older node may embed a value that cannot be written again.
 fn portable(events: &[ParkedView]) -> Result<Value, Failure> {
     serde_json::to_value(events).map_err(|error| Failure::new(Exit::BadData, format!("an event: {error}")))
 }

@@ -238,7 +238,7 @@ async fn send_and_follow(client: &Client, sending: Sending<'_>, mut progress: Pr
     headers.extend(len_text.as_deref().map(|len| ("content-length", len)));
     let answer = client.send(Method::POST, &path, &headers, upload_body(reader, progress.clone())).await?;
     let tells = answer.head.status.is_success() && answer.header("content-type") == Some(NDJSON);
-    // A node of release 0.1.0 tells nothing on the way.
+    // A refusal comes as one problem document.
     let report = if tells {
         progress.counts_rows(&format!("storing {what}"));
         let mut rejected = Rejected { file: rejected, rows: None };

@@ -1,5 +1,6 @@
 //! `ringfort update`: brings another release to all machines, and follows it there.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::table::{print_fields, text};
 use ringfort_admin::update::view::{RolloutView, UpdateView};
 use ringfort_api::cluster::Members;
 use ringfort_base::exit::Exit;
-use ringfort_base::{release, user_file};
+use ringfort_base::user_file;
 use ringfort_net::client::full_body;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::{Channel, Vendor};
@@ -115,8 +116,14 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let (proxy, authorities) = RunArguments::default().load()?.way_out();
     let vendor = Vendor { url, proxy, authorities, ignored: None };
     let fetched = worker::block("downloading the release", move || {
+        let failed = |source| NodeError::Io { doing: "storing the release", source };
+        let dir = tempfile::tempdir().map_err(failed)?;
+        let fetched = vendor.fetch_newest_release("", channel, dir.path()).map_err(NodeError::Unsuitable)?;
+
+        let Some(mut file) = fetched else { return Ok(None) };
         let mut bytes = Vec::new();
-        Ok(vendor.fetch_newest_release("", channel, &mut bytes).map_err(NodeError::Unsuitable)?.map(|_release| bytes))
+        file.read_to_end(&mut bytes).map_err(failed)?;
+        Ok(Some(bytes))
     });
     let fetched = fetched.await.map_err(|error| Failure::new(Exit::Unavailable, error.to_string()))?;
     fetched.ok_or_else(|| Failure::new(Exit::NoInput, "the list has no release; `--pre-releases` takes those too"))
@@ -153,14 +160,9 @@ async fn follow(client: &Client, mut view: Value) -> Result<Value, Failure> {
     Ok(view)
 }
 
-/// Judged by the releases, because 0.2.0 may be the one that answers by now.
-fn is_rollback(update: &RolloutView) -> bool {
-    release::is_newer(&update.before, &update.release)
-}
-
 /// The names of the machines that are down, once all others have gone back.
 async fn left_out_of_rollback(client: &Client, update: &RolloutView) -> Option<String> {
-    if !is_rollback(update) {
+    if !update.is_rollback {
         return None;
     }
     let Members { members } = client.get("/v1/members").await.ok()?;
@@ -174,7 +176,7 @@ fn show(UpdateView { release, update, level, .. }: UpdateView) {
     let Some(update) = update else {
         return output::line(format_args!("This machine runs release {release}. There was no update yet."));
     };
-    let what = if is_rollback(&update) { "Rollback" } else { "Update" };
+    let what = if update.is_rollback { "Rollback" } else { "Update" };
     let RolloutView { before, release, state, is_preview, waits_for, machines, .. } = update;
     output::line(format_args!("{what} from {before} to {release}: {state}"));
     if is_preview {

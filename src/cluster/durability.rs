@@ -545,12 +545,7 @@ impl Checker {
         let name = self.durability.cluster.who.name.clone();
         let by = Attribution { name, via: Via::Local, from: None, at_ms: WallTime::now().as_millis() };
         let what = "recovers from incomplete copies after `--accept-loss`; acknowledged writes may be lost".to_owned();
-        let entry = Command::NoteAccess.with_audit(
-            by,
-            what,
-            AuditAction::Recover.into(),
-            self.durability.control.state().level(),
-        );
+        let entry = Command::NoteAccess.with_audit(by, what, AuditAction::Recover.into());
         self.durability.control.group.propose(entry).await?;
         Ok(())
     }

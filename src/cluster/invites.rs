@@ -51,7 +51,7 @@ impl<'g> Invites<'g> {
 
         let view = |(id, invite): (&u64, &Invite)| {
             let maker = IssuingAdmin::of_invite(&state, invite)?;
-            maker.still_authorizes(&state, invite.made_ms, now_ms).then(|| InviteView {
+            maker.still_authorizes(&state, now_ms).then(|| InviteView {
                 id: *id,
                 by: maker.name,
                 via: maker.via,
@@ -107,8 +107,8 @@ impl<'g> Invites<'g> {
         if valid { Ok(()) } else { Err(NodeError::Control(Refused::NotInvited)) }
     }
 
-    /// Removes the invites whose creator has lost access. That frees their slots, and makes nodes of an older release
-    /// refuse them too. A failure is only logged, because [`Invites::check`] refuses them anyway.
+    /// Removes the invites whose creator has lost access. That frees their slots. A failure is only logged,
+    /// because [`Invites::check`] refuses them anyway.
     pub async fn remove_revoked(&self, caller: &Caller) {
         let state = self.group.state();
         let now_ms = WallTime::now().as_millis();
@@ -143,6 +143,6 @@ impl<'g> Invites<'g> {
         what: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        Ok(self.group.propose(command.with_audit(caller.by(), what, record, self.group.state().level())).await?)
+        Ok(self.group.propose(command.with_audit(caller.by(), what, record)).await?)
     }
 }

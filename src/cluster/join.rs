@@ -190,9 +190,7 @@ fn spread(neighbours: &[Neighbour]) -> Vec<String> {
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Invite")]
 pub struct Invitation {
-    // Releases before 0.3.0 send none.
-    #[schemars(with = "u64")]
-    pub id: Option<u64>,
+    pub id: u64,
     pub token: String,
     #[schemars(transform = schema::time)]
     pub expires_at: String,
@@ -304,7 +302,7 @@ impl Joins {
         let id = self.invites().add(caller, invite).await?;
         let token = JoinToken { seeds: seeds.clone(), authority, secret, expires_ms }.reveal();
         let (command, devices) = line(&token, &listen::everywhere(self.addresses.listening()), program::is_packaged());
-        Ok(Invitation { id: Some(id), token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
+        Ok(Invitation { id, token, expires_at: time::rfc3339(expires_ms), seeds, command, devices })
     }
 
     #[must_use]
@@ -386,7 +384,7 @@ impl Joins {
         let what = command.in_words();
         let state = self.control.state();
         let record = command.audit_record(&state);
-        Ok(self.control.group.propose(command.with_audit(by, what, record, state.level())).await?)
+        Ok(self.control.group.propose(command.with_audit(by, what, record)).await?)
     }
 }
 

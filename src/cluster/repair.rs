@@ -26,7 +26,6 @@ use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
 use ringfort_proto::cluster::exchange::ledger::Ledger;
 use ringfort_proto::cluster::exchange::{Ended, Root};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::message::{Request, RequestFrame, Response, ResponseFrame};
 use ringfort_runtime::budget::Budget;
 use ringfort_runtime::clock::WallClock;
@@ -222,11 +221,9 @@ impl Rounds {
         other: NodeId,
         roots: Vec<(PartitionId, (Root, Root))>,
     ) {
-        // An older release computes its root by a scan, so that of a busy partition is outdated.
-        let is_current = view.state.understands(other, Level::THREE);
         let me = repair.cluster.who.node;
 
-        for (partition, roots) in roots.into_iter().filter(|(_, (_, theirs))| is_current || theirs.settled) {
+        for (partition, roots) in roots {
             count(&repair.counts.compared, 1);
             let Some(mode) = repair.ledger.lock().roots(me, other, partition, roots, SteadyTime::now().as_millis())
             else {

@@ -6,7 +6,6 @@ use crate::keys::KEYS;
 use crate::{Config, Source};
 use ringfort_base::redact;
 use ringfort_base::{checksum, codec};
-use ringfort_proto::access::sign_on;
 use ringfort_proto::control::difference;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::settings::OIDC_SECRET;
@@ -127,35 +126,8 @@ pub fn why_not_shared(name: &str) -> String {
 
 /// The format level at which every machine heeds this setting.
 #[must_use]
-pub fn level(key: &str, value: &str) -> Level {
-    if ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) {
-        return Level::FOUR;
-    }
-
-    let grants_pages = || sign_on::parse_grants(value).is_ok_and(|all| all.iter().any(|(_, it)| it.is_for_pages()));
-    if key.starts_with("web_") || (key == "oidc_scopes" && grants_pages()) {
-        return Level::THREE;
-    }
-
-    let of_three = [
-        "backup_without",
-        "check_in_every",
-        "cluster_names",
-        "hub_bundles",
-        "hub_url",
-        "mail_alarms",
-        "oidc_audiences",
-        "oidc_request_scopes",
-        "syslog_framing",
-        "syslog_resend_from",
-        "update_window",
-    ];
-    if of_three.contains(&key) || key.starts_with("backup_s3_") {
-        return Level::THREE;
-    }
-
-    let is_new = ["call_", "syslog_", "oidc_", "backup_key"].iter().any(|start| key.starts_with(start));
-    if is_new { Level::TWO } else { Level::ONE }
+pub fn level(key: &str) -> Level {
+    if ["backup_s3_encryption", "backup_s3_kms_key"].contains(&key) { Level::FOUR } else { Level::OLDEST }
 }
 
 /// Whether a key can be set and never read.

@@ -27,7 +27,7 @@ use ringfort_diagnostics::supervisor::service::Beat;
 use ringfort_http::handover;
 use ringfort_http::handover::Pair;
 use ringfort_observe::rescue::{Lives, Next};
-use ringfort_proto::legacy::CRASH_LOOP;
+use ringfort_proto::control::update::CRASH_LOOP;
 use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::{Choice, Slots, Trial};
 use ringfort_store::{data_dir, slots};

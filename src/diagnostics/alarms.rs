@@ -35,7 +35,6 @@ use ringfort_proto::control::difference::private;
 use ringfort_proto::control::members::{Member, MemberState};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::legacy;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::clock::WallClock;
 use ringfort_runtime::cluster::Cluster;
@@ -583,11 +582,10 @@ impl AllAlarms {
     }
 
     fn add(&mut self, node: NodeId, json: &Blob) {
-        let Ok(mut alarm) = serde_json::from_slice::<AlarmDocument>(&json.0) else {
+        let Ok(alarm) = serde_json::from_slice::<AlarmDocument>(&json.0) else {
             self.unanswered.insert(node, "its answer is not understood".to_owned());
             return;
         };
-        legacy::quotes::remove(&mut alarm.cause);
 
         let same = |other: &&mut ReportedAlarm| other.alarm.code == alarm.code && other.alarm.subject == alarm.subject;
         match self.alarms.iter_mut().find(same) {

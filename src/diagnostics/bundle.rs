@@ -80,7 +80,6 @@ const BUNDLES_KEPT: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
-#[schemars(rename = "BundleWish")]
 pub struct BundleOptions {
     /// The bundle must fit into a mail.
     pub small: bool,

@@ -53,7 +53,7 @@ pub struct Inside {
     /// The clients with the most value requests in the last minute. Empty if there were few requests in all.
     #[serde(default)]
     pub askers: Vec<ClientView>,
-    /// Its view of the other nodes. Older releases send none.
+    /// Its view of the other nodes.
     #[serde(default)]
     pub peers: Vec<PeerView>,
     pub disk: DiskView,

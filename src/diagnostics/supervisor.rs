@@ -29,7 +29,7 @@ use ringfort_base::limits::{CRASH_SENDER_BUDGET, RESCUE_AFTER_ENDS, WATCH_TICK};
 use ringfort_observe::crash::Report;
 use ringfort_observe::rescue::{Lives, Next};
 use ringfort_observe::{crash, rescue as rescue_rules};
-use ringfort_proto::legacy::CRASH_LOOP;
+use ringfort_proto::control::update::CRASH_LOOP;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::slots;
 use ringfort_store::slots::Slots;

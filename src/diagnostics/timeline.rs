@@ -101,7 +101,7 @@ pub struct EntryView {
     pub cause_text: Option<String>,
     /// For a cleared alarm, the id of the entry that raised the alarm.
     pub ends: Option<String>,
-    /// Null in the response of an older release.
+    /// Null if a later release has sent facts that this one cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<EventFacts>,
 }

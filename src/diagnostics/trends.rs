@@ -48,8 +48,7 @@ pub struct Trends {
     subsystems: Subsystems,
     timeline: Arc<Timeline>,
     history: Arc<HistoryFile<History>>,
-    /// The summed durations of each series, in milliseconds. They are kept apart from `history` so that older releases
-    /// can still read that.
+    /// The summed durations of each series, in milliseconds.
     times: Arc<HistoryFile<History>>,
     /// Allows one comparison at a time, because each holds the histories of all machines in memory.
     comparing: tokio::sync::Mutex<()>,
@@ -138,7 +137,7 @@ impl Trends {
     }
 
     /// Returns one part of this machine's history. Numbers below [`PARTS`] select counts, and higher numbers select
-    /// durations, for which an older release returns an empty part.
+    /// durations.
     pub fn part(&self, number: u8) -> History {
         match number.checked_sub(PARTS) {
             Some(number) => self.times.lock().part(number),

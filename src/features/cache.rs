@@ -21,7 +21,6 @@ use ringfort_kv::Keys;
 use ringfort_kv::requests::{Receipt, WriteOptions};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::cache::{Ask, Job, LastDrop, Leases, SOURCES_MAX, State, Ticket};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::{Action, coding};
 use ringfort_runtime::Runtime;
@@ -133,7 +132,6 @@ impl Cache {
             return Err(NodeError::Unsuitable(why));
         }
         let index_key = self.index_key(&bucket, &id).await?;
-        Box::pin(self.control.require_level(caller, Level::ONE)).await?;
         let may_compute = caller.may_at(Need::WriteValues, &bucket, &id);
         if may_compute {
             Box::pin(self.start_drops(caller)).await;

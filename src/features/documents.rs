@@ -14,7 +14,6 @@ use ringfort_base::time;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::Keys;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::documents::routes::Table;
 use ringfort_proto::documents::{BUCKET, Content, DocumentCommand, Documents, Draft, Version, missing_version, routes};
@@ -225,10 +224,6 @@ impl DocumentService {
         terms: Terms,
     ) -> Result<(u64, bool), NodeError> {
         caller.check(need_to_change(name))?;
-        if self.control.state().recoveries() > 0 {
-            // Only at this level do version numbers skip those lost in a recovery.
-            self.control.try_raise_level(caller, Level::TWO).await;
-        }
         let Terms { from_ms, based_on } = terms;
         let draft =
             Draft { content, from_ms, based_on, author: caller.name.to_string(), at_ms: self.order_time_ms().await };

@@ -236,7 +236,7 @@ impl Indexes {
                 let _turn = turn;
                 keys.wait_for_whole_index().map(|()| store.search(&search))
             });
-            found.await.map_err(|error| PeerError::from(error).into_refusal(&self.control.view()))?
+            found.await.map_err(|error| PeerError::from(error).into_refusal())?
         } else {
             IndexResponse::Without(foreign)
         };

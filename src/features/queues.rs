@@ -31,7 +31,6 @@ use ringfort_kv::Keys;
 use ringfort_observe::outcomes::{JOB_TRIES, NEW_JOBS, OK};
 use ringfort_proto::access::fleet::Target;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -261,11 +260,6 @@ impl Queues {
             return Ok(excess(local.as_deref().and_then(cell::value)));
         }
         Ok(excess(self.keys.strong().read(&key).await?.as_ref()))
-    }
-
-    /// The value of [`JobOptions::device`] for the device with this number. It is `None` below format level 3.
-    pub fn device_tag(&self, number: u64) -> Option<Tag> {
-        (self.control.state().level() >= Level::THREE).then_some(Tag(number))
     }
 
     /// Enqueues a job. `once` is an idempotency key, scoped to its sender. `parent_run` is set if a running job of the

@@ -23,8 +23,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use ringfort_proto::control::format::Level;
-use ringfort_proto::kv::bucket::Kind;
 use ringfort_runtime::join::join_all;
 use tokio::sync::watch;
 
@@ -183,9 +181,6 @@ impl SinkService {
             for fed in left_out {
                 self.check_delivered(name, &fed).await?;
             }
-        }
-        if document.buckets.iter().any(|bucket| view.named(bucket).is_ok_and(|it| it.definition.kind == Kind::Strong)) {
-            self.control.require_level(caller, Level::TWO).await?;
         }
         let name = name.to_owned();
         let buckets = document.buckets;

@@ -90,7 +90,7 @@ impl SiteService {
     }
 
     fn frame<T>(&self, body: T) -> Frame<T> {
-        Frame { cluster: self.cluster.who.cluster, level: self.control.state().level().min(exchange::LEVEL), body }
+        Frame { cluster: self.cluster.who.cluster, level: exchange::LEVEL, body }
     }
 }
 

@@ -14,7 +14,6 @@ use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_observe::outcomes::{Measure, PRESENT, Series};
 use ringfort_proto::control::Bucket;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::watch::audience::Audience;
@@ -81,10 +80,8 @@ impl Watches {
     }
 
     /// The number of a bucket that may be watched.
-    async fn resolve(&self, caller: &Caller, bucket: &str) -> Result<BucketId, NodeError> {
-        let id = self.control.view_with_bucket(bucket).await?.of_any_kind(bucket)?.id;
-        Box::pin(self.control.require_level(caller, Level::ONE)).await?;
-        Ok(id)
+    async fn resolve(&self, bucket: &str) -> Result<BucketId, NodeError> {
+        Ok(self.control.view_with_bucket(bucket).await?.of_any_kind(bucket)?.id)
     }
 
     /// Adds a client under the lock that a driver needs in order to end, so that none joins a watch that is over.

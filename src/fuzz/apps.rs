@@ -26,7 +26,7 @@ use ringfort_proto::access::{certificate, sign_on};
 use ringfort_proto::cluster::join::JoinRequest;
 use ringfort_proto::control::State;
 use ringfort_proto::queue::id::{JobId, Receipt};
-use ringfort_proto::{app, files, legacy, queue};
+use ringfort_proto::{app, files, migrate, queue};
 
 /// The bytes as a manifest, as a package, as the source map in a package, and as messages of the engine.
 pub fn apps(bytes: &[u8]) {
@@ -65,7 +65,7 @@ pub fn rows(bytes: &[u8]) {
     }
     let _any = (Receipt::parse(&text), text.parse::<Proxy>(), sign_on::parse_grants(&text));
     let _any = (ringfort_apps::log::parse_cursor(&text), remedy::cause_without_commands(&text));
-    let _any = (legacy::audit::record(&text), legacy::alarm_facts("access_refused", &text), legacy::exit_status(&text));
+    let _any = (migrate::audit::record(&text), migrate::texts::exit_status(&text));
     let headers = HeaderMap::from_iter(HeaderValue::from_bytes(bytes).map(|value| (header::RANGE, value)));
     for size in [0, 1, 1000, u64::MAX] {
         if let Wanted::Part(part) = range::wanted(&headers, b"\"a\"", size) {

@@ -374,9 +374,10 @@ fn of_task(error: &TaskError, detail: String) -> Problem {
         TaskError::NotFound(_) => (StatusCode::NOT_FOUND, "no_such_task"),
         TaskError::Invalid { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "out_of_range"),
         TaskError::Full { .. } => (StatusCode::UNPROCESSABLE_ENTITY, "limit_reached"),
-        TaskError::Conflict { .. } | TaskError::Stale => (StatusCode::CONFLICT, "task_conflict"),
+        TaskError::Conflict { .. } | TaskError::Stale | TaskError::OldRelease(_) => {
+            (StatusCode::CONFLICT, "task_conflict")
+        }
         TaskError::NameTaken(_) => (StatusCode::CONFLICT, "name_taken"),
-        TaskError::OldRelease(_) => (StatusCode::CONFLICT, "old_release"),
         TaskError::LifeOver(_) => (StatusCode::CONFLICT, "life_over"),
         TaskError::Fenced { latest, .. } => {
             let members = Map::from_iter([("fence".to_owned(), (*latest).into())]);

@@ -13,7 +13,6 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::control::Command;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::hub::{HubCommand, HubState, News, Offer};
@@ -131,10 +130,10 @@ impl Ledger {
         news
     }
 
-    /// Proposes the unsaved commands in order. It never raises the format level.
+    /// Proposes the unsaved commands in order.
     pub(crate) async fn save(&self) {
         let _alone = self.saving.lock().await;
-        while self.control.state().level() >= Level::THREE {
+        loop {
             let Some(command) = self.unsaved.lock().first().cloned() else { return };
             let proposed =
                 tokio::time::timeout(SAVE_TIMEOUT, self.control.group.propose(Command::Hub(command.clone())));

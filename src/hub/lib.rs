@@ -28,6 +28,7 @@ use ringfort_runtime::Runtime;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::cluster::Cluster;
 use ringfort_runtime::control::Control;
+use ringfort_runtime::disk::DataDisk;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::stopping::Stopping;
 
@@ -35,6 +36,7 @@ pub struct Hub {
     cluster: Arc<Cluster>,
     configuration: Arc<Configuration>,
     control: Arc<Control>,
+    disk: Arc<DataDisk>,
     stopping: Stopping,
     pub ledger: Arc<Ledger>,
     alarms: Arc<Alarms>,
@@ -73,6 +75,7 @@ impl Hub {
             cluster: runtime.cluster.clone(),
             configuration: runtime.configuration.clone(),
             control: runtime.control.clone(),
+            disk: runtime.disk.clone(),
             stopping: runtime.stopping.clone(),
             ledger,
             alarms,

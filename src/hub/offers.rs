@@ -1,7 +1,8 @@
 //! Downloads and installs offers, for an admin or in the update window. Updates and deployments verify the signatures,
 //! and roll back as they do for an uploaded file.
 
-use std::fs::File;
+use std::io::Read;
+use std::path::Path;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -18,7 +19,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{checksum, codec, release};
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::control::rejection::Reason;
-use ringfort_proto::control::update::preview::Preview;
+use ringfort_proto::control::update::preview::{Origin, Preview};
 use ringfort_proto::diagnostics::alarm_code::Severity;
 use ringfort_proto::hub::{Offer, OfferKind, VersionId};
 use ringfort_runtime::caller::Caller;
@@ -97,16 +98,32 @@ impl Hub {
         Err(Reason::Conflict.because(why).into())
     }
 
-    /// Like `Updates::order`, but a waiting release from the hub begins only if it is still offered.
+    /// Like `Updates::order`, but a waiting release from the vendor begins only if it is still offered.
     pub async fn order_update(&self, caller: &Caller, order: Order) -> Result<UpdateView, NodeError> {
         if order == Order::Resume {
             self.control.group.catch_up().await?;
-            let waiting = self.control.state().waiting_offer();
-            if let Some((version, sha256)) = waiting {
-                Box::pin(self.confirm_offer(OfferKind::Release, &version, &codec::hex(&sha256))).await?;
+            match self.control.state().waiting_origin() {
+                Some((version, Origin::Hub(sha256))) => {
+                    Box::pin(self.confirm_offer(OfferKind::Release, &version, &codec::hex(&sha256))).await?;
+                }
+                Some((version, Origin::List)) => self.confirm_listed(version).await?,
+                Some((_, Origin::Upload)) | None => {}
             }
         }
         self.updates.order(caller, order).await
+    }
+
+    async fn confirm_listed(&self, version: String) -> Result<(), NodeError> {
+        self.control.state().check_not_copy()?;
+        let withdrawn = format!("the list at `update_url` no longer has release {version}, so cancel the update");
+
+        let list = self.configuration.now().vendor.clone();
+        let is_listed = worker::block("reading the list of releases", move || {
+            list.map_or(Ok(false), |list| list.lists(&version)).map_err(|why| {
+                NodeError::Unsuitable(format!("{why}; nothing was changed; an uploaded file needs no list"))
+            })
+        });
+        if is_listed.await? { Ok(()) } else { Err(Reason::Conflict.because(withdrawn).into()) }
     }
 
     /// Asks the vendor again, because another site may have rolled an offer back since the last check-in.
@@ -154,11 +171,7 @@ impl Hub {
             None => refusal.at_ms.abs_diff(WallTime::now().as_millis()) < retry_ms,
         };
 
-        // A rollback below format level 3 has left no other record.
-        let undone = state.update.rollout.as_ref().filter(|it| it.is_back).map(|it| &it.before);
-
         !state.is_upgrade(&offer.id)
-            || (offer.id.kind == OfferKind::Release && undone == Some(&offer.id.version))
             || state.sections.hub.rolled_back.contains(&offer.id)
             || self.ledger.last_check_in().refusals.iter().any(|it| it.is_about(offer) && still_holds(it))
     }
@@ -183,7 +196,7 @@ impl Hub {
     async fn begin_update_in_window(&self, caller: &Caller, offer: &Offer) -> Result<(), NodeError> {
         let preview = self.download_release(offer).await?;
         self.recheck(offer).await?;
-        self.updates.offer_verified(caller, preview, false).await?;
+        self.updates.begin(caller, preview).await?;
         self.record_result(offer, None);
         Ok(())
     }
@@ -217,9 +230,10 @@ impl Hub {
         let preview = self.download_release(offer).await?;
         match step {
             Step::Check => {
-                self.updates.await_confirmation(caller, preview, offer.file.as_ref().map(|it| it.sha256)).await
+                let origin = offer.file.as_ref().map_or(Origin::List, |file| Origin::Hub(file.sha256));
+                self.updates.await_confirmation(caller, preview, origin).await
             }
-            Step::Install => self.updates.offer_verified(caller, preview, false).await,
+            Step::Install => self.updates.begin(caller, preview).await,
         }
     }
 
@@ -240,12 +254,12 @@ impl Hub {
         self.check_upgrade(offer)?;
         let settings = self.configuration.now();
         let download: Download = match (offer.file.clone(), settings.hub.client.clone(), settings.vendor.clone()) {
-            (Some(file), Some(client), _) => {
-                Box::new(move |to: &mut File| client.download(&file, RELEASE_FILE_BYTES_MAX, to).map(|()| true))
-            }
-            (None, None, Some(list)) => Box::new(move |to: &mut File| {
-                Ok(list.fetch_newest_release(release::own(), Channel::Stable, to)?.is_some())
+            (Some(file), Some(client), _) => Box::new(move |data: &Path| {
+                client.download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data).map(Some)
             }),
+            (None, None, Some(list)) => {
+                Box::new(move |data: &Path| list.fetch_newest_release(release::own(), Channel::Stable, data))
+            }
             _ => return Err(withdrawn()),
         };
 
@@ -257,9 +271,13 @@ impl Hub {
         self.check_upgrade(offer)?;
         let (file, client) =
             offer.file.clone().zip(self.configuration.now().hub.client.clone()).ok_or_else(withdrawn)?;
+        let data = self.disk.dir().to_owned();
         let download = move || {
+            let downloaded = client.download(OfferKind::App, &file, PACKAGE_BYTES_MAX as u64, &data);
             let mut bytes = Vec::new();
-            client.download(&file, PACKAGE_BYTES_MAX as u64, &mut bytes).map_err(NodeError::Unsuitable)?;
+            let read = downloaded.map_err(NodeError::Unsuitable)?.read_to_end(&mut bytes);
+            read.map_err(|source| NodeError::Io { doing: "reading a package", source })?;
+
             if checksum::sha256(&[&bytes]) != file.sha256 {
                 return Err(NodeError::Unsuitable("the file does not have the SHA-256 of the offer".to_owned()));
             }

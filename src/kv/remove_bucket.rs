@@ -28,7 +28,7 @@ impl Keys {
         }
         let restore = self.0.control.state().unfinished_restores().find(|restore| restore.closed.contains(name));
         if let Some(restore) = restore {
-            let give_up = restore.retaining(|closed| closed != name, self.0.control.state().level());
+            let give_up = restore.retaining(|closed| closed != name);
             self.0
                 .control
                 .submit_with_record(caller, AuditAction::Restore, format!("gives up the restore of `{name}`"), give_up)

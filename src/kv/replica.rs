@@ -85,7 +85,7 @@ impl Replica {
     }
 
     fn refuse(&self, error: PeerError) -> Why {
-        error.into_refusal(&self.control.view())
+        error.into_refusal()
     }
 
     /// Merges objects and returns when all are durable. `sent_ms` is on the sender's steady clock.

@@ -21,7 +21,6 @@ use ringfort_base::limits::{ANSWER_BUDGET, OPERATION_BUDGET};
 use ringfort_base::pulse;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::control::State;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::message::{Request, Response, SnapshotRequest, Why};
 use ringfort_runtime::cluster::view::{Lane, View, draw};
 use ringfort_runtime::error::NodeError;
@@ -56,22 +55,17 @@ fn check_quorums(view: &View, nodes: &[NodeId]) -> Result<(), NodeError> {
 }
 
 impl Keys {
-    /// `None` in the middle of an update from a release that has no snapshots.
-    pub async fn snapshot(&self) -> Result<Option<Arc<Snapshot>>, NodeError> {
+    pub async fn snapshot(&self) -> Result<Arc<Snapshot>, NodeError> {
         let began = time::mono();
         loop {
             let view = self.view();
             let members = view.state.members.keys().copied().filter(|node| view.state.member(*node).is_some());
-            let (nodes, older): (Vec<_>, Vec<_>) = members
-                .filter(|node| self.0.cluster.is_up(*node))
-                .partition(|node| *node == self.me() || view.state.understands(*node, Level::THREE));
-            if let Err(too_few) = check_quorums(&view, &nodes) {
-                return if older.is_empty() { Err(too_few) } else { Ok(None) };
-            }
+            let nodes: Vec<_> = members.filter(|node| self.0.cluster.is_up(*node)).collect();
+            check_quorums(&view, &nodes)?;
 
             match self.try_snapshot(&view, nodes).await {
                 Err(_) if began.elapsed() < OPERATION_BUDGET => sleep(RETRY_AFTER).await,
-                outcome => return outcome.map(|snapshot| Some(Arc::new(snapshot))),
+                outcome => return outcome.map(Arc::new),
             }
         }
     }

@@ -30,7 +30,6 @@ use ringfort_base::limits::REPLICAS_MAX;
 use ringfort_base::pulse;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::cluster::member::view::Status;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::{Action, Object, Sibling, Stamp};
@@ -228,7 +227,7 @@ impl Strong {
         // Only a serving owner knows the stamps that were purged. A ballot below them would leave a retry's outcome unknown.
         let is_owner =
             view.bucket(key.bucket()).is_some_and(|it| assignment.is_owner(self.cluster.who.node, it.numbers));
-        if is_owner && self.cluster.is_serving() && view.state.level() >= Level::THREE {
+        if is_owner && self.cluster.is_serving() {
             let basis = (assignment.epoch, self.store.floor(key.partition()));
             self.promises.insert(key, CachedPromise { promise: Promise::of_unused_key(basis), cell: None });
         }

@@ -39,7 +39,14 @@ use ringfort_runtime::control::Control;
 use ringfort_runtime::settings::Configuration;
 use ringfort_runtime::worker;
 
-pub fn keep_all(node: &Node) {
+/// The tasks without which this node neither follows the control group nor votes in it.
+pub fn keep_membership(node: &Node) {
+    kept("views", &node.control, Control::follow_views);
+    kept("durability", &node.durability, Durability::run);
+}
+
+/// All other tasks.
+pub fn keep_services(node: &Node) {
     kept("history", &node.sampler, Sampler::run);
     kept("outcomes", &node.trends, Trends::run);
     kept("device contacts", &node.fleets.last_seen, LastSeen::run);
@@ -48,7 +55,6 @@ pub fn keep_all(node: &Node) {
     kept("sign-ins", &node.access, Access::run);
     kept("single sign-on", &node.sign_on, SignOn::run);
     kept("ring", &node.handoff, Handoff::run);
-    kept("views", &node.control, Control::follow_views);
     kept("settings", &node.configuration, Configuration::run);
     kept("availability", &node.availability, Availability::run);
     kept("removed buckets", &node.handoff, Handoff::run_bucket_removals);
@@ -57,7 +63,6 @@ pub fn keep_all(node: &Node) {
     kept("missing files", &node.rebuilder, Rebuilder::run);
     kept("repair", &node.repair, Repair::run);
     kept("events", &node.event_watcher, EventWatcher::run);
-    kept("durability", &node.durability, Durability::run);
     worker::spawn("following a recovery", node.restarts.clone().follow_recovery());
     kept("tombstones", &node.repair, Repair::run_purges);
     let stopping = node.stopping.clone();

@@ -166,9 +166,7 @@ impl Node {
             }
             Request::Index(request) => Box::pin(self.indexes.answer(question.epoch, *request)).await,
             Request::Merges(merges) => Response::Merged(self.replica.merge(&view, merges, question.steady_ms).await),
-            Request::Digest { key } => {
-                self.replica.context(&view, &key, question.epoch).map_or_else(Response::Refused, Response::Digest)
-            }
+            Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => match never {},
             Request::Contexts(keys) => {
                 Response::Contexts(keys.iter().map(|(key, epoch)| self.replica.context(&view, key, *epoch)).collect())
             }
@@ -186,13 +184,9 @@ impl Node {
             Request::Where { key } => self.replica.show(&view, &key),
             Request::Rows(request) => Box::pin(self.keys.rows(&view, question.epoch, *request)).await,
             Request::Roots { partitions } => Box::pin(self.repair.handle_roots(&view, from, &partitions)).await,
-            Request::Leaves { partition } => Box::pin(self.repair.handle_leaves(&view, from, partition)).await,
             Request::Trees { partition } => Box::pin(self.repair.handle_trees(&view, from, partition)).await,
             Request::Range { partition, range } => {
                 Box::pin(self.repair.handle_range(&view, from, partition, *range)).await
-            }
-            Request::PageOfLeaves { partition, leaves, after } => {
-                Box::pin(self.repair.handle_page_of_leaves(&view, from, partition, leaves, after)).await
             }
             Request::DigestsOf { partition, keys } => {
                 Box::pin(self.repair.handle_digests_by_key(&view, partition, keys)).await

@@ -94,6 +94,7 @@ use ringfort_transfer::import::Imports;
 mod assemble;
 pub mod background;
 mod dispatch;
+pub mod migrate;
 pub mod open;
 
 /// Holds the subsystems of one node. A new subsystem is a struct of its own with a field in [`Parts`], as [`Backups`] is.

@@ -125,7 +125,7 @@ mod tests {
 
     fn said(applied: u64, control: u64) -> NodeClaim<'static> {
         let digests = Digests { applied, control, layout: control, ..Digests::default() };
-        NodeClaim { release: "0.1.0", applied, digests }
+        NodeClaim { release: "1.1.0", applied, digests }
     }
 
     fn verdicts(said: &[Option<NodeClaim<'_>>]) -> Vec<Verdict> {
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn another_release_may_store_the_same_in_another_form() {
-        let other = NodeClaim { release: "0.2.0", ..said(7, 2) };
+        let other = NodeClaim { release: "1.2.0", ..said(7, 2) };
         assert_eq!(verdicts(&[Some(said(7, 1)), Some(other)]), [Verdict::Same; 2]);
     }
 

@@ -14,7 +14,6 @@ use ringfort_base::time::millis;
 use ringfort_base::{schema, sort, time};
 use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::{self, AlarmFacts};
-use ringfort_proto::legacy;
 use ringfort_proto::resource::{self, Resource};
 
 pub mod judge;
@@ -146,7 +145,7 @@ pub struct AlarmDocument {
     /// Other nodes that have raised the same alarm.
     #[serde(default)]
     pub also_on: Vec<NodeId>,
-    /// Null if the alarm comes from an older release.
+    /// Null if a later release has sent facts that this one cannot read.
     #[serde(default, deserialize_with = "facts::deserialize_or_none")]
     pub facts: Option<AlarmFacts>,
 }
@@ -154,7 +153,7 @@ pub struct AlarmDocument {
 impl AlarmDocument {
     #[must_use]
     pub fn facts(&self) -> AlarmFacts {
-        self.facts.clone().unwrap_or_else(|| legacy::alarm_facts(&self.code, &self.cause))
+        self.facts.clone().unwrap_or_else(|| AlarmFacts::from_cause(&self.cause))
     }
 }
 

@@ -2,8 +2,7 @@
 //! nodes. Its size is bounded by construction, and it says what was cut.
 
 use schemars::JsonSchema;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::{WorkInProgress, cut};
@@ -12,7 +11,7 @@ use ringfort_base::limits::{CRASH_BACKTRACE_BYTES, CRASH_BYTES_MAX, CRASH_ROWS};
 use ringfort_base::{checksum, codec, module_name, schema};
 use ringfort_proto::diagnostics::dates;
 use ringfort_proto::diagnostics::facts::CrashCause;
-use ringfort_proto::legacy;
+use ringfort_proto::migrate;
 
 pub mod filter;
 pub mod repeats;
@@ -238,17 +237,9 @@ pub struct Report {
     /// The kernel's messages about memory.
     #[serde(default)]
     pub kernel: Vec<String>,
-    /// Always empty. Releases up to 0.1.0 filled it, and programs may still expect the field.
-    #[serde(default, deserialize_with = "nothing")]
-    #[schemars(extend("items" = { "type": "object", "properties": { "core": {}, "at_ms": {}, "tape": {} } }))]
-    pub recorder: [(); 0],
     /// What was cut to keep the report within its limits.
     #[serde(default)]
     pub cut: Vec<String>,
-}
-
-fn nothing<'de, D: Deserializer<'de>>(from: D) -> Result<[(); 0], D::Error> {
-    IgnoredAny::deserialize(from).map(|_| [])
 }
 
 /// The summary of a report, for lists.
@@ -297,7 +288,7 @@ pub enum CrashError {
 impl Short {
     #[must_use]
     pub fn cause(&self) -> CrashCause {
-        let exit = self.exit_status.or_else(|| legacy::exit_status(&self.reason)).and_then(Exit::from_code);
+        let exit = self.exit_status.and_then(Exit::from_code);
         match self.kind {
             Kind::Power => CrashCause::Unrecorded,
             Kind::Watchdog => CrashCause::Hang,
@@ -343,7 +334,6 @@ impl Report {
             open_files: None,
             disk: None,
             kernel: Vec::new(),
-            recorder: [],
             cut: Vec::new(),
         }
     }
@@ -382,7 +372,7 @@ impl Report {
     #[must_use]
     pub fn short(&self) -> Short {
         Short {
-            exit_status: self.exit_status,
+            exit_status: self.exit_status.or_else(|| migrate::texts::exit_status(&self.reason)),
             id: self.id.clone(),
             node: self.node,
             name: self.name.clone(),
@@ -415,7 +405,7 @@ impl Report {
             }
         };
         self.log.iter_mut().for_each(hide_code);
-        legacy::quotes::remove_from_events(&mut self.events);
+        migrate::quotes::remove_from_events(&mut self.events);
         rows("the log", &mut self.log, CRASH_LOG_LINES, true);
         rows("the events", &mut self.events, CRASH_EVENTS, true);
         rows("the members", &mut self.members, CRASH_ROWS, false);

@@ -11,6 +11,8 @@ pub mod event;
 pub mod figures;
 pub mod flood;
 pub mod logline;
+#[cfg(test)]
+mod migrate;
 pub mod outcomes;
 pub mod refusals;
 pub mod rescue;

@@ -9,7 +9,6 @@ use crate::crash::Kind;
 use ringfort_base::exit::Exit;
 use ringfort_base::flight::cut;
 use ringfort_base::limits::RESCUE_AFTER_ENDS;
-use ringfort_proto::legacy;
 
 /// A worker that ran this long counts as healthy. Only a start with a very long replay takes longer.
 const WELL_AFTER: Duration = Duration::from_secs(30);
@@ -166,8 +165,8 @@ impl Cause {
         if lacks_room {
             return Self::DiskFull;
         }
-        let Some(LastEnd { kind, reason, exit_status, .. }) = last else { return Self::Unknown };
-        let exit = exit_status.or_else(|| legacy::exit_status(reason)).and_then(Exit::from_code);
+        let Some(LastEnd { kind, exit_status, .. }) = last else { return Self::Unknown };
+        let exit = exit_status.and_then(Exit::from_code);
         match kind {
             Kind::Oom => Self::OutOfMemory,
             Kind::Panic => Self::Panic,

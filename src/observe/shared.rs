@@ -230,7 +230,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         settings: _,
         hub: _,
         restored_ms: _,
-        first_bucket_of_level_two: _,
+        first_bucket_scoped_by_name: _,
     } = sections;
 
     BTreeMap::from([

@@ -12,7 +12,7 @@ use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::facts::{CrashCause, EventFacts};
 use ringfort_proto::diagnostics::search::Level;
 use ringfort_proto::diagnostics::stamp::Stamp;
-use ringfort_proto::{legacy, resource};
+use ringfort_proto::{migrate, resource};
 
 pub mod changes;
 #[cfg(test)]
@@ -113,7 +113,7 @@ impl Entry {
         let kind = fields.remove("kind")?;
         let start_number = number(fields.remove("life")?)?;
         let facts = fields.remove("facts").and_then(|json| serde_json::from_str(&json).ok());
-        let facts = facts.unwrap_or_else(|| legacy::event_facts(&kind, &message));
+        let facts = facts.unwrap_or_else(|| migrate::texts::event_facts(&kind, &message));
 
         (target == TARGET).then(|| Self {
             id: format!("{node}.{start_number}.{n}"),

@@ -55,7 +55,7 @@ pub struct App {
     pub servers: BTreeMap<String, Server>,
 }
 
-/// The app state that format level 3 adds. It is separate because the stored encoding of [`App`] cannot be extended.
+/// The site's own part of the app state. It is separate because the stored encoding of [`App`] cannot be extended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppStateV3 {
     /// Whether a restore has put the app on hold. None of its code runs until an admin starts it.

@@ -95,7 +95,7 @@ pub struct Ticket {
     /// Buckets and keys.
     pub sources: Vec<(String, Vec<u8>)>,
     pub state: State,
-    /// None if the cluster had no [`DROPS_BUCKET`]. Such a ticket has the form that release 0.3.0 reads.
+    /// None if the cluster had no [`DROPS_BUCKET`].
     pub last_drop: Option<LastDrop>,
 }
 

@@ -347,7 +347,7 @@ pub enum Command {
         old: Box<restore::Unfinished>,
         new: Box<restore::Unfinished>,
     },
-    /// [`Command::Ordered`] with a record for its audit entry. [`Command::with_audit`] chooses between the two.
+    /// A command with its audit entry. It has replaced [`Command::Ordered`], which only old logs have.
     Audited {
         by: Attribution,
         what: String,
@@ -490,6 +490,9 @@ pub enum Refused {
     #[error("{text}; nothing was changed")]
     Rejected { reason: Reason, text: String },
 }
+
+/// Precedes the buckets and key prefixes of a limited token, which end its audit text.
+pub const TOKEN_AREAS: &str = ", only in `";
 
 impl State {
     /// Validates and applies a command. An error leaves the state unchanged.

@@ -3,10 +3,10 @@
 //!
 //! The hub is not trusted. Its responses are bounded here, and none of them is a command.
 
+use crate::migrate::Rule;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::control::format::Level;
 use crate::control::{Applied, State};
 use ringfort_base::release;
 
@@ -14,6 +14,7 @@ pub mod address;
 pub mod schedule;
 #[cfg(test)]
 mod tests;
+pub mod version;
 pub mod window;
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -287,10 +288,10 @@ impl State {
         Applied::Changed
     }
 
-    /// Keeps the update window from installing this version again. The rules below level 3 have no such record.
+    /// Keeps the update window from installing this version again.
     pub(crate) fn record_rollback(&mut self, kind: OfferKind, version: String) {
         let id = VersionId { kind, version };
-        if self.level() >= Level::THREE && !self.sections.hub.rolled_back.contains(&id) {
+        if self.has_rule(Rule::RecordsRollbacks) && !self.sections.hub.rolled_back.contains(&id) {
             push_bounded(&mut self.sections.hub.rolled_back, id);
         }
     }
@@ -310,7 +311,7 @@ impl State {
     /// Whether this version would be an upgrade. Any version of an app is one for a site that has no app.
     #[must_use]
     pub fn is_upgrade(&self, id: &VersionId) -> bool {
-        self.running_version(id.kind).is_none_or(|running| is_higher(&id.version, running))
+        self.running_version(id.kind).is_none_or(|running| version::is_higher(&id.version, running))
     }
 
     /// The rolled-back versions, without one that an admin has since installed again.
@@ -330,7 +331,6 @@ impl State {
     pub fn install_obstacle(&self, now_ms: u64) -> Option<&'static str> {
         let is_updating = self.update.rollout.as_ref().is_some_and(|it| !it.is_complete(&self.members));
         let obstacles = [
-            (self.level() < Level::THREE, "format level 3"),
             (self.is_being_restored() || self.is_app_held(), "the end of a restore"),
             (is_updating, "the end of an update"),
             (self.waiting_release().is_some(), "a decision on the release that an admin has checked"),
@@ -338,21 +338,6 @@ impl State {
         ];
         obstacles.into_iter().find_map(|(applies, what)| applies.then_some(what))
     }
-}
-
-/// Compares two semantic versions, or two lists of numbers such as `2027.1`. Other versions have no order.
-#[must_use]
-pub fn is_higher(version: &str, than: &str) -> bool {
-    if release::is_one(version) && release::is_one(than) {
-        return release::is_newer(version, than);
-    }
-
-    let numbers = |text: &str| {
-        let mut numbers = text.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u64>>>()?;
-        while numbers.pop_if(|last| *last == 0).is_some() {}
-        Some(numbers)
-    };
-    numbers(version).zip(numbers(than)).is_some_and(|(version, than)| version > than)
 }
 
 /// An entry from a clock that was far ahead must not count for as long as it lies in the future.

@@ -12,7 +12,7 @@ use crate::app::call::{ObjectCall, ObjectResponse};
 use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
-use crate::cluster::merkle::{BucketTree, Leaves, Scope};
+use crate::cluster::merkle::{BucketTree, Scope};
 use crate::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
 use crate::kv::causal::{Context, Dot};
 use crate::kv::index::{IndexRequest, IndexResponse};
@@ -169,10 +169,7 @@ pub enum Request {
         /// The response repeats it.
         round: u32,
     },
-    /// Asks for the context of the owner's copy.
-    Digest {
-        key: WireKey,
-    },
+    Retired1(Retired),
     Object {
         key: WireKey,
     },
@@ -205,17 +202,8 @@ pub enum Request {
     Roots {
         partitions: Vec<(PartitionId, u64)>,
     },
-    /// The leaves of a partition's tree, over the buckets that both nodes own.
-    Leaves {
-        partition: PartitionId,
-    },
-    /// A page of the fingerprints in some leaves. If more follow, its last key is the cursor, and may lie in another leaf.
-    PageOfLeaves {
-        partition: PartitionId,
-        leaves: Leaves,
-        /// Where the last page ended.
-        after: Option<WireKey>,
-    },
+    Retired2(Retired),
+    Retired3(Retired),
     /// The fingerprints of the newest objects under these keys.
     DigestsOf {
         partition: PartitionId,
@@ -240,53 +228,55 @@ pub enum Request {
     Diagnosis(Box<DiagnosisRequest>),
     /// For the scheduler of tasks, on the leader of the control group.
     Task(Box<TaskRequest>),
-    /// Several merges, of any partitions. The answer is always [`Response::Merged`]. Release 0.1.0 refuses the message, and then
-    /// gets each merge singly.
+    /// Several merges, of any partitions. The answer is always [`Response::Merged`].
     Merges(Vec<Merge>),
-    /// Asks which keys of this bucket became durable after this position, and waits briefly for one. Needs format level
-    /// 1.
+    /// Asks which keys of this bucket became durable after this position, and waits briefly for one.
     Changes {
         bucket: BucketId,
         after: Option<Cursor>,
     },
-    /// About the computation of a cached result. Needs format level 1.
+    /// About the computation of a cached result.
     Lease {
         job: Job,
         ask: Ask,
     },
-    /// Reports that the receiver's row for this present id was removed. Needs format level 1.
+    /// Reports that the receiver's row for this present id was removed.
     SignedOff {
         bucket: BucketId,
         id: String,
     },
     Sink(Box<SinkRequest>),
-    /// About strong keys of any partitions. The answer is [`Response::Votes`]. Needs format level 1, as does the next one.
+    /// About strong keys of any partitions. The answer is [`Response::Votes`].
     Votes(Vec<Question>),
     /// Asks the receiver to propose this request. The answer is [`Response::Decided`].
     HandOver {
         key: WireKey,
         request: Box<operation::Request>,
     },
-    /// Its epoch is that of [`Request::Rows`]. Needs format level 1.
+    /// Its epoch is that of [`Request::Rows`].
     Index(Box<IndexRequest>),
-    /// [`Request::Digest`] for keys of any partitions, each with the sender's epoch. Needs format level 2.
+    /// Asks for the contexts of the owner's copies, for keys of any partitions, each with the sender's epoch.
     Contexts(Vec<(WireKey, u64)>),
-    /// With the app's revision at the sender. Needs format level 2.
+    /// With the app's revision at the sender.
     Call(u64, Box<ObjectCall>),
-    /// Needs format level 2.
     Queue(BucketId, QueueRequest),
-    /// With the snapshot's id. The receiver must understand format level 3.
+    /// With the snapshot's id.
     Snapshot(u64, SnapshotRequest),
-    /// The tree of each bucket that both nodes own. The receiver must understand format level 3, as for the next one.
+    /// The tree of each bucket that both nodes own.
     Trees {
         partition: PartitionId,
     },
-    /// The response is [`Response::Received`] if the receiver has the same sum, and else that of [`Request::PageOfLeaves`].
+    /// The response is [`Response::Received`] if the receiver has the same sum, and else a page of [`Response::Digests`].
+    /// If more follow, its last key is the cursor, and may lie in another leaf.
     Range {
         partition: PartitionId,
         range: Box<RangeSum>,
     },
 }
+
+/// Fills a variant that is no longer sent, because variants are numbered by position. It never decodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Retired {}
 
 /// The sum of the Merkle entries that a scope has in a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -338,7 +328,7 @@ pub enum Why {
     NotYet,
     /// The object was read below the floor that the response carries.
     BelowFloor,
-    /// The request is malformed, or exceeds a limit. Needs format level 3, as does the next variant.
+    /// The request is malformed, or exceeds a limit.
     Invalid,
     /// The node could not read its data.
     Failed,
@@ -367,8 +357,7 @@ pub enum Response {
         top: Option<(Stamp, Dot)>,
         round: u32,
     },
-    /// `None` if the owner has no object.
-    Digest(Option<Context>),
+    Retired1(Retired),
     Object(Option<Sealed>),
     Received,
     Refused(Why),
@@ -392,7 +381,7 @@ pub enum Response {
     },
     /// In request order. `None` for a root that is not available at the moment.
     Roots(Vec<Option<Root>>),
-    Leaves(Vec<u64>),
+    Retired2(Retired),
     /// What the node remembers of the sender's journals.
     Remembered(Remembered),
     /// The floor is raised. For each tombstone, in request order, whether it may be purged.
@@ -495,7 +484,7 @@ pub enum Notice {
     LastWords {
         reason: String,
     },
-    /// About the link to a second site. Needs format level 1.
+    /// About the link to a second site.
     Site(Box<News>),
     /// An earlier run of the receiver had this start number, which is higher than that of its current run. Releases
     /// before 0.6.0 do not know this variant.
@@ -557,17 +546,15 @@ impl RequestFrame {
     #[must_use]
     pub fn partition(&self) -> Option<PartitionId> {
         match &self.request {
-            Request::Merge { key, .. } | Request::Digest { key } | Request::Object { key } | Request::Where { key } => {
+            Request::Merge { key, .. } | Request::Object { key } | Request::Where { key } => {
                 key.get().map(|key| key.partition())
             }
             Request::Forward(forwarded) => forwarded.key.get().map(|key| key.partition()),
             Request::PageOfObjects { partition, .. }
             | Request::PageOfDigests { partition, .. }
             | Request::These { partition, .. }
-            | Request::Leaves { partition }
             | Request::Trees { partition }
             | Request::Range { partition, .. }
-            | Request::PageOfLeaves { partition, .. }
             | Request::DigestsOf { partition, .. }
             | Request::Tombstones { partition, .. }
             | Request::Purge { partition, .. } => Some(*partition),
@@ -588,6 +575,7 @@ impl RequestFrame {
             | Request::Queue(..)
             | Request::Snapshot(..)
             | Request::Merges(_) => None,
+            Request::Retired1(never) | Request::Retired2(never) | Request::Retired3(never) => match *never {},
         }
     }
 }

@@ -83,7 +83,7 @@ pub enum Mutant {
     PromiseOutlivesItsEpoch,
     /// A node uses its promise under a higher purge floor.
     PromiseOutlivesAPurge,
-    /// A proposal with two rounds takes its version from its ballot alone, as release 0.4.0 does.
+    /// A proposal with two rounds takes its version from its ballot alone.
     VersionFromTheBallot,
     /// The merge of two records keeps an item that one side has removed.
     MergeRevivesAnItem,

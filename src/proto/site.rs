@@ -136,7 +136,7 @@ impl Link {
 pub struct Site {
     pub invite: Option<Invite>,
     pub link: Option<Link>,
-    /// The linked maps that take no TTL. A map that was linked below level 2 is not among them, and may keep one.
+    /// The linked maps that take no TTL. A map that an earlier release has linked is not among them, and may keep one.
     #[serde(skip)]
     pub without_ttl: BTreeSet<String>,
 }

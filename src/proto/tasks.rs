@@ -40,7 +40,8 @@ pub enum TaskError {
     /// The leader decided on a state that has changed since.
     #[error("the task changed at the same moment")]
     Stale,
-    #[error("tasks need release 0.2.0 on all machines, and one runs {0}; update it first")]
+    /// Only for the replay of an old log.
+    #[error("a machine runs release {0}, which has no tasks")]
     OldRelease(String),
     #[error("this life of program `{0}` is over, and others may hold its ids; forget them all, and begin a new life")]
     LifeOver(String),

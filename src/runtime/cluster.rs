@@ -27,6 +27,7 @@ use ringfort_proto::control::history::HistoryMark;
 use ringfort_proto::control::part::Drain;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{Ended, Notice, Request, RequestFrame, Response, ResponseFrame};
+use ringfort_proto::migrate;
 use ringfort_store::marks::{Marks, MarksFile};
 use ringfort_store::memory::MemoryFile;
 
@@ -147,7 +148,9 @@ impl Cluster {
         if self.caught_up.load(Ordering::Acquire) {
             return true;
         }
-        let serving = self.marks.read(|marks| marks.adopted) <= self.control.view().state.layout.version;
+
+        let state = self.control.state();
+        let serving = self.marks.read(|marks| marks.adopted) <= state.layout.version && !migrate::is_pending(&state);
         if serving {
             self.caught_up.store(true, Ordering::Release);
         }

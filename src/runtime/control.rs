@@ -207,14 +207,6 @@ impl Control {
         self.commit(caller, command.audit_record(&self.state()), command.in_words(), command).await.map(drop)
     }
 
-    /// Raises the level if possible, for a feature that also works without it. Returns whether the cluster has the
-    /// level.
-    pub async fn try_raise_level(&self, caller: &Caller, level: Level) -> bool {
-        let state = self.state();
-        let may_raise = || level.format().is_some_and(|format| state.check_raise(&format).is_ok());
-        state.level() >= level || may_raise() && self.require_level(caller, level).await.is_ok()
-    }
-
     /// Fails if any member is not up. Such a node may not know that the last update was finished, and could still roll
     /// back to a release that cannot read the new format.
     fn check_all_are_up(&self) -> Result<(), NodeError> {
@@ -235,7 +227,7 @@ impl Control {
         audit_text: String,
         command: Command,
     ) -> Result<Applied, NodeError> {
-        let order = command.with_audit(caller.by(), audit_text, record, self.state().level());
+        let order = command.with_audit(caller.by(), audit_text, record);
         Ok(self.group.propose(order).await?)
     }
 

@@ -3,7 +3,9 @@
 //!
 //! No error quotes a response, which would let an admin read from any server on the site's network.
 
+use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +13,8 @@ use http::response::Parts;
 use http::{Method, StatusCode, header};
 use serde::Deserialize;
 
-use crate::vendor::{TRANSFER_TIMEOUT, Vendor};
+use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
+use crate::vendor::{Redirects, Vendor};
 use ringfort_base::codec;
 use ringfort_base::redact::{self, Redacted};
 use ringfort_observe::crash::line;
@@ -95,14 +98,23 @@ impl HubClient {
         Ok(format!("{} knows this site as {}; no summary was sent", self.address(), self.site))
     }
 
-    pub fn download(&self, file: &OfferFile, bytes_max: u64, writer: &mut dyn io::Write) -> Result<(), String> {
-        let server = self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
-        let head = server.exchange(Method::GET, Bytes::new(), TRANSFER_TIMEOUT, bytes_max, writer);
-        let head = head.map_err(|why| self.failure(&format!("the download failed: {why}")))?;
+    /// A failed download leaves its beginning in the data directory, for the next call.
+    pub fn download(&self, kind: OfferKind, file: &OfferFile, bytes_max: u64, data: &Path) -> Result<File, String> {
+        let server = &self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
+        let mut partial = Partial::open(data, kind, &file.sha256)?;
+        let download =
+            Download { server, url: &server.url, redirects: Redirects::Refuse, bytes_max, silence_max: SILENCE_MAX };
+
+        let head = match download.run(&mut partial.file) {
+            Ok(()) => return partial.finish(),
+            Err(DownloadError::Refused(head)) => head,
+            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
+                return Err(self.failure(&format!("the download failed: {why}")));
+            }
+        };
 
         let refused = format!("{} answers {} for the offered file", self.address(), head.status);
         match head.status {
-            StatusCode::OK => Ok(()),
             _ if is_block_page(&head) => Err(format!("{refused}; {BLOCKED}")),
             StatusCode::UNAUTHORIZED => Err(format!("{refused}; {WRONG_PORT}")),
             _ => Err(refused),

@@ -1,8 +1,6 @@
 //! Why this node cannot serve a peer's request. The peer gets only the kind of refusal, so the cause is logged here.
 
-use crate::cluster::view::View;
 use crate::error::NodeError;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::message::{Response, Why};
 use ringfort_store::partition::StoreError;
 
@@ -26,7 +24,7 @@ impl From<StoreError> for PeerError {
 
 impl PeerError {
     /// Logs the cause, and returns the refusal for the peer.
-    pub fn into_refusal(self, view: &View) -> Why {
+    pub fn into_refusal(self) -> Why {
         let why = match self {
             Self::NotReady | Self::Failed(NodeError::Busy | NodeError::Stopping | NodeError::TooSlow { .. }) => {
                 tracing::debug!(error = %self, "a peer's request is refused for now");
@@ -37,34 +35,23 @@ impl PeerError {
         };
 
         tracing::warn!(error = %self, "a peer's request failed");
-        // Below format level 3, a peer may be unable to decode `Invalid` or `Failed`. `NotYet` also makes it try
-        // another replica.
-        if view.state.level() >= Level::THREE { why } else { Why::NotYet }
+        why
     }
 }
 
 /// Converts a handler's result into the response for the peer.
-pub fn into_peer_response(view: &View, result: Result<Response, impl Into<PeerError>>) -> Response {
-    result.unwrap_or_else(|error| Response::Refused(error.into().into_refusal(view)))
+pub fn into_peer_response(result: Result<Response, impl Into<PeerError>>) -> Response {
+    result.unwrap_or_else(|error| Response::Refused(error.into().into_refusal()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Level, NodeError, PeerError, StoreError, View, Why};
-    use ringfort_proto::control::State;
+    use super::{NodeError, PeerError, StoreError, Why};
 
     #[test]
-    fn a_failed_read_differs_from_a_busy_node_once_all_peers_can_decode_that() {
-        for (level, expected) in
-            [(Level::TWO, [Why::NotYet; 3]), (Level::THREE, [Why::NotYet, Why::Invalid, Why::Failed])]
-        {
-            let mut state = State::default();
-            state.sections.format = level.format();
-            let view = View::new(1, state.into());
-
-            let errors =
-                [NodeError::Busy.into(), PeerError::MalformedKey, StoreError::Corrupt { detail: String::new() }.into()];
-            assert_eq!(errors.map(|error| error.into_refusal(&view)), expected);
-        }
+    fn a_failed_read_differs_from_a_busy_node() {
+        let errors =
+            [NodeError::Busy.into(), PeerError::MalformedKey, StoreError::Corrupt { detail: String::new() }.into()];
+        assert_eq!(errors.map(PeerError::into_refusal), [Why::NotYet, Why::Invalid, Why::Failed]);
     }
 }

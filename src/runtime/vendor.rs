@@ -2,7 +2,9 @@
 //! the `manifest` format of self_update), downloads a release and uploads support bundles. It uses the configured proxy
 //! and certificate authority, if any. A downloaded release is verified like any other release file.
 
+use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,15 +16,19 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use crate::program::TARGET;
+use crate::vendor::download::{Download, DownloadError, Partial, SILENCE_MAX};
 use ringfort_base::limits::RELEASE_FILE_BYTES_MAX;
 use ringfort_base::proxy::{self, Proxy};
 use ringfort_base::{compressed, redact, release, time};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::{Response, Stream};
 use ringfort_net::roots;
+use ringfort_proto::hub::OfferKind;
+
+pub(crate) mod download;
 
 /// The timeout for a whole transfer over a slow line.
-pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The timeout for a response's head, in addition to the time that the upload may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const UPLOAD_BYTES_PER_S_MIN: u64 = 4096;
@@ -35,8 +41,14 @@ const LIST_FORM: &str = r#"{"schema": 1, "releases": [{"version": "…", "assets
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
     Stable,
-    /// Includes versions such as `0.4.0-rc.1`.
+    /// Includes versions such as `1.0.0-rc.1`.
     PreReleases,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Redirects {
+    Follow,
+    Refuse,
 }
 
 /// A server of the vendor, and how to reach it.
@@ -60,18 +72,32 @@ impl Vendor {
         format!("{failure}; this machine's own address has a secret, so set `{key}` in its file too")
     }
 
-    /// Writes the newest release that is newer than `current` to `writer`, and returns its version. `None` if there is
-    /// none. Blocks.
-    pub fn fetch_newest_release(
-        &self,
-        current: &str,
-        channel: Channel,
-        writer: &mut dyn io::Write,
-    ) -> Result<Option<String>, String> {
+    /// Downloads the newest release above `current`. `None` if there is none. A failed download leaves its beginning in the
+    /// data directory, for the next call. Blocks.
+    pub fn fetch_newest_release(&self, current: &str, channel: Channel, data: &Path) -> Result<Option<File>, String> {
         // Redact the whole message, because errors from libraries quote URLs too.
-        let failed =
-            |error: String| self.explain_failure(&format!("{} failed: {error}; nothing was changed", self.url));
-        self.download(current, channel, writer).map_err(failed)
+        let failed = |url: &str, why: &str| self.explain_failure(&format!("{url} failed: {why}; nothing was changed"));
+        let Some((version, url)) = self.newest(current, channel).map_err(|why| failed(&self.url, &why))? else {
+            return Ok(None);
+        };
+
+        // The query of a presigned URL differs each time.
+        let identity = format!("{version} {}", url.split('?').next().unwrap_or_default());
+        let mut partial = Partial::open(data, OfferKind::Release, identity.as_bytes())?;
+        let (redirects, bytes_max) = (Redirects::Follow, RELEASE_FILE_BYTES_MAX);
+        let download = Download { server: self, url: &url, redirects, bytes_max, silence_max: SILENCE_MAX };
+
+        match download.run(&mut partial.file) {
+            Ok(()) => partial.finish().map(Some),
+            Err(DownloadError::Refused(head)) => Err(failed(&url, &format!("it answers {}", head.status))),
+            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => Err(failed(&url, &why)),
+        }
+    }
+
+    /// Whether the list has this release. Blocks.
+    pub fn lists(&self, version: &str) -> Result<bool, String> {
+        let releases = self.releases().map_err(|why| self.explain_failure(&format!("the list of releases: {why}")))?;
+        Ok(releases.iter().any(|listed| listed.version() == version))
     }
 
     /// The version of the newest stable release that is newer than `current`. Blocks.
@@ -92,7 +118,7 @@ impl Vendor {
         writer: &mut dyn io::Write,
     ) -> Result<Parts, String> {
         let deadline = time::mono() + timeout;
-        let response = self.request_until(method, &self.url, body, Some(deadline))?;
+        let response = self.request_until(method, &self.url, Vec::new(), body, Some(deadline))?;
 
         let head = response.head.clone();
         if head.status.is_success() {
@@ -141,12 +167,6 @@ impl Vendor {
         })
     }
 
-    fn download(&self, current: &str, channel: Channel, writer: &mut dyn io::Write) -> Result<Option<String>, String> {
-        let Some((version, url)) = self.newest(current, channel)? else { return Ok(None) };
-        self.get(&url, RELEASE_FILE_BYTES_MAX, writer)?;
-        Ok(Some(version))
-    }
-
     /// The version of the newest release above `current`, and the URL of its file.
     fn newest(&self, current: &str, channel: Channel) -> Result<Option<(String, String)>, String> {
         let releases = self.releases()?;
@@ -177,17 +197,31 @@ impl Vendor {
 
     /// Follows redirects, writes the body to `writer`, and returns the last URL.
     fn get(&self, url: &str, bytes_max: u64, writer: &mut dyn io::Write) -> Result<String, String> {
-        let mut url = url.to_owned();
-        for _ in 0..=REDIRECTS_MAX {
-            let response = self.request(Method::GET, &url, Bytes::new())?;
-            if response.head.status.is_success() {
-                let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
-                return copy_body(response, bytes_max, writer, &|| within(TRANSFER_TIMEOUT, deadline)).map(|()| url);
-            }
+        let (response, url) = self.get_from(url, 0, Redirects::Follow, None)?;
+        if !response.head.status.is_success() {
+            return Err(format!("{url} answers {}", response.head.status));
+        }
 
+        let deadline = Some(time::mono() + TRANSFER_TIMEOUT);
+        copy_body(response, bytes_max, writer, &|| within(RESPONSE_TIMEOUT, deadline)).map(|()| url)
+    }
+
+    /// Asks for the bytes from `offset` on. Returns the head of the last response, and its URL.
+    fn get_from(
+        &self,
+        url: &str,
+        offset: u64,
+        redirects: Redirects,
+        deadline: Option<Instant>,
+    ) -> Result<(Response, String), String> {
+        let range = Vec::from_iter((offset > 0).then(|| ("range", format!("bytes={offset}-"))));
+        let mut url = url.to_owned();
+
+        for _ in 0..=REDIRECTS_MAX {
+            let response = self.request_until(Method::GET, &url, range.clone(), Bytes::new(), deadline)?;
             match absolute_location(&response).or_else(|| call::location(&url, &response)) {
-                Some(next) if call::is_redirect(&response) => url = next,
-                _ => return Err(format!("{url} answers {}", response.head.status)),
+                Some(next) if redirects == Redirects::Follow && call::is_redirect(&response) => url = next,
+                Some(_) | None => return Ok((response, url)),
             }
         }
         Err(format!("the server redirects more than {REDIRECTS_MAX} times"))
@@ -195,19 +229,20 @@ impl Vendor {
 
     /// Blocks until the head of the response has arrived.
     fn request(&self, method: Method, url: &str, body: Bytes) -> Result<Response, String> {
-        self.request_until(method, url, body, None)
+        self.request_until(method, url, Vec::new(), body, None)
     }
 
     fn request_until(
         &self,
         method: Method,
         url: &str,
+        mut headers: Vec<(&str, String)>,
         body: Bytes,
         deadline: Option<Instant>,
     ) -> Result<Response, String> {
         let (endpoint, login) = split_login(url)?;
         // Web application firewalls refuse a request without `Accept`.
-        let mut headers = vec![("accept", "*/*".to_owned())];
+        headers.push(("accept", "*/*".to_owned()));
         headers.extend(login.map(|login| ("authorization", login)));
         if method == Method::PUT {
             // Azure refuses a PUT without this header, and other servers ignore it.

@@ -79,7 +79,7 @@ struct NodeFile {
 #[serde(untagged)]
 enum Version {
     Number(u8),
-    /// Used when there is a format level. Releases before 0.3.0 have no levels: they stop at this text and print it.
+    /// Used when there is a format level. A program that knows no levels stops at this text, and prints it.
     Notice(String),
 }
 
@@ -198,7 +198,7 @@ pub fn confirm(dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
 /// The highest format level that anything in the data directory may have.
 #[must_use]
 pub fn level(dir: &Path) -> Level {
-    marked(dir).and_then(|marked| marked.format).map_or(Level::BASE, |format| format.level)
+    marked(dir).and_then(|marked| marked.format).map(|format| format.level).unwrap_or_default()
 }
 
 /// Records a format level before any data of that level is stored, so that an older release does not mistake it for

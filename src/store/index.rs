@@ -19,6 +19,7 @@ mod guard;
 mod levels;
 mod manifest;
 pub mod memory;
+mod migrate;
 pub mod position;
 mod reclaim;
 pub mod salvage;

@@ -20,9 +20,6 @@ const STARTS_MAX: u32 = 2;
 /// How long an unreferenced release is kept.
 const NEW: Duration = Duration::from_secs(600);
 
-/// In a release's directory: why the machine went back from it. Release 0.2.0 forgets `refused` before it has reported it.
-const FELL_BACK: &str = "fell-back";
-
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Slots {
@@ -130,15 +127,8 @@ pub fn fall_back(data: &Path, reason: &str) -> io::Result<Option<String>> {
     let Some(previous) = way_back(data) else { return Ok(None) };
     let mut slots = Slots::read(data);
     let Some(left) = slots.current.replace(previous.clone()) else { return Ok(None) };
-    data_dir::write_whole(&directory(data, &left).join(FELL_BACK), reason.as_bytes())?;
     (slots.refused, slots.previous) = (Some(Refused { release: left, reason: reason.to_owned() }), None);
     slots.write(data).map(|()| Some(previous))
-}
-
-/// Why this machine last went back from a release that had passed its test, if it ever did.
-#[must_use]
-pub fn fell_back_from(data: &Path, release: &str) -> Option<String> {
-    fs::read_to_string(directory(data, release).join(FELL_BACK)).ok()
 }
 
 fn state_of(data: &Path) -> PathBuf {
@@ -173,27 +163,27 @@ mod tests {
 
     fn on_trial(release: &str) -> Slots {
         let trial = Trial { release: release.to_owned(), ..Trial::default() };
-        Slots { current: Some("0.3.0".to_owned()), trial: Some(trial), ..Slots::default() }
+        Slots { current: Some("0.6.0".to_owned()), trial: Some(trial), ..Slots::default() }
     }
 
     #[test]
     fn a_release_that_never_proves_itself_is_started_twice_and_then_the_one_before() {
-        let mut slots = on_trial("0.4.0");
+        let mut slots = on_trial("0.7.0");
         for starts in [1, 2] {
-            assert!(matches!(slots.choose("0.2.0"), Choice::Trial(trial) if trial.starts == starts));
+            assert!(matches!(slots.choose("0.5.0"), Choice::Trial(trial) if trial.starts == starts));
         }
-        assert_eq!(slots.choose("0.2.0"), Choice::Slot("0.3.0".to_owned()));
-        assert!(slots.trial.is_none() && slots.refused.is_some_and(|refused| refused.release == "0.4.0"));
+        assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.6.0".to_owned()));
+        assert!(slots.trial.is_none() && slots.refused.is_some_and(|refused| refused.release == "0.7.0"));
     }
 
     #[test]
     fn the_installed_program_runs_where_it_is_newer_or_the_way_back() {
-        let mut slots = on_trial("0.4.0");
+        let mut slots = on_trial("0.7.0");
         slots.approve();
-        assert_eq!(slots.choose("0.2.0"), Choice::Slot("0.4.0".to_owned()));
-        assert_eq!(slots.choose("0.5.0"), Choice::Installed, "installed by hand later");
-        let mut slots = on_trial("0.2.0");
-        assert_eq!((slots.choose("0.2.0"), slots.current), (Choice::Installed, None));
+        assert_eq!(slots.choose("0.5.0"), Choice::Slot("0.7.0".to_owned()));
+        assert_eq!(slots.choose("0.8.0"), Choice::Installed, "installed by hand later");
+        let mut slots = on_trial("0.5.0");
+        assert_eq!((slots.choose("0.5.0"), slots.current), (Choice::Installed, None));
     }
 
     #[test]
@@ -201,8 +191,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("slots")).unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
-        on_trial("0.4.0").write(dir.path()).unwrap();
-        assert_eq!(Slots::read(dir.path()), on_trial("0.4.0"));
+        on_trial("0.7.0").write(dir.path()).unwrap();
+        assert_eq!(Slots::read(dir.path()), on_trial("0.7.0"));
         std::fs::write(dir.path().join("slots/state.json"), b"{\"current\": \"0.").unwrap();
         assert_eq!(Slots::read(dir.path()), Slots::default());
     }
@@ -212,16 +202,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         let identity_dir = dir.path().join("identity");
-        std::fs::create_dir_all(data.join("slots/0.3.0")).unwrap();
+        std::fs::create_dir_all(data.join("slots/0.6.0")).unwrap();
         std::fs::create_dir(&identity_dir).unwrap();
         let who = identity::create(&identity_dir, "n1").unwrap();
-        let open = Slots { current: Some("0.3.0".to_owned()), previous: Some("0.2.0".to_owned()), ..Slots::default() };
+        let open = Slots { current: Some("0.6.0".to_owned()), previous: Some("0.5.0".to_owned()), ..Slots::default() };
         open.write(data).unwrap();
-        assert_eq!([(); 2].map(|()| super::fall_back(data, "why").unwrap()), [Some("0.2.0".to_owned()), None]);
-        assert_eq!(Slots::read(data).choose("0.2.0"), Choice::Installed);
-        assert_eq!(super::fell_back_from(data, "0.3.0").unwrap(), "why");
+        assert_eq!([(); 2].map(|()| super::fall_back(data, "why").unwrap()), [Some("0.5.0".to_owned()), None]);
+        assert_eq!(Slots::read(data).choose("0.5.0"), Choice::Installed);
         open.write(data).unwrap();
-        identity::mark(&identity_dir, &Level::ONE.format().unwrap()).unwrap();
+        identity::mark(&identity_dir, &Level::FOUR.format().unwrap()).unwrap();
         identity::confirm(&identity_dir, &who).unwrap();
         assert_eq!(super::fall_back(data, "why").unwrap(), None);
     }
@@ -229,10 +218,10 @@ mod tests {
     /// The file must stay readable across releases.
     #[test]
     fn what_was_written_in_another_release_is_read() {
-        let written = r#"{"current":"0.3.0","trial":{"release":"0.4.0","starts":1,"memory":7},"refused":{"release":"0.3.5","reason":"bad"},"stopped_ms":9}"#;
-        let slots = Slots { stopped_ms: 9, ..on_trial("0.4.0") };
+        let written = r#"{"current":"0.6.0","trial":{"release":"0.7.0","starts":1,"memory":7},"refused":{"release":"0.6.5","reason":"bad"},"stopped_ms":9}"#;
+        let slots = Slots { stopped_ms: 9, ..on_trial("0.7.0") };
         let trial = Trial { starts: 1, memory: 7, ..slots.trial.clone().unwrap() };
-        let refused = Refused { release: "0.3.5".to_owned(), reason: "bad".to_owned() };
+        let refused = Refused { release: "0.6.5".to_owned(), reason: "bad".to_owned() };
         let slots = Slots { trial: Some(trial), refused: Some(refused), ..slots };
         assert_eq!(serde_json::to_string(&slots).unwrap(), written);
         assert_eq!(serde_json::from_str::<Slots>(written).unwrap(), slots);

@@ -331,6 +331,8 @@ mod transfer {
 mod update {
     mod cluster;
     mod compatibility;
+    mod old_data;
+    mod program;
     mod releases;
     mod vendor;
     mod long {

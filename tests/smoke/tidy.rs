@@ -157,6 +157,16 @@ fn integration_tests_share_code_only_through_support() {
 }
 
 #[test]
+fn only_migrations_name_an_unsupported_release() {
+    for (file, text) in sources().iter().filter(|(file, _)| !file.contains("/migrate")) {
+        for release in (1..5).map(|minor| format!("0.{minor}.0")) {
+            let is_release = |(at, _): &(usize, &str)| !text[..*at].ends_with(|c: char| c == '.' || c.is_ascii_digit());
+            assert!(!text.match_indices(&release).any(|found| is_release(&found)), "{file} names {release}");
+        }
+    }
+}
+
+#[test]
 fn one_function_mints_versions() {
     let mints = |text: &str| text.contains("apply::apply(") || text.contains("apply::remint(");
     let files = sources().into_iter().filter(|(file, text)| !file.starts_with("src/proto/") && mints(text));

@@ -2,7 +2,7 @@
 
 import { isPlannedStop, isTransient } from "./blame.js";
 import { encode, kindOf } from "./encode.js";
-import { Refused, TokenError, UnknownOutcome } from "./errors.js";
+import { Refused, TokenError } from "./errors.js";
 import { Loss } from "./loss.js";
 import type { Nodes, Request } from "./nodes.js";
 import { pauseAfter } from "./pauses.js";
@@ -43,8 +43,6 @@ type Report<T> = () => Promise<Lease<T> | void>;
 const ERROR_BYTES_MAX = 1024;
 /** Keeps a loop slow if its requests fail at once. */
 const PAUSE_MS_MIN = 100;
-/** An old node costs one refused request in this time, and an updated one is soon noticed. */
-const NEXT_PAUSE_MS = 300_000;
 
 function textOf(error: unknown): string {
   try {
@@ -78,26 +76,15 @@ async function nextIn<T>(response: Response): Promise<Taken<T> | void> {
 
 /** The take that a worker adds to its reports, as their field `next`. */
 export class NextTake {
-  #pausedUntil = 0;
-
   constructor(
     readonly group: string | undefined,
     readonly lease: number,
   ) {}
 
-  get isPaused(): boolean {
-    return performance.now() < this.#pausedUntil;
-  }
-
   asField(): object {
     // The same text as in the query of a take, which also accepts a number.
     const group = this.group === undefined ? undefined : termOf(this.group, "group");
     return { next: { group, lease: duration(this.lease) } };
-  }
-
-  noteRefusal({ status }: Refused): void {
-    // Ringfort 0.4.0 does not know the field.
-    if (status === 400 || status === 422) this.#pausedUntil = performance.now() + NEXT_PAUSE_MS;
   }
 }
 
@@ -168,13 +155,12 @@ export class Lease<T> {
     next: NextTake,
     stop?: AbortSignal,
   ): Promise<Report<T> | undefined> {
-    if (this.origin === "report" && stop?.aborted)
-      return () => this.#releaseOrFail("the job reached its worker after the stop");
+    const release = () => this.job.release();
+    if (this.origin === "report" && stop?.aborted) return release;
 
     if (!this.start.isCertain()) {
-      const error = new Error("the job reached its worker after its TTL or its lease");
-      onError(error);
-      return () => this.#releaseOrFail(error);
+      onError(new Error("the job reached its worker after its TTL or its lease"));
+      return release;
     }
 
     let report = () => this.#finish("done", {}, next, stop);
@@ -183,12 +169,12 @@ export class Lease<T> {
       if (kindOf(result).endsWith("Generator")) throw new TypeError("the function is a generator, which nothing runs");
       if (this.#isReported) return undefined;
     } catch (error) {
-      if (isPlannedStop(error, stop)) return () => this.#releaseOrFail(error);
+      if (isPlannedStop(error, stop)) return release;
 
       onError(error);
 
       // Even if the outage has outlasted the lease: the receipt is valid until the next take.
-      if (isTransient(error, { queue: this.queue, group: this.job.group })) return () => this.#releaseOrFail(error);
+      if (isTransient(error, { queue: this.queue, group: this.job.group })) return release;
       report = () => this.#finish("fail", { error: textOf(error === undefined ? "" : error) }, next, stop);
     }
 
@@ -202,12 +188,12 @@ export class Lease<T> {
 
   async #finish(verb: string, fields: object, next: NextTake, stop?: AbortSignal): Promise<Lease<T> | void> {
     // Only the first attempt asks for a job, because a lost answer may have leased one.
-    if (!this.#isReported && !next.isPaused && !stop?.aborted) {
+    if (!this.#isReported && !stop?.aborted) {
       try {
         return await this.#reportAndTake(verb, fields, next);
       } catch (error) {
+        // Only the take may have been refused, for example because the token lacks the right to it.
         if (!(error instanceof Refused) || error.code === "stale_receipt") throw error;
-        next.noteRefusal(error);
       }
     }
 
@@ -228,30 +214,6 @@ export class Lease<T> {
     const { body: taken, sent } = await this.nodes.send(request, nextIn<T>);
     if (!taken) return undefined;
     return new Lease(this.nodes, this.queue, taken, next.lease, new Lifetime(sent, taken.start_within_ms), "report");
-  }
-
-  /** Ringfort 0.4.0 lacks the route. Without a report, the job would wait there for the end of its lease. */
-  async #releaseOrFail(reason: unknown): Promise<void> {
-    let outcome = await this.#tryRelease();
-
-    // A browser hides the 404 of another origin, which then looks like an outage. In a real one the extension throws.
-    if (outcome === "unanswered") {
-      await this.#extend();
-      outcome = await this.#tryRelease();
-    }
-
-    if (outcome !== "released") await this.job.fail(reason);
-  }
-
-  async #tryRelease(): Promise<"released" | "refused" | "unanswered"> {
-    try {
-      await this.job.release();
-      return "released";
-    } catch (error) {
-      if (error instanceof Refused && error.code !== "stale_receipt") return "refused";
-      if (error instanceof UnknownOutcome && error.cause instanceof TypeError) return "unanswered";
-      throw error;
-    }
   }
 
   async #keep(ended: AbortSignal, onError: (error: unknown) => void): Promise<void> {

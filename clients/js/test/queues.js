@@ -259,17 +259,10 @@ export const cases = {
     }
   },
 
-  async "queues: a worker fails a job if the nodes cannot release it"(setup) {
+  async "queues: a release with a stale receipt is not sent again"(setup) {
     const handle = () => Promise.reject(new Unavailable("no node"));
-    const reportsAfter = async (release) => (await workOnce(setup, handle, { answers: { release } })).reports;
-
-    same(await reportsAfter(refusing(404, "no_such_path")), ["release", "fail"]);
-    same(await reportsAfter(refusing(409, "stale_receipt")), ["release"]);
-
-    // A browser hides the 404 of another origin. One lost answer must not be taken for that.
-    const hidden = (times) => () => (times-- > 0 ? Promise.reject(new TypeError("Failed to fetch")) : noted());
-    same(await reportsAfter(hidden(5)), ["release", "release", "fail"]);
-    same(await reportsAfter(hidden(1)), ["release", "release"]);
+    const { reports } = await workOnce(setup, handle, { answers: { release: refusing(409, "stale_receipt") } });
+    same(reports, ["release"]);
   },
 
   async "queues: a release gives the try back"({ db }) {
@@ -318,13 +311,6 @@ export const cases = {
 
     same(asked, ["take", "done+next", "fail+next", "take", "done+next"]);
     same(bodies[2], { receipt: "s", error: "Error: jammed", next: { group: "7", lease: "90000ms" } });
-  },
-
-  async "queues: an old node gets plain reports"(setup) {
-    for (const status of [400, 422]) {
-      const { asked, errors } = await workThrough(setup, [taken, refusing(status, "bad_request"), noted, taken, noted]);
-      same([asked, errors], [["take", "done+next", "done", "take", "done"], []]);
-    }
   },
 
   async "queues: only the first attempt of a report asks for a job"(setup) {

@@ -292,13 +292,10 @@ class WorkerTest(Case):
                 with self.subTest(answer=answer, queue=queue, group=group), self.assertLogs("ringfort"):
                     self.assertEqual(worker.run(raising(error)), [wanted])
 
-    def test_a_worker_fails_a_job_if_the_nodes_cannot_release_it(self):
-        for answer, wanted in [
-            (problem(404, "no_such_path"), ["release", "fail"]),
-            (problem(409, "stale_receipt"), ["release"]),
-        ]:
-            with self.assertLogs("ringfort"):
-                self.assertEqual(OneJob(self, {"release": answer}).run(raising(ringfort.Unavailable())), wanted)
+    def test_a_release_with_a_stale_receipt_is_not_sent_again(self):
+        worker = OneJob(self, {"release": problem(409, "stale_receipt")})
+        with self.assertLogs("ringfort"):
+            self.assertEqual(worker.run(raising(ringfort.Unavailable())), ["release"])
 
 
 class NextJobTest(Case):
@@ -316,12 +313,6 @@ class NextJobTest(Case):
                 "next": {"group": "7", "lease": "90000ms"},
             },
         )
-
-    def test_an_old_node_gets_plain_reports_for_a_while(self):
-        for status, pause, last in (400, 300, "done"), (422, 300, "done"), (422, 0, "done+next"):
-            worker = Script(self, TAKEN, problem(status, "bad_request"), NOTED, TAKEN, NOTED)
-            with mock.patch("ringfort.jobs.NEXT_PAUSE_S", pause), self.assertNoLogs("ringfort"):
-                self.assertEqual(worker.run(), ["take", "done+next", "done", "take", last])
 
     def test_only_the_first_attempt_of_a_report_asks_for_a_job(self):
         cut = 200, {"Content-Length": "999"}, TAKEN[2]

@@ -26,6 +26,7 @@ const SKIPS_LISTED_MAX = 20;
 
 const SITE_NAME = /^[A-Za-z0-9][\w.-]{0,63}$/;
 const VERSION = /^[A-Za-z0-9][\w.+-]{0,63}$/;
+const ORDERED_VERSION = /^v?(\d+(?:\.\d+)*)(?:-([^+]+))?(?:\+.*)?$/i;
 const CLUSTER_ID = /^[0-9a-f]{32}$/;
 const FINGERPRINT = /^[0-9a-f]{16}$/;
 
@@ -443,6 +444,10 @@ async function readChannels(ctx) {
         problems.push(
           `Entry ${index + 1} of ${channel} is not { "release" } or { "app", "version" }, with "from" and "notes".`,
         );
+
+      for (const version of [entry?.version, entry?.from])
+        if (version && Number.isNaN(compare(version, version)))
+          problems.push(`The version ${version} in ${channel} has no order, so it is no update. Use one such as 1.2.0.`);
     }
   }
   return { names: Object.keys(channels), entries, problems };
@@ -467,25 +472,22 @@ function readEntry(value) {
 }
 
 /**
- * Orders semantic versions and lists of numbers as a site does. NaN for any other text.
+ * Orders versions as a site does: `[v]NUMBER[.NUMBER]…[-LABEL][+BUILD]`. NaN for any other text.
  * @type {(one: string, other: string) => number}
  */
 function compare(one, other) {
-  const [left, right] = [one, other].map((version) => /^(\d+(?:\.\d+)*)(?:-([^+]+))?(?:\+.*)?$/.exec(version));
+  const padded = (/** @type {string} */ version) => version.replace(/\d+/g, (digits) => digits.padStart(64, "0"));
+  const order = (/** @type {string} */ a, /** @type {string} */ b) => Number(a > b) - Number(a < b);
+
+  const [left, right] = [one, other].map((version) => ORDERED_VERSION.exec(padded(version)));
   if (!left || !right) return NaN;
 
-  const [numbers, otherNumbers] = [left, right].map((match) => match[1].split(".").map(Number));
-  for (let at = 0; at < Math.max(numbers.length, otherNumbers.length); at++) {
-    const difference = (numbers[at] ?? 0) - (otherNumbers[at] ?? 0);
-    if (difference) return difference;
-  }
+  const [numbers, otherNumbers] = [left, right].map((match) => match[1].replace(/(\.0+)+$/, ""));
+  if (numbers !== otherNumbers) return order(numbers, otherNumbers);
 
   // A pre-release comes before its release.
   if (!left[2] || !right[2]) return Number(!left[2]) - Number(!right[2]);
-  const [label, otherLabel] = [left, right].map((match) =>
-    match[2].replace(/\d+/g, (digits) => digits.padStart(20, "0")),
-  );
-  return Number(label > otherLabel) - Number(label < otherLabel);
+  return order(left[2], right[2]);
 }
 
 /**

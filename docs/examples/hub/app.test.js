@@ -3,6 +3,9 @@
 /** @typedef {Pick<Ringfort.Test, "fetch">} Caller */
 
 const CRASH = { fingerprint: "00112233aabbccdd", kind: "app", count: 2, frames: ["price (app.js:1:9)"] };
+// Ringfort's own tests check a site's order against these two lists.
+const ASCENDING = ["1.0.0-rc.9", "1.0.0-rc9", "1.0.0-rc10", "v1.0.0", "1.3.0-rc.1", "1.3", "V1.10", "2027.01.05-2"];
+const UNORDERED = ["spring", "1..2", "1.0-", "1_0", "vv1"];
 const READY = { check_in: { installs_now: true } };
 
 /** @type {(version: string, fields?: object) => object} */
@@ -42,6 +45,19 @@ const offerApp = (t) => publish(t, { stable: [{ app: "shop", version: "1.1.0" }]
 
 /** @type {Ringfort.Tests} */
 export default {
+  async "a version is offered exactly to the sites below it"(t) {
+    for (const [at, version] of ASCENDING.entries()) {
+      await publish(t, { stable: [{ app: "shop", version }] }, [`app-shop-${version}.tar.gz`]);
+      if (at > 0) t.equal(await offered(t, "north", ASCENDING[at - 1], READY), version);
+      t.equal(await offered(t, "north", ASCENDING[at + 1] ?? version, READY), undefined);
+    }
+  },
+
+  async "a version without an order is named"(t) {
+    await publish(t, { stable: UNORDERED.map((version) => ({ app: "shop", version })) }, []);
+    t.equal((await call(t.user("support"), "GET", "/app/offers")).problems.length, UNORDERED.length);
+  },
+
   async "a site reaches nothing of another"(t) {
     await checkIn(t, "north", "1.0.0");
     t.ok(await call(t.device("sites", "north"), "PUT", "/v1/files/inbox/north/1.zip", "bundle"));

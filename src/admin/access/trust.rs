@@ -15,7 +15,6 @@ use ringfort_base::id::NodeId;
 use ringfort_control::consensus::Consensus as _;
 use ringfort_net::tls::PeerIdentity;
 use ringfort_observe::alarm::{Finding, Subject};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::trust::{Replacement, Step, TrustCommand};
 use ringfort_proto::control::{Command, State};
@@ -74,10 +73,6 @@ fn advice(state: &State) -> Vec<String> {
     let is_called = state.site_link().is_some_and(|link| link.dial().is_none());
     let all = [
         (
-            state.level() < Level::TWO && has_peers(state),
-            "Once the update is finished, `ringfort update raise` pins the machines' keys. So does a replacement.",
-        ),
-        (
             step == Some(Step::Prepare),
             "Give every device and program both certificates, which `ringfort ca` prints. For a trust store that imports one at a time, `ringfort ca --new` prints the new one. Then run `ringfort ca switch`.",
         ),
@@ -133,7 +128,6 @@ impl TrustService {
     pub async fn order(&self, caller: &Caller, step: Step) -> Result<AuthorityStatus, NodeError> {
         self.control.group.catch_up().await?;
         if step == Step::Prepare {
-            self.control.require_level(caller, Level::TWO).await?;
             self.pin().await?;
             self.wait_until(|state| state.sections.trust.is_enforced).await;
         }
@@ -186,7 +180,7 @@ impl TrustService {
     async fn follow(&self, done: &mut Option<([u8; 32], Step)>) -> Result<(), NodeError> {
         let node = self.identity.node;
         let state = self.control.state();
-        if state.level() < Level::TWO || state.member(node).is_none() || self.control.check_membership().is_err() {
+        if state.member(node).is_none() || self.control.check_membership().is_err() {
             return Ok(());
         }
         if has_peers(&state) {

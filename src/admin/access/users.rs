@@ -12,8 +12,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_cluster::invites::Invites;
 use ringfort_proto::access::password;
 use ringfort_proto::access::scope::Scope;
-use ringfort_proto::control::format::Level;
-use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User, access};
+use ringfort_proto::control::{Applied, Command, NO_PASSWORD, User};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
@@ -80,15 +79,7 @@ impl Access {
         Ok(applied == Applied::Made)
     }
 
-    /// Fails if [`Self::set_groups`] would refuse these groups, so that a request can check them before its other
-    /// changes.
-    pub async fn check_groups(&self, caller: &Caller, groups: &BTreeSet<String>) -> Result<(), NodeError> {
-        access::check_groups(groups)?;
-        if groups.is_empty() { Ok(()) } else { self.control.require_level(caller, Level::THREE).await }
-    }
-
     pub async fn set_groups(&self, caller: &Caller, name: &str, groups: BTreeSet<String>) -> Result<(), NodeError> {
-        // The command would raise the format level even if it changed nothing.
         self.control.group.catch_up().await?;
         let state = self.control.state();
         if !state.users.contains_key(name) {

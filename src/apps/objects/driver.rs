@@ -24,7 +24,6 @@ use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectRespo
 use ringfort_proto::app::row::{Put, Row, Value};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job_keys};
 use ringfort_proto::cluster::time::ClusterTime;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
@@ -222,16 +221,11 @@ impl Objects {
     fn write_error(&self, error: NodeError) -> ObjectError {
         if matches!(error, NodeError::DiskFull { .. } | NodeError::NoFiles { .. } | NodeError::FilesGone) {
             ObjectError::DiskFull
-        } else if matches!(error, NodeError::LogFull) && self.control.state().level() >= Level::THREE {
-            // Older releases cannot decode this variant.
+        } else if matches!(error, NodeError::LogFull) {
             ObjectError::LogFull
         } else if matches!(
             error,
-            NodeError::TooFewOwners { .. }
-                | NodeError::Busy
-                | NodeError::LogFull
-                | NodeError::OutboxFull
-                | NodeError::Refused(_)
+            NodeError::TooFewOwners { .. } | NodeError::Busy | NodeError::OutboxFull | NodeError::Refused(_)
         ) {
             unavailable(error)
         } else {
@@ -407,7 +401,7 @@ impl Objects {
 
         // A timer has no device to charge: its `sender` identifies the object itself.
         let device = match call.trigger {
-            Trigger::Call { .. } | Trigger::Wake => call.sender.and_then(|number| self.job_queues.device_tag(number)),
+            Trigger::Call { .. } | Trigger::Wake => call.sender.map(Tag),
             Trigger::Timer => None,
         };
         let mut change = match change.and_then(|change| prepare_jobs(change, call, device, time.latest_ms())) {
@@ -418,7 +412,7 @@ impl Objects {
         if change.out.iter().filter_map(|put| put.job.as_ref()?.ttl).any(|ttl_ms| !time.can_measure(ttl_ms)) {
             return Err(unavailable(NodeError::ClockDisputed));
         }
-        if change.wake_at.is_some() && self.control.state().level() >= Level::THREE {
+        if change.wake_at.is_some() {
             change.seed = Some(Tag(draw()));
         }
         Ok(Ok(Change { doubt_ms: time.doubt_ms, ..change }))

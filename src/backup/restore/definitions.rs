@@ -10,7 +10,6 @@ use crate::{Backups, refusal_error};
 use ringfort_features::fleets::manage;
 use ringfort_proto::access::scope::Scope;
 use ringfort_proto::app::AppCommand;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::Change;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::log::sink;
@@ -157,7 +156,7 @@ impl Backups {
         report.kept.extend(manage::restore(&self.control, caller, fleets).await?);
 
         let current = self.control.state();
-        let brings_app = !app.is_empty() && current.sections.app.current().is_none() && current.level() >= Level::THREE;
+        let brings_app = !app.is_empty() && current.sections.app.current().is_none();
         for (name, user) in access.users.clone() {
             self.control.recheck_access(caller)?;
             match current.users.get(&name) {

@@ -19,8 +19,6 @@ use super::objects::Listing;
 use super::{BackupName, S3Backups, SHORT_RETRY_PERIOD, TRANSFER_RETRY_PERIOD, trial};
 use crate::backup_io_error;
 use ringfort_base::time;
-use ringfort_proto::control::Refused;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_proto::kv::backup::{ENCRYPTED, Saved, Schedule};
 use ringfort_runtime::cluster::questions::ASK_WITHIN;
@@ -186,9 +184,6 @@ impl S3Backups {
         if !self.record_newest_and_check_due(schedule, peer_times) || !wants_turn || history.peer_uploaded_at.is_some()
         {
             return Ok(());
-        }
-        if self.backups.control.state().level() < Level::THREE {
-            return Err(Refused::Level("backups to S3 need format level 3; run `ringfort update finish`".into()).into());
         }
         if all.len() <= unreachable.len() {
             return Err(NodeError::TooFewOwners {

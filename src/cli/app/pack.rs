@@ -19,6 +19,7 @@ use ringfort_apps::setup;
 use ringfort_base::exit::Exit;
 use ringfort_base::file::Privacy;
 use ringfort_base::{codec, rng, user_file};
+use ringfort_proto::hub;
 
 /// The source map omits the vendor's source text. Non-ASCII characters stay unescaped, so that the redaction of reports
 /// can find string literals in the code.
@@ -75,6 +76,13 @@ pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_
     host::try_loading(&package).await.map_err(bad_data)?;
 
     let Manifest { name, version, .. } = &package.manifest;
+    if !hub::version::has_order(version) {
+        output::note(format_args!(
+            "the version `{version}` has no order, so no hub offers it, and a site that runs it is offered no other; \
+             use one such as 1.2.0, v1.2.0 or 1.2.0-rc.1"
+        ));
+    }
+
     let file_name = PathBuf::from(format!("app-{name}-{version}.tar.gz"));
     let to = to.map_or(file_name.clone(), |to| if to.is_dir() { to.join(file_name) } else { to.to_owned() });
     user_file::write(&to, &package.bytes, Privacy::Public).map_err(|error| Failure::io(to.display(), &error))?;

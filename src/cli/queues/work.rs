@@ -1,6 +1,6 @@
 //! `ringfort queue work NAME -- COMMAND`: takes one job at a time, runs the command, and extends the lease meanwhile.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::pin::pin;
@@ -37,8 +37,6 @@ const LONG_POLL_MS: u64 = 30_000;
 const BASE_DELAY: Duration = Duration::from_millis(250);
 /// How long a stopping worker waits for its open take, which may already have leased a job.
 const TAKE_GRACE: Duration = Duration::from_secs(1);
-/// After a node has refused `next`, the worker tries it again after this time, because the node may have been updated.
-const NEXT_RETRY_AFTER: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Args, Debug)]
 pub struct WorkArguments {
@@ -66,8 +64,6 @@ struct Worker<'w> {
     connect: &'w dyn Fn() -> Result<Client, Failure>,
     options: &'w WorkArguments,
     last_message: RefCell<String>,
-    /// When the node refused `next`, as release 0.4.0 does. Repeated refusals would raise an alarm there.
-    next_refused: Cell<Option<Instant>>,
 }
 
 /// Counts termination signals. The first lets the running job finish, and the second kills it.
@@ -119,7 +115,7 @@ impl StopSignals {
 
 pub(super) async fn run(connect: &dyn Fn() -> Result<Client, Failure>, options: &WorkArguments) -> Done {
     let mut stop_signals = StopSignals::listen().map_err(|error| Failure::io("listening for signals", &error))?;
-    let worker = Worker { connect, options, last_message: RefCell::default(), next_refused: Cell::new(None) };
+    let worker = Worker { connect, options, last_message: RefCell::default() };
     check_program(&options.command)?;
 
     let mut failures = 0;
@@ -378,17 +374,17 @@ impl Worker<'_> {
             }
         };
 
-        // A node on release 0.4.0 has neither `/release` nor `next`, so both fall back to a plain report.
         if matches!(outcome, Err((_, Disposition::Release))) {
-            if self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), deadline).await.is_ok() {
-                self.log(&format!("job {} gets that try back", job.id));
-                return Ok(None);
-            }
-        } else if next.is_some() && self.next_refused.get().is_none_or(|at| at.elapsed() > NEXT_RETRY_AFTER) {
-            match self.report_and_take(suffix, &document(next)).await {
-                Ok(taken) => return Ok(taken),
-                Err(failure) => self.next_refused.set(failure.has_code("bad_document").then(Instant::now)),
-            }
+            self.report("/release", &json!(JobRelease { receipt: receipt.clone() }), deadline).await?;
+            self.log(&format!("job {} gets that try back", job.id));
+            return Ok(None);
+        }
+
+        // Only the first attempt asks for a job, because a lost response may have leased one.
+        if next.is_some()
+            && let Ok(taken) = self.report_and_take(suffix, &document(next)).await
+        {
+            return Ok(taken);
         }
         self.report(suffix, &document(None), deadline).await.map(|_| None)
     }

@@ -63,7 +63,7 @@ impl Handoff {
             return Response::Refused(Why::NotYet);
         }
         let after = match after.as_ref().map(WireKey::get) {
-            Some(None) => return into_peer_response(view, Err(PeerError::MalformedKey)),
+            Some(None) => return into_peer_response(Err(PeerError::MalformedKey)),
             Some(Some(after)) => Some(after),
             None => None,
         };
@@ -78,7 +78,7 @@ impl Handoff {
             this.keys.wait_for_whole_index()?;
             if with_objects { this.read_object_page(&range) } else { this.read_digest_page(&range) }
         });
-        into_peer_response(view, page.await)
+        into_peer_response(page.await)
     }
 
     fn read_object_page(&self, range: &ScanRange) -> Result<Response, NodeError> {
@@ -119,7 +119,7 @@ impl Handoff {
         keys: Vec<WireKey>,
     ) -> Response {
         if keys.len() > HANDOFF_PAGE_OBJECTS {
-            return into_peer_response(view, Err(PeerError::TooLarge));
+            return into_peer_response(Err(PeerError::TooLarge));
         }
         if !self.may_send_pages(view, partition) {
             return Response::Refused(Why::NotYet);
@@ -127,7 +127,7 @@ impl Handoff {
 
         let this = Arc::clone(self);
         let page = worker::block("reading a page of a partition", move || Ok(this.read_objects_by_key(&keys)));
-        into_peer_response(view, page.await)
+        into_peer_response(page.await)
     }
 
     fn read_objects_by_key(&self, keys: &[WireKey]) -> Response {

@@ -9,10 +9,9 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{ANSWER_BUDGET, HINTS_AT_ONCE};
 use ringfort_base::time;
 use ringfort_proto::kv::key::IndexKey;
-use ringfort_proto::message::{Merge, Merged, Request, Response, Why, WireKey};
+use ringfort_proto::message::{Merge, Merged, Request, Response, WireKey};
 use ringfort_runtime::cluster::view::{Lane, View};
 use ringfort_runtime::error::NodeError;
-use ringfort_runtime::join::join_all;
 use ringfort_runtime::worker;
 use ringfort_store::partition::skip_damaged;
 
@@ -135,26 +134,11 @@ impl Handoff {
         }
 
         // Each merge carries its own epoch and floor.
-        let body =
-            self.keys.question(view, PartitionId(0), time::millis(ANSWER_BUDGET), Request::Merges(merges.clone()));
+        let count = merges.len();
+        let body = self.keys.question(view, PartitionId(0), time::millis(ANSWER_BUDGET), Request::Merges(merges));
         match self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.map(|frame| frame.response) {
-            Ok(Response::Merged(outcomes)) if outcomes.len() == merges.len() => outcomes,
-            // Release 0.1.0 takes only single merges.
-            Ok(Response::Refused(_)) => {
-                join_all(merges.into_iter().map(|merge| self.request_merge(view, to, merge))).await
-            }
+            Ok(Response::Merged(outcomes)) if outcomes.len() == count => outcomes,
             Ok(_) | Err(_) => Vec::new(),
-        }
-    }
-
-    async fn request_merge(&self, view: &View, to: NodeId, Merge { key, object, floor, .. }: Merge) -> Merged {
-        let Some(partition) = key.get().map(|key| key.partition()) else { return Merged::Refused };
-        let request = Request::Merge { key, object, round: 0 };
-        let body = self.cluster.question_at(view, partition, floor, time::millis(ANSWER_BUDGET), request);
-        match self.cluster.ask(to, Lane::Bulk, body, ANSWER_BUDGET).await.map(|frame| (frame.response, frame.floor)) {
-            Ok((Response::Held { top, .. }, _)) => Merged::Held(top),
-            Ok((Response::Refused(Why::BelowFloor), floor)) => Merged::BelowFloor(floor),
-            Ok(_) | Err(_) => Merged::Refused,
         }
     }
 }

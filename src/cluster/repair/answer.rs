@@ -9,7 +9,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, PARTITIONS};
 use ringfort_base::time;
 use ringfort_proto::cluster::exchange::Root;
-use ringfort_proto::cluster::merkle::{self, BucketTree, Leaves, Scope, Tree};
+use ringfort_proto::cluster::merkle::{self, BucketTree, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Response, Why, WireKey};
 use ringfort_runtime::budget::Priority;
@@ -46,7 +46,7 @@ impl Page {
         self.digests.iter().fold(0, |sum, (key, digest)| sum.wrapping_add(merkle::entry(key.as_bytes(), *digest)))
     }
 
-    /// Sends the cursor as the last digest, because peers of every release resume after the last key of a response.
+    /// Sends the cursor as the last digest, because a peer resumes after the last key of a response.
     fn into_response(self) -> Response {
         let unlisted_cursor = self.cursor.as_ref().filter(|cursor| self.digests.last() != Some(*cursor));
         let digests =
@@ -59,7 +59,7 @@ impl Repair {
     /// Returns the Merkle root of each partition, or `None` where the peer's epoch differs or no root is available.
     pub async fn handle_roots(&self, view: &View, peer: NodeId, partitions: &[(PartitionId, u64)]) -> Response {
         if partitions.len() > PARTITIONS {
-            return into_peer_response(view, Err(PeerError::TooLarge));
+            return into_peer_response(Err(PeerError::TooLarge));
         }
         if self.catch_up().await.is_none() {
             return Response::Refused(Why::NotYet);
@@ -87,35 +87,14 @@ impl Repair {
         match self.page_for_peer(view, peer, partition, range.scope, [range.after, range.until]).await {
             Ok(page) if page.cursor.is_none() && page.checksum() == range.sum => Response::Received,
             Ok(page) => page.into_response(),
-            Err(error) => into_peer_response(view, Err(error)),
+            Err(error) => into_peer_response(Err(error)),
         }
-    }
-
-    /// Returns one combined tree for all buckets, as releases before 0.5.0 expect.
-    pub async fn handle_leaves(&self, view: &View, peer: NodeId, partition: PartitionId) -> Response {
-        match self.trees(view, peer, partition).await {
-            Some(trees) => Response::Leaves(Tree::sum_of(&trees).into()),
-            None => Response::Refused(Why::NotYet),
-        }
-    }
-
-    /// Returns a page of the digests in these leaves of the combined tree, for releases before 0.5.0.
-    pub async fn handle_page_of_leaves(
-        self: &Arc<Self>,
-        view: &View,
-        peer: NodeId,
-        partition: PartitionId,
-        leaves: Leaves,
-        after: Option<WireKey>,
-    ) -> Response {
-        let page = self.page_for_peer(view, peer, partition, all_buckets_scope(view, leaves), [after, None]).await;
-        into_peer_response(view, page.map(Page::into_response))
     }
 
     /// The fingerprints of the newest versions of these keys. Reporting a version that is not durable yet is safe: at
     /// worst it delays the comparison.
     pub async fn handle_digests_by_key(&self, view: &View, partition: PartitionId, keys: Vec<WireKey>) -> Response {
-        into_peer_response(view, self.read_digests(view, partition, keys).await)
+        into_peer_response(self.read_digests(view, partition, keys).await)
     }
 
     async fn read_digests(
@@ -238,9 +217,4 @@ impl Repair {
         count(&self.counts.searched_bytes, bytes);
         Ok(page)
     }
-}
-
-/// The scope of these leaves in every bucket, because releases before 0.5.0 have one tree for all buckets.
-pub(super) fn all_buckets_scope(view: &View, leaves: Leaves) -> Scope {
-    Scope { buckets: view.state.buckets.values().map(|bucket| bucket.id).collect(), leaves }
 }

@@ -8,14 +8,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
 use crate::handoff::pull::Transfer;
-use crate::repair::answer::{DigestScan, Page, all_buckets_scope};
+use crate::repair::answer::{DigestScan, Page};
 use crate::repair::{Repair, count, note};
 use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::{HANDOFF_PAGE_OBJECTS, HINTS_AT_ONCE};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::cluster::exchange::{ANSWER_MS, Compare, Effect, Mode, Pair};
-use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope, Tree};
-use ringfort_proto::control::format::Level;
+use ringfort_proto::cluster::merkle::{Difference, Leaves, Scope};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::message::{RangeSum, Request, Response, WireKey};
 use ringfort_runtime::budget::Priority;
@@ -100,21 +99,12 @@ impl Comparing {
         None
     }
 
-    fn has_bucket_trees(&self) -> bool {
-        self.view.state.understands(self.other, Level::THREE)
-    }
-
     async fn differing_leaves(&self) -> Option<Difference> {
         let partition = self.partition;
         let mine = self.repair.trees(&self.view, self.other, partition);
 
-        if self.has_bucket_trees() {
-            let Response::Trees(theirs) = self.ask(Request::Trees { partition }).await? else { return None };
-            Some(Difference::between(&mine.await?, &theirs))
-        } else {
-            let Response::Leaves(theirs) = self.ask(Request::Leaves { partition }).await? else { return None };
-            Some(Tree::sum_of(&mine.await?).difference(&Tree::of(&theirs)?))
-        }
+        let Response::Trees(theirs) = self.ask(Request::Trees { partition }).await? else { return None };
+        Some(Difference::between(&mine.await?, &theirs))
     }
 
     /// Both nodes' fingerprints of the same range, and its last key if more may follow.
@@ -125,7 +115,6 @@ impl Comparing {
     ) -> Option<(Vec<(IndexKey, u64)>, Vec<(IndexKey, u64)>, Option<IndexKey>)> {
         let partition = self.partition;
         let leaves = scope.leaves;
-        let scope = if self.has_bucket_trees() { scope } else { all_buckets_scope(&self.view, leaves) };
         let scope = self.repair.shared_scope(&self.view, self.other, partition, scope)?;
         self.repair.ledger.lock().searching(self.other, partition, SteadyTime::now().as_millis());
 
@@ -135,13 +124,9 @@ impl Comparing {
         let mut mine = self.repair.budget.run(Priority::Urgent, "searching for differing keys", read).await.ok()?;
 
         let from = after.as_ref().map(WireKey::from);
-        let request = if self.has_bucket_trees() {
-            let until = mine.cursor.as_ref().map(|(key, _)| WireKey::from(key));
-            Request::Range { partition, range: Box::new(RangeSum { scope, after: from, until, sum: mine.checksum() }) }
-        } else {
-            Request::PageOfLeaves { partition, leaves, after: from }
-        };
-        let response = self.ask(request).await?;
+        let until = mine.cursor.as_ref().map(|(key, _)| WireKey::from(key));
+        let range = Box::new(RangeSum { scope, after: from, until, sum: mine.checksum() });
+        let response = self.ask(Request::Range { partition, range }).await?;
         let mut theirs =
             if response == Response::Received { mine.clone() } else { self.page_of(response, leaves, after)? };
 

@@ -48,7 +48,7 @@ const LOGGED_FAILURES_MAX: usize = 3;
 pub struct ScrubProgress {
     /// Partitions that the current pass has checked, of 256; null between two passes.
     pub checked: Option<usize>,
-    /// Partitions whose Merkle trees must be rebuilt, as after an update from 0.4.0. They are not compared meanwhile.
+    /// Partitions whose Merkle trees must be rebuilt, as after a repair. They are not compared meanwhile.
     pub rebuilding: usize,
     /// Partitions that cannot be read, or that have lost keys.
     pub unreadable: usize,

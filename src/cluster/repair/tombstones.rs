@@ -256,7 +256,7 @@ impl Repair {
                 Response::Agreed(agreed) => PurgeAnswer::Agreed(to, agreed),
                 Response::Removed => PurgeAnswer::Removed(to),
                 Response::Held { .. }
-                | Response::Digest(_)
+                | Response::Retired1(_)
                 | Response::Object(_)
                 | Response::Received
                 | Response::Refused(_)
@@ -265,7 +265,7 @@ impl Repair {
                 | Response::Where(_)
                 | Response::Rows { .. }
                 | Response::Roots(_)
-                | Response::Leaves(_)
+                | Response::Retired2(_)
                 | Response::Remembered(_)
                 | Response::Diagnosis(_)
                 | Response::Merged(_)
@@ -385,7 +385,7 @@ impl Repair {
         });
         let (agreed, highest) = match looked.await {
             Ok(checked) => checked,
-            Err(error) => return into_peer_response(view, Err(error)),
+            Err(error) => return into_peer_response(Err(error)),
         };
         if self.agree(partition, floor, highest).await {
             Response::Agreed(agreed)

@@ -37,7 +37,7 @@ fn member(id: u64) -> MemberView {
         part: MemberState::Member,
         serving: if drains { "draining".to_owned() } else { "yes".to_owned() },
         link: "good".to_owned(),
-        release: "0.1.0".to_owned(),
+        release: "1.1.0".to_owned(),
         since: "2026-01-02T03:04:05.678Z".to_owned(),
         reason: "answers".to_owned(),
         addresses: vec!["192.0.2.1:7400".to_owned()],

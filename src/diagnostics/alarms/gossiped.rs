@@ -10,7 +10,6 @@ use ringfort_observe::alarm::{Alarm, AlarmDocument, Finding, Key, Subject};
 use ringfort_proto::cluster::member::view::{PeerState, Status};
 use ringfort_proto::diagnostics::alarm_code::CodeSet;
 use ringfort_proto::diagnostics::diagnosis::{DiagnosisRequest, DiagnosisResponse};
-use ringfort_proto::legacy;
 use ringfort_runtime::join::join_all;
 
 /// When each alarm first arrived by gossip, in wall milliseconds.
@@ -34,7 +33,6 @@ impl Alarms {
                 let Some(alarm) = alarms.iter_mut().find(is_same_alarm) else { continue };
                 alarm.facts = document.facts();
                 (alarm.cause, alarm.to_do) = (document.cause, document.to_do);
-                legacy::quotes::remove(&mut alarm.cause);
 
                 alarm.text = format!("{} {}", alarm.cause, alarm.to_do);
                 alarm.since_ms = time::parse_rfc3339(&document.since).unwrap_or(alarm.since_ms);

@@ -14,7 +14,6 @@ use ringfort_base::flight::cut;
 use ringfort_observe::alarm::machine_prefix;
 use ringfort_proto::diagnostics::alarm_code::{CODES, Code, Severity};
 use ringfort_proto::diagnostics::facts::AlarmFacts;
-use ringfort_proto::legacy;
 use ringfort_proto::resource::Resource;
 
 mod causes;
@@ -210,7 +209,7 @@ fn parse_at<T: DeserializeOwned>(document: &Value, pointer: &str) -> Option<T> {
 }
 
 fn alarm_facts(alarm: &Value) -> AlarmFacts {
-    parse_at(alarm, "/facts").unwrap_or_else(|| legacy::alarm_facts(&text(alarm, "/code"), &text(alarm, "/cause")))
+    parse_at(alarm, "/facts").unwrap_or_else(|| AlarmFacts::from_cause(&text(alarm, "/cause")))
 }
 
 /// For an alarm that a machine raises about itself: the machine's name, and the cause without that name.
@@ -375,7 +374,7 @@ fn crash_finding(crash: &Value, times: u64) -> Finding {
     evidence.extend(items(crash, "/kernel").iter().map(|line| format!("The kernel: {}", text(line, ""))));
     evidence.extend(describe_memory(crash, "/memory/resident", "/memory/machine_free"));
 
-    let exit_status = parse_at(crash, "/exit_status").or_else(|| legacy::exit_status(&reason));
+    let exit_status = parse_at(crash, "/exit_status");
     let (unknown, to_do) = match kind.as_str() {
         "oom" => ("", "Give it more memory, or take away what else runs there."),
         "power" => {

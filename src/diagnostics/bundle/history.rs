@@ -17,7 +17,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::{schema, sort};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::control::difference::private;
-use ringfort_proto::legacy;
+use ringfort_proto::migrate;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -148,7 +148,7 @@ impl Bundles {
 /// The last steps, newest first. Reads of single files fill at most half of the list, so they cannot hide a download.
 fn newest(steps: Vec<Step>) -> Vec<Step> {
     let mut read_quota = 0..STEPS_MAX / 2;
-    let action = |step: &Step| step.action.unwrap_or_else(|| legacy::audit::record(&step.what).action);
+    let action = |step: &Step| step.action.unwrap_or_else(|| migrate::audit::record(&step.what).action);
     let is_within_quota = |step: &Step| action(step) != AuditAction::ReadBundleFile || read_quota.next().is_some();
     steps.into_iter().rev().filter(is_within_quota).take(STEPS_MAX).collect()
 }

@@ -10,12 +10,12 @@ use serde_json::Value;
 use ringfort_base::checksum::HmacKey;
 use ringfort_proto::access::audit::Chain;
 use ringfort_proto::control::State;
-use ringfort_proto::legacy::TOKEN_AREAS;
+use ringfort_proto::control::TOKEN_AREAS;
 use ringfort_proto::resource::{USERS, VISITORS};
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
-/// Text that precedes a name in a sentence. This is a fallback for log lines and older releases, whose texts come
+/// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose texts come
 /// without typed resources.
 const NAMED: [&str; 14] = [
     "document `",

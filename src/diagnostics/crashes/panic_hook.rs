@@ -71,7 +71,7 @@ mod tests {
     #[inline(never)]
     fn the_frames_of_this_module_are_left_out_of_fingerprints() {
         let all = frames(&std::backtrace::Backtrace::force_capture().to_string());
-        assert!(all.iter().any(|frame| frame.contains("ringfort::node::")), "{all:?}");
+        assert!(all.iter().any(|frame| frame.contains("ringfort::diagnostics::")), "{all:?}");
         assert_eq!(fingerprint(Kind::Panic, "why", &all), fingerprint(Kind::Panic, "why", &[]));
     }
 }

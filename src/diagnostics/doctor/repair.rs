@@ -170,7 +170,8 @@ async fn record_in_audit(dir: &DataDir, me: NodeId, losses: usize) -> Result<(),
     let what = format!("accepts the loss of damaged data with `ringfort doctor`: {losses} findings");
 
     // The loss may include changes of access rights.
-    let entry = Command::NoteAccess.with_audit(by, what, AuditAction::Recover.into(), group.state().level());
+    let entry =
+        ringfort_proto::migrate::with_audit(&group.state(), Command::NoteAccess, by, what, AuditAction::Recover.into());
     let recorded = group.propose(entry).await.map(drop).map_err(|error| error.to_string());
     group.close();
     recorded

@@ -91,7 +91,7 @@ fn minutes_with_a_wrong_clock_neither_add_to_the_charts_nor_take_from_them() {
     }
 }
 
-/// What release 0.1.0 and later write.
+/// What every release writes.
 #[test]
 fn the_history_of_format_1_is_read_for_ever() {
     let operation = OperationSample { count: 300, failed: 1, p50_us: Some(200), p99_us: None };

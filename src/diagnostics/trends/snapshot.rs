@@ -11,7 +11,6 @@ use ringfort_observe::outcomes::causes;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::history::{History, Merged, PARTS};
 use ringfort_observe::outcomes::traffic::Traffic;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -71,8 +70,11 @@ impl Trends {
     pub async fn collect(&self) -> Result<Arc<Snapshot>, NodeError> {
         let _guard = self.comparing.lock().await;
         let at_ms = WallTime::now().as_millis();
-        let ((counts, unanswered), times, dependencies) =
-            tokio::join!(self.gather(0..PARTS), self.gather_times(), self.gather_dependencies());
+        let ((counts, unanswered), times, dependencies) = tokio::join!(
+            self.gather(0..PARTS),
+            async { self.gather(PARTS..2 * PARTS).await.0 },
+            self.gather_dependencies()
+        );
 
         let compare = move || {
             let traffic = merge(&counts, &times);
@@ -101,17 +103,6 @@ impl Trends {
     async fn gather_dependencies(&self) -> Dependencies {
         let own = async { self.local_dependencies() };
         Dependencies::merge(self.cluster.ask_all(Question::Dependencies, HISTORY_REQUEST_TIMEOUT, own).await.0)
-    }
-
-    /// Fetches the durations from all machines. Returns nothing while a machine runs an older release: it reports
-    /// counts without durations, which would make every mean too low.
-    async fn gather_times(&self) -> Vec<History> {
-        let state = self.control.state();
-        if self.cluster.serving().into_iter().all(|node| state.understands(node, Level::THREE)) {
-            self.gather(PARTS..2 * PARTS).await.0
-        } else {
-            Vec::new()
-        }
     }
 }
 

@@ -5,7 +5,6 @@ use super::{Cache, CacheQuery, ComputationBasis};
 use ringfort_base::codec::Blob;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::cache::{DROPS_BUCKET, LastDrop};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -14,11 +13,10 @@ use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 impl Cache {
-    /// Adds the bucket of markers. The cache also works without it, as during an update.
+    /// Adds the bucket of markers. The cache also works without it, as without a majority.
     pub(super) async fn start_drops(&self, caller: &Caller) {
         let state = self.control.state();
         if !state.buckets.contains_key(DROPS_BUCKET)
-            && state.level() >= Level::TWO
             && let Err(error) = self.control.submit(caller, Command::StartCacheDrops).await
         {
             tracing::debug!(%error, "a drop does not end the tickets of the cache yet");
@@ -76,9 +74,7 @@ impl Cache {
     pub async fn drop_result(&self, caller: &Caller, (bucket, id): (String, Key)) -> Result<(), NodeError> {
         let marker = Key::new(LastDrop::key_of(&self.index_key(&bucket, &id).await?))?;
         self.learn_of_markers().await;
-        if Box::pin(self.control.try_raise_level(caller, Level::TWO)).await {
-            Box::pin(self.start_drops(caller)).await;
-        }
+        Box::pin(self.start_drops(caller)).await;
         let view = self.control.view();
         let mark = Action::Put { content_type: String::new(), body: Blob::default(), ttl_ms: None };
         let marked = match self.markers(&bucket) {

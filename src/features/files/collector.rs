@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use super::Files;
 use ringfort_base::id::BucketId;
 use ringfort_base::{tick, time};
-use ringfort_proto::control::format::Level;
 use ringfort_runtime::budget::Priority;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
@@ -94,12 +93,8 @@ impl Files {
         }
     }
 
-    /// The buckets whose chunks are stored outside the LSM tree. There are none while the cluster can still roll back
-    /// to a release that expects chunks in the tree.
+    /// The buckets whose chunks are stored outside the LSM tree.
     fn buckets_outside_tree(&self) -> BTreeSet<BucketId> {
-        if self.control.state().level() < Level::THREE {
-            return BTreeSet::new();
-        }
         self.all_buckets().iter().map(|bucket| bucket.chunks.id).collect()
     }
 

@@ -14,7 +14,6 @@ use tokio::time::timeout;
 use super::{CONCURRENT_WRITES_MAX, FileRef, Files, Retries, is_outcome_unknown, is_transient, put_action};
 use ringfort_base::checksum::Running;
 use ringfort_base::{codec, message, rng, time};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::files::{
     CHUNK_BYTES, Chunk, Edit, Extent, FILE_BYTES_MAX, Precondition, Row, UPLOAD_STALL_TIMEOUT_MS, UploadId, Version,
     chunk_count,
@@ -88,10 +87,6 @@ impl Files {
         }
         self.disk.check_space()?;
         let permit = Some(self.permits.enter_upload(caller)?);
-
-        // Try to raise the format level, or a cluster that uses no other new feature would keep its chunks in the LSM
-        // tree for ever.
-        Box::pin(self.control.try_raise_level(caller, Level::THREE)).await;
 
         let id = UploadId(rng::u128().map_err(|source| NodeError::Io { doing: "asking for randomness", source })?);
         let extent = Extent { upload: id, chunks: chunk_count(options.size.unwrap_or(FILE_BYTES_MAX)) };

@@ -12,7 +12,6 @@ use ringfort_base::{schema, time};
 use ringfort_kv::list::Range;
 use ringfort_proto::access::fleet::{self, Definition, Pattern, RATE_DEFAULT};
 use ringfort_proto::control::fleets::{Fleet, FleetCommand, IDS_AT_ONCE};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Applied, Command, State};
 use ringfort_runtime::caller::Caller;
@@ -25,7 +24,7 @@ const KEYS_SHOWN: usize = 20;
 /// A definition in JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-#[schemars(rename = "FleetWish", extend("required" = ["keys"]))]
+#[schemars(rename = "PutFleetRequest", extend("required" = ["keys"]))]
 pub struct Document {
     /// PEM text.
     #[schemars(length(max = 8))]
@@ -194,10 +193,6 @@ impl Fleets {
         }
         definition.check().map_err(|why| Reason::Invalid.because(why))?;
         document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
-        // Before the first command, so that a refusal changes nothing.
-        if document.volume.is_some_and(|volume| volume > 0) {
-            self.control.require_level(caller, Level::TWO).await?;
-        }
         let put = FleetCommand::Put { name: name.to_owned(), definition };
         let applied = self.control.submit(caller, Command::Fleet(put)).await?;
         if let Some(bytes_per_hour) = document.volume {
@@ -292,10 +287,6 @@ impl Fleets {
 }
 
 async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_hour: u64) -> Result<(), NodeError> {
-    // Below level 2 no fleet has a limit.
-    if bytes_per_hour == 0 && control.state().level() < Level::TWO {
-        return Ok(());
-    }
     let command = FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour };
     control.submit(caller, Command::Fleet(command)).await.map(drop)
 }
@@ -304,7 +295,7 @@ async fn set_volume(control: &Control, caller: &Caller, name: &str, bytes_per_ho
 pub fn saved(state: &State) -> impl Iterator<Item = SavedFleet> {
     state.sections.fleets.iter().flat_map(|(name, Fleet { definition, blocked })| {
         let mut ids = blocked.iter();
-        // Release 0.3.0 reads no `volume`, and none of its fleets has a limit.
+        // A restore takes a missing `volume` for no limit.
         let volume = Some(state.fleet_volume(name)).filter(|volume| *volume > 0);
         (0..blocked.len().div_ceil(IDS_AT_ONCE).max(1)).map(move |_| SavedFleet {
             name: name.clone(),
@@ -328,8 +319,7 @@ fn plan_restore(state: &State, saved: &[SavedFleet]) -> Result<(Vec<FleetCommand
         // The keys come last, so that a blocked device is never admitted.
         if known.is_none() {
             commands.push(put(Definition { keys: Vec::new(), ..definition.clone() }));
-            let needs_volume = bytes_per_hour > 0 || state.level().max(definition.level()) >= Level::TWO;
-            commands.extend(needs_volume.then(|| FleetCommand::SetVolume { name: name.clone(), bytes_per_hour }));
+            commands.push(FleetCommand::SetVolume { name: name.clone(), bytes_per_hour });
         }
         commands.extend(lines.iter().map(|line| FleetCommand::Block { name: name.clone(), ids: line.blocked.clone() }));
         match known {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::{Presence, Tracked};
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::presence::roster::Roster;
 use ringfort_proto::presence::{BUCKETS_MAX, BUCKETS_OF_TOKENS_MAX, IDS_MAX, IDS_OF_A_DEVICE_MAX, IDS_OF_TOKENS_MAX};
@@ -47,10 +46,7 @@ impl Presence {
         let names = self.bucket_names();
         let mut used = names.len();
         for bucket in names {
-            if used >= most
-                && self.is_unused(caller, &bucket).await?
-                && self.control.try_raise_level(caller, Level::TWO).await
-            {
+            if used >= most && self.is_unused(caller, &bucket).await? {
                 self.control.submit(caller, Command::StopPresence { bucket }).await?;
                 used -= 1;
             }

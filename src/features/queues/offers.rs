@@ -13,7 +13,6 @@ use super::{Queue, Queues};
 use ringfort_base::codec::Blob;
 use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::due;
 use ringfort_proto::kv::index::{self, Index};
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -89,7 +88,7 @@ impl Queues {
                 }
             }
 
-            if replicas_min < leads.len() || view.state.level() < Level::THREE {
+            if replicas_min < leads.len() {
                 homes.clear();
             }
             let indexed = self.store.fields().built(&Index::new(queue.id, &due::time_index(READY_FIELD)));

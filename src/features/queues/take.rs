@@ -18,7 +18,6 @@ use super::view::JobView;
 use super::{Queue, Queues, corrupt_row_error};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::due;
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Sibling;
@@ -128,9 +127,7 @@ impl Queues {
 
         let search = timeout(NEXT_SEARCH_TIMEOUT, self.find_next_row(queue, receipt, options));
         let found = search.await.unwrap_or(Err(NodeError::TooSlow { budget: NEXT_SEARCH_TIMEOUT }));
-        // Release 0.4.0 cannot decode the combined step.
-        let is_one_step =
-            matches!(&found, Ok(Some(key)) if *key == receipt.id.key) && self.control.state().level() >= Level::THREE;
+        let is_one_step = matches!(&found, Ok(Some(key)) if *key == receipt.id.key);
         let proposed = time::mono();
         let reply = self.apply_report(queue, receipt, report, is_one_step.then(|| options.terms())).await?;
 

@@ -93,7 +93,7 @@ pub struct QueueView {
     /// Jobs that wait for their delay or back-off, or for that of a job ahead of them.
     pub delayed: u64,
     pub dead: u64,
-    /// Dead jobs that release 0.4.0 deleted to make room for later ones of their group.
+    /// Dead jobs that an earlier release has deleted to make room for later ones of their group.
     pub displaced: u64,
     /// When the oldest job that a worker could take became ready.
     #[schemars(transform = schema::time)]

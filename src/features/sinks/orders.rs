@@ -8,10 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::balance::parse_id;
 use super::view::{Affected, ParkedView};
 use super::{AT_ONCE, Fed, SinkService, event, feeds_of, invalid, not_told};
-use ringfort_base::id::NodeId;
 use ringfort_proto::access::audit::record::AuditAction;
-use ringfort_proto::control::Refused;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::log::change::Change;
 use ringfort_proto::log::entry::{EntryId, Segment, SinkId};
 use ringfort_proto::log::progress::{Outcome, Progress};
@@ -107,20 +104,10 @@ impl SinkService {
             Listing::Waiting => SinkRequest::Waiting { sink: name.to_owned(), after, limit },
         };
         for (node, answer) in self.ask_all(request).await {
-            let SinkResponse::Parked(some) = answer else { return Err(self.not_listed(node, listing)) };
+            let SinkResponse::Parked(some) = answer else { return Err(not_told(node)) };
             all.extend(some);
         }
         Ok(all.into_iter().take(limit).collect())
-    }
-
-    fn not_listed(&self, node: NodeId, listing: Listing) -> NodeError {
-        match self.control.state().member(node) {
-            Some(old) if listing == Listing::Waiting && Level::of(&old.release) < Level::TWO => {
-                let why = format!("this list needs release 0.4.0, but {} still runs {}", old.name, old.release);
-                Refused::Level(why).into()
-            }
-            Some(_) | None => not_told(node),
-        }
     }
 
     /// A page of the parked or waiting events, the oldest hour first.

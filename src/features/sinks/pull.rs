@@ -158,7 +158,7 @@ impl SinkService {
         let ask = |(node, lease)| self.ask(node, SinkRequest::Leased { sink: name.to_owned(), lease });
         let mut leased = BTreeSet::new();
         for answer in join_all(leases_of(batch)?.into_iter().map(ask)).await {
-            // No ids come for a repeat, from release 0.3.0, or from a machine that will fail the confirmation too.
+            // No ids come for a repeat, or from a machine that will fail the confirmation too.
             let SinkResponse::Parked(ids) = answer else { return Ok(()) };
             if ids.is_empty() {
                 return Ok(());

@@ -9,7 +9,6 @@ use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
-use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::log::pace::Pace;
 use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
@@ -52,7 +51,7 @@ impl SiteService {
         self.control.state().check_other_site(cluster)?;
         let reply = match (admitted, call) {
             (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
-                Reply::Offer { stock: self.stock(&terms).await?, terms }
+                Reply::Offer { stock: self.stock(&terms)?, terms }
             }
             (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Survey(bucket))
                 if terms.buckets.contains(&bucket) =>
@@ -60,20 +59,14 @@ impl SiteService {
                 Reply::Contents(self.contents(&bucket).await?)
             }
             (Admitted::Invited(invite), Call::Accept { hash, theirs, is_new }) => {
-                self.check_without_survey(&invite.terms, &theirs).await?;
-                let link = self.answering(cluster, invite.terms, hash);
-                self.accept(link, theirs, Some(invite.hash), is_new, from).await?
-            }
-            (Admitted::Invited(invite), Call::AcceptSurveyed { hash, theirs, is_new }) => {
                 let link = self.answering(cluster, invite.terms, hash);
                 self.accept(link, theirs, Some(invite.hash), is_new, from).await?
             }
             (Admitted::Invited(_), _) => return Err(forbidden("an invite only makes a link")),
             // The caller is repeating a `link` that did not finish.
-            (
-                Admitted::Linked(link),
-                Call::Accept { theirs, is_new, .. } | Call::AcceptSurveyed { theirs, is_new, .. },
-            ) => self.accept(link, theirs, None, is_new, from).await?,
+            (Admitted::Linked(link), Call::Accept { theirs, is_new, .. }) => {
+                self.accept(link, theirs, None, is_new, from).await?
+            }
             (Admitted::Linked(link), call) => self.answer_linked(&link, call).await?,
         };
         Ok(self.frame(reply).encode())
@@ -81,21 +74,6 @@ impl SiteService {
 
     fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
         Link { other, terms, role: Role::Answers(hash), since_ms: self.cluster.time_ms() }
-    }
-
-    /// A caller of release 0.3.0 has not checked its deleted keys and its records, and this site cannot see them.
-    async fn check_without_survey(
-        &self,
-        terms: &Terms,
-        theirs: &BTreeMap<String, Definition>,
-    ) -> Result<(), NodeError> {
-        let maps = self.control.state().newly_linked_maps(terms, theirs);
-        let stock = self.stock(terms).await?;
-        let on_both = stock.iter().filter(|(name, it)| it.has_values && !it.is_linked && theirs.contains_key(*name));
-        let Some(name) = maps.iter().chain(on_both.map(|(name, _)| name)).next() else { return Ok(()) };
-        let why =
-            format!("bucket `{name}` is a map, or exists on both sites; to link it, update the calling site to 0.4.0");
-        Err(Reason::Conflict.because(why).into())
     }
 
     async fn accept(
@@ -114,7 +92,6 @@ impl SiteService {
             }
         }
         let caller = Caller { name: "second site".into(), via: Via::Token, ..Caller::anonymous(from) };
-        self.require_level_for_maps(&caller, &link.terms, &theirs).await?;
         let command = SiteCommand::Link { link: Box::new(link), theirs, invite, is_new_there };
         self.control.submit(&caller, Command::Site(command)).await.map(|_| Reply::Done)
     }
@@ -166,7 +143,7 @@ impl SiteService {
             }
             Call::Offer
             | Call::Accept { .. }
-            | Call::AcceptSurveyed { .. }
+            | Call::Retired1(_)
             | Call::Deliver(_)
             | Call::Fetch { .. }
             | Call::FetchSome { .. }

@@ -4,8 +4,6 @@
 
 use std::time::{Duration, Instant};
 
-use hyper::StatusCode;
-
 use super::line::Line;
 use super::transfer::{Packed, Stuck, Unpacked};
 use super::{SiteService, failed, unexpected};
@@ -201,8 +199,6 @@ impl<'s> Flow<'s> {
                 let entries = if batch.is_some() { entries_max } else { rest.len() };
                 self.pace.succeeded(Load { entries, bytes: parcel.approx_size() }, time::millis(began.elapsed()));
             }
-            // Release 0.3.0 knows only full batches.
-            Err(_) if self.line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) => self.pace = Pace::FULL,
             Err(_) if self.line.may_be_too_large() => self.pace.failed(Load { entries: entries_max, bytes: 0 }, 0),
             // The confirmation may be what is refused.
             Ok(_) | Err(_) => self.done = None,

@@ -112,7 +112,6 @@ impl<'s> Line<'s> {
 
     /// A forwarded port may take a connection although the machine behind it is dead.
     async fn try_each_address(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
-        let is_new_call = matches!(call, Call::Survey(_));
         let body = Bytes::from(self.site.frame(call).encode());
         let mut refused = None;
         let mut unreached = None;
@@ -127,11 +126,6 @@ impl<'s> Line<'s> {
                     self.refused = None;
                     self.retry_after = Duration::ZERO;
                     return self.reply(&answer.body).map_err(failed);
-                }
-                Ok(Some(answer)) if is_new_call && answer.status == StatusCode::UNPROCESSABLE_ENTITY => {
-                    return Err(failed(
-                        "the other site cannot say what its buckets hold; update it to release 0.4.0 or newer",
-                    ));
                 }
                 Ok(Some(BufferedResponse { status, body, retry_after })) => {
                     self.refused = Some(status);

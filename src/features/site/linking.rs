@@ -14,7 +14,6 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_base::units;
 use ringfort_kv::list::Range;
 use ringfort_proto::access::scope::Need;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::secret::Secret;
 use ringfort_proto::control::{Command, State};
@@ -94,7 +93,6 @@ impl SiteService {
         let state = self.control.state();
         state.check_not_copy()?;
         state.check_other_site(other)?;
-        self.control.require_level(caller, Level::ONE).await?;
         // Derived, so that a second try can get in after the first has used the invite up.
         let key = state.birth.as_ref().ok_or(NodeError::Unknown)?.context_secret();
         let half = |tag: &[u8]| key.reveal().mac_16(&[tag, dial.secret.reveal().as_bytes()]);
@@ -105,8 +103,7 @@ impl SiteService {
         if terms.direction != asked.direction || terms.buckets != asked.buckets.into_iter().collect::<BTreeSet<_>>() {
             return Err(invalid("invite", "it is for other buckets or another direction; copy its line unchanged"));
         }
-        let mine = self.stock(&terms).await?;
-        self.require_level_for_maps(caller, &terms, &definitions(&theirs)).await?;
+        let mine = self.stock(&terms)?;
         let hash = invite::hash(lasting.secret.reveal());
         let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
@@ -119,25 +116,8 @@ impl SiteService {
         State::clone(&self.control.state()).apply(command.clone())?;
         self.check_contents(&mut line, [&mine, &theirs], asked.merge).await?;
         let is_new = state.site_link().is_none();
-        let mut accepted = line.call(Call::AcceptSurveyed { hash, theirs: definitions(&mine), is_new }).await;
-        // Release 0.3.0 knows only the older call.
-        if line.refused == Some(StatusCode::UNPROCESSABLE_ENTITY) {
-            accepted = line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await;
-        }
-        accepted?;
+        line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await?;
         self.control.submit(caller, command).await.map(drop)
-    }
-
-    pub(super) async fn require_level_for_maps(
-        &self,
-        caller: &Caller,
-        terms: &Terms,
-        theirs: &BTreeMap<String, Definition>,
-    ) -> Result<(), NodeError> {
-        if self.control.state().newly_linked_maps(terms, theirs).is_empty() {
-            return Ok(());
-        }
-        self.control.require_level(caller, Level::TWO).await
     }
 
     /// Refuses the first bucket that the link would damage.
@@ -203,19 +183,13 @@ impl SiteService {
     }
 
     /// Those buckets of a link that this site has.
-    pub(super) async fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
+    pub(super) fn stock(&self, terms: &Terms) -> Result<BTreeMap<String, Stock>, NodeError> {
         let state = self.control.state();
         let mut all = BTreeMap::new();
         for (name, bucket) in state.visible_buckets().filter(|(name, _)| terms.buckets.contains(*name)) {
             self.control.view().check_open(name)?;
-            let mut has_values = false;
-            let note = |_: &[u8], _: &Object| {
-                has_values = true;
-                false
-            };
-            self.keys.visit_objects(bucket.id, whole_range(), 1, note).await?;
             let is_linked = state.site_link().is_some_and(|link| link.terms.buckets.contains(name));
-            all.insert(name.clone(), Stock { definition: bucket.definition.clone(), has_values, is_linked });
+            all.insert(name.clone(), Stock { definition: bucket.definition.clone(), unused: false, is_linked });
         }
         Ok(all)
     }

@@ -77,7 +77,7 @@ impl Watches {
         prefix: Vec<u8>,
         after: Option<EventId>,
     ) -> Result<Subscription, NodeError> {
-        let id = self.resolve(caller, bucket).await?;
+        let id = self.resolve(bucket).await?;
         self.control.state().check_no_files(bucket)?;
         let mut subscription = Subscription {
             watches: Arc::clone(self),

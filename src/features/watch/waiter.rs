@@ -26,7 +26,7 @@ impl Watches {
     /// Starts to listen for a key. Read the key only afterwards, or a change in between is missed. Fails like
     /// [`Self::subscribe`].
     pub async fn waiter(self: &Arc<Self>, caller: &Caller, bucket: &str, key: &Key) -> Result<Waiter, NodeError> {
-        let id = self.resolve(caller, bucket).await?;
+        let id = self.resolve(bucket).await?;
         let (watched, read) = self.join(id, caller.share.as_ref(), |clients| {
             clients.waiters.entry(key.as_bytes().to_vec()).or_default().subscribe()
         })?;

@@ -27,7 +27,7 @@ impl Keys {
         let kv = self.clone();
         worker::spawn_for_request("write", async move {
             let (writes, turn) = claim.start().await;
-            Batch { kv, writes, waits: FuturesUnordered::new(), sends_singly: false }.run(turn).await;
+            Batch { kv, writes, waits: FuturesUnordered::new() }.run(turn).await;
         });
     }
 }
@@ -38,8 +38,6 @@ struct Batch {
     writes: Vec<Box<Run>>,
     /// Each yields events for some writes, by their index.
     waits: FuturesUnordered<Waiting<Vec<(usize, Event)>>>,
-    /// An owner runs a release without [`Request::Merges`].
-    sends_singly: bool,
 }
 
 /// Objects for the same set of owners.
@@ -79,7 +77,6 @@ impl Batch {
         let now = SteadyTime::now();
         self.writes.iter_mut().for_each(|run| run.refresh(&self.kv, &view));
         for (at, event) in events {
-            self.sends_singly |= matches!(event, Event::Owner { merged: None, .. });
             if let Some(run) = self.writes.get_mut(at) {
                 run.handle(&self.kv, event, now);
             }
@@ -89,10 +86,11 @@ impl Batch {
     fn perform(&mut self) {
         let mut messages = Vec::new();
         let mut syncs = Vec::new();
-        let room = if self.sends_singly { 0 } else { WRITE_BATCH_BYTES };
         for (at, run) in self.writes.iter_mut().enumerate() {
             run.perform(&self.kv, &mut |step| match step {
-                Step::Send { to, merge, entry, round } => pack(&mut messages, room, to, (entry, merge), (at, round)),
+                Step::Send { to, merge, entry, round } => {
+                    pack(&mut messages, WRITE_BATCH_BYTES, to, (entry, merge), (at, round))
+                }
                 Step::Sync { pending, round, nth } => syncs.push((at, round, nth, pending)),
                 Step::Reach { view, until } => {
                     let kv = self.kv.clone();
@@ -126,9 +124,9 @@ impl Batch {
             self.waits.push(Box::pin(async move {
                 let answer = answer.await.ok();
                 let event = |(at, epoch, round, mut merges): (_, _, _, Range<usize>)| {
-                    let of = |nth| answer.as_ref().map_or(Some(Merged::Refused), |answer| outcome(answer, nth, count));
-                    let value = merges.next_back().and_then(of);
-                    let merged = merges.map(of).find(|entry| !matches!(entry, Some(Merged::Held(_)))).unwrap_or(value);
+                    let of = |nth| answer.as_ref().map_or(Merged::Refused, |answer| outcome(answer, nth, count));
+                    let value = merges.next_back().map_or(Merged::Refused, of);
+                    let merged = merges.map(of).find(|entry| !matches!(entry, Merged::Held(_))).unwrap_or(value);
                     let view = answer.as_ref().map_or(0, |answer| answer.view);
                     (at, Event::Owner { from, epoch, round, view, merged })
                 };
@@ -162,15 +160,14 @@ fn pack(
     }
 }
 
-/// The outcome of the `nth` of `count` merges. `None` if the owner could not read the message.
-fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Option<Merged> {
+/// The outcome of the `nth` of `count` merges.
+fn outcome(answer: &ResponseFrame, nth: usize, count: usize) -> Merged {
     match (&answer.response, count) {
-        (Response::Merged(all), _) => Some(all.get(nth).copied().unwrap_or(Merged::Refused)),
-        (_, 2..) => None,
-        (Response::Held { top, .. }, _) => Some(Merged::Held(*top)),
-        (Response::Refused(Why::Stale), _) => Some(Merged::Stale),
-        (Response::Refused(Why::BelowFloor), _) => Some(Merged::BelowFloor(answer.floor)),
-        _ => Some(Merged::Refused),
+        (Response::Merged(all), _) => all.get(nth).copied().unwrap_or(Merged::Refused),
+        (Response::Held { top, .. }, 1) => Merged::Held(*top),
+        (Response::Refused(Why::Stale), 1) => Merged::Stale,
+        (Response::Refused(Why::BelowFloor), 1) => Merged::BelowFloor(answer.floor),
+        _ => Merged::Refused,
     }
 }
 
@@ -233,10 +230,10 @@ mod tests {
         };
         let short = frame(Response::Merged(vec![Merged::Stale, Merged::Held(None)]));
         let outcomes = [0, 1, 2].map(|nth| outcome(&short, nth, 3));
-        assert_eq!(outcomes, [Merged::Stale, Merged::Held(None), Merged::Refused].map(Some));
-        assert_eq!(outcome(&frame(Response::Refused(Why::NotYet)), 0, 3), None);
+        assert_eq!(outcomes, [Merged::Stale, Merged::Held(None), Merged::Refused]);
+        assert_eq!(outcome(&frame(Response::Refused(Why::NotYet)), 0, 3), Merged::Refused);
         for single in [Merged::Held(None), Merged::Stale, Merged::BelowFloor(7), Merged::Refused] {
-            assert_eq!(outcome(&frame(single.response(0)), 0, 1), Some(single));
+            assert_eq!(outcome(&frame(single.response(0)), 0, 1), single);
         }
     }
 }

@@ -12,7 +12,6 @@ use crate::Keys;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::ANSWER_BUDGET;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_proto::control::format;
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
 use ringfort_proto::kv::quorum::Owners;
@@ -212,10 +211,7 @@ impl Run {
                 read::Effect::AskDigest { to } if to == me => {
                     self.look_here(kv, |object| read::Input::Digest(object.map(|object| object.context.clone())));
                 }
-                read::Effect::AskDigest { to } if self.view.state.level() >= format::Level::TWO => {
-                    self.wants_digests.push(to);
-                }
-                read::Effect::AskDigest { to } => self.ask(kv, to, Request::Digest { key: WireKey::from(&self.key) }),
+                read::Effect::AskDigest { to } => self.wants_digests.push(to),
                 read::Effect::WriteBack { to, object, round } if to == me => self.merge_here(kv, &object, round),
                 read::Effect::WriteBack { to, object, round } => {
                     let object = Sealed::of(&self.key, &object);
@@ -278,7 +274,6 @@ impl Run {
             let Ok(answer) = answer.await else { return OwnerAnswer::Owner(to, read::Input::Refused) };
             let input = match answer.response {
                 Response::Held { round, .. } => read::Input::Held { round },
-                Response::Digest(context) => read::Input::Digest(context),
                 Response::Object(None) => read::Input::Object(None),
                 Response::Object(Some(sealed)) => match sealed.open(&key) {
                     Ok(mut object) => {
@@ -295,9 +290,11 @@ impl Run {
                 }
                 Response::Refused(_) | Response::Received => read::Input::Refused,
                 Response::Objects { .. } | Response::Digests { .. } => read::Input::Refused,
-                Response::Where(_) | Response::Rows { .. } | Response::Roots(_) | Response::Leaves(_) => {
-                    read::Input::Refused
-                }
+                Response::Where(_)
+                | Response::Rows { .. }
+                | Response::Roots(_)
+                | Response::Retired1(_)
+                | Response::Retired2(_) => read::Input::Refused,
                 Response::Remembered(_)
                 | Response::Agreed(_)
                 | Response::Removed

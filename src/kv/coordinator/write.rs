@@ -165,8 +165,7 @@ pub(super) enum Event {
         round: u32,
         /// The index of the owner's view.
         view: u64,
-        /// `None` if the owner could not read the message.
-        merged: Option<Merged>,
+        merged: Merged,
     },
     Timer,
 }
@@ -252,18 +251,14 @@ impl Run {
             // The owner was asked again in the new epoch, and that answer counts.
             Event::Owner { epoch, .. } if epoch != self.epoch() => return,
             Event::Owner { from, round, view, merged, .. } => match merged {
-                Some(Merged::Held(top)) => (from, write::Input::Held { round, top }),
-                Some(Merged::Refused) => (from, write::Input::Refused),
-                Some(Merged::Stale) => {
+                Merged::Held(top) => (from, write::Input::Held { round, top }),
+                Merged::Refused => (from, write::Input::Refused),
+                Merged::Stale => {
                     self.ahead = self.ahead.max(view);
                     (from, write::Input::Stale)
                 }
-                Some(Merged::BelowFloor(floor)) => {
+                Merged::BelowFloor(floor) => {
                     kv.0.store.raise_floor(self.wanted.key.partition(), floor);
-                    self.again = Some(from);
-                    return;
-                }
-                None => {
                     self.again = Some(from);
                     return;
                 }

@@ -296,7 +296,7 @@ impl Keys {
         let RowsRequest { partitions, bucket, prefix, after, way, limit, depth } = request;
         // The requester truncates longer ones. The limit matters because every partition gets a copy of them.
         if prefix.0.len() > KEY_BYTES_MAX || after.0.len() > KEY_BYTES_MAX + 1 {
-            return into_peer_response(view, Err(PeerError::TooLarge));
+            return into_peer_response(Err(PeerError::TooLarge));
         }
         let Some(known) = view.bucket(bucket) else { return Response::Refused(Why::NotYet) };
         let me = self.me();
@@ -320,7 +320,7 @@ impl Keys {
             }
             Ok(Response::Rows { rows: Vec::new(), more: false, without: here.lost })
         });
-        into_peer_response(view, scan.await)
+        into_peer_response(scan.await)
     }
 }
 

@@ -16,7 +16,6 @@ use crate::mint;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
 use ringfort_base::time::{self, SteadyTime, WallTime};
-use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -78,8 +77,6 @@ struct Basis {
     accepted_by: Vec<NodeId>,
     began: SteadyTime,
     only_reads: bool,
-    /// Release 0.4.0 takes versions from ballots alone, so its versions could sort before those of a one-round proposal.
-    may_keep_promise: bool,
     is_ungrouped_job: bool,
     /// What to cache if the proposal is chosen.
     promise: Option<CachedPromise>,
@@ -252,11 +249,8 @@ impl Queue {
             self.core.prolong_round((now + CHECK_EVERY).min(self.basis.began + 2 * ANSWER_BUDGET).as_millis());
         }
 
-        // Release 0.4.0 cannot decode these steps.
-        if self.strong.control.state().level() >= Level::THREE {
-            for step in self.core.expired(now.as_millis()).flat_map(Request::releases) {
-                orphans::release(&self.strong, &self.key, step);
-            }
+        for step in self.core.expired(now.as_millis()).flat_map(Request::releases) {
+            orphans::release(&self.strong, &self.key, step);
         }
         self.core.handle_timeout(now.as_millis());
     }
@@ -303,7 +297,6 @@ impl Queue {
             known,
             began,
             only_reads: self.writes == 0,
-            may_keep_promise: view.state.level() >= Level::THREE,
             is_ungrouped_job: is_queue && queue::is_ungrouped(self.key.user_key()),
             ..Basis::default()
         };
@@ -328,9 +321,9 @@ impl Queue {
     }
 
     fn promise_for(&self, owners: &Owners, ballot: Ballot, proposal: &Object) -> Option<CachedPromise> {
-        let Basis { epoch, floor, may_keep_promise, is_ungrouped_job, .. } = self.basis;
+        let Basis { epoch, floor, is_ungrouped_job, .. } = self.basis;
         // The key of a finished job is not written again, and would only displace others.
-        if !may_keep_promise || (is_ungrouped_job && cell::value(proposal).is_none()) {
+        if is_ungrouped_job && cell::value(proposal).is_none() {
             return None;
         }
 

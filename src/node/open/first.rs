@@ -19,7 +19,7 @@ const JOIN_STATE_REMINDER: Duration = Duration::from_secs(10);
 pub(super) async fn begin(group: &Group, identity: &Identity) -> Result<control::ClusterIdentity, NodeOpenError> {
     let birth = birth(group, identity).await?;
     if let Some(format) = Level::of(release::own()).format().filter(|_| !identity.born && !identity.joined) {
-        // Refused only if an older release began this first start; the first new feature raises the level then.
+        // Refused only if an older release began this first start. `migrate` raises the level then.
         match group.propose(Command::RaiseLevel(format)).await {
             Ok(_) | Err(ProposeError::Refused(_)) => {}
             Err(error) => return Err(NodeOpenError::Begin(error)),

@@ -4,35 +4,10 @@ use super::{CrashError, CrashId, Kind, Report, Short, fingerprint, frames, line}
 use ringfort_base::flight::WorkInProgress;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::CRASH_BYTES_MAX;
-use serde_json::Value;
 
 fn report() -> Report {
     let id = CrashId::new(1_795_188_990_123, NodeId(2), 0xab);
     Report::new(id, "2026-11-20T15:36:30.123Z".to_owned(), 1_795_188_990_123, Kind::Panic, "index 7 of 3".to_owned())
-}
-
-#[test]
-fn a_report_of_version_one_is_read_for_ever() {
-    let full = Report {
-        name: "n2".to_owned(),
-        release: "0.1.0".to_owned(),
-        build: "8eba115".to_owned(),
-        thread: Some("worker".to_owned()),
-        task: Some("repair".to_owned()),
-        backtrace: vec!["0: ringfort::node::x::h0123456789abcdef".to_owned()],
-        log: vec!["a line".to_owned()],
-        doing: vec![WorkInProgress { what: "get".to_owned(), running: 1, done: 2 }],
-        uptime_ms: 5,
-        ..report()
-    };
-    let full = full.finish();
-    let golden = include_str!("golden_v1.json");
-    assert_eq!(Report::parse(golden.as_bytes()).unwrap(), full);
-    let mut written: Value = serde_json::from_str(golden).unwrap();
-    let mut now: Value = serde_json::from_slice(&full.encode()).unwrap();
-    let before = written["recorder"].take();
-    let after = now["recorder"].take();
-    assert!(written == now && !before.as_array().unwrap().is_empty() && after.as_array().unwrap().is_empty());
 }
 
 #[test]

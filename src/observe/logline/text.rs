@@ -5,7 +5,8 @@ use std::fmt::Write;
 
 use crate::logline::Record;
 use ringfort_base::time;
-use ringfort_proto::legacy;
+use ringfort_base::units;
+use ringfort_proto::migrate;
 
 /// Cuts a text to `bytes_max`, including a note about the cut if that fits.
 pub fn cut(text: &mut String, bytes_max: usize) {
@@ -56,7 +57,7 @@ pub fn plain(text: &str) -> String {
 #[must_use]
 pub fn with_names(text: &str) -> String {
     const WORD: &str = "node ";
-    let bucket = legacy::audit::explain_bucket(text);
+    let bucket = explain_bucket(text);
     let text = bucket.as_deref().unwrap_or(text);
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -90,10 +91,41 @@ pub fn with_names(text: &str) -> String {
     shown + rest
 }
 
+/// Rephrases a bucket's definition from the audit log, such as `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
+fn explain_bucket(text: &str) -> Option<String> {
+    let (head, definition) = text.split_once("`: kind ")?;
+    let parts: Vec<&str> = definition.split(", ").collect();
+    let [kind, n, r, w, ttl, class] = parts.as_slice() else { return None };
+    let n = n.strip_prefix("n ")?;
+    let r = r.strip_prefix("r ")?;
+    let w = w.strip_prefix("w ")?;
+
+    let ttl = ttl.strip_prefix("ttl ")?;
+    let expiry = match ttl.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
+        Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
+        None if ttl == "none" => "values stay".to_owned(),
+        // The plan of a deployment has formatted it already.
+        None => format!("values are deleted after {ttl}"),
+    };
+    let writers = match *kind {
+        "lww" => "the later of two writes stays",
+        "siblings" => "two writes at once are both kept",
+        "map" => "two writes at once are merged",
+        "file" => "it holds files",
+        _ => "all writes have one order",
+    };
+    let copies = if n == "1" { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
+    let class = class.strip_prefix("class ").filter(|class| *class != "normal");
+    let class = class.map(|class| format!("; {class}")).unwrap_or_default();
+
+    let head = head.replace("sets bucket", "defines bucket");
+    Some(format!("{head}`: {copies}; {writers}; {expiry}{class}"))
+}
+
 /// Escapes all texts of a record, and removes a request that an older release quoted in it.
 #[must_use]
 pub fn plain_record(mut record: Record) -> Record {
-    legacy::quotes::remove(&mut record.message);
+    migrate::quotes::remove(&mut record.message);
     let fields = record.fields.iter().map(|(name, value)| (plain(name), plain(value))).collect();
     Record {
         target: plain(&record.target),

@@ -10,15 +10,17 @@ use ringfort_base::id::NodeId;
 use ringfort_base::limits::TIMELINE_CAUSE_MS;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_proto::diagnostics::stamp::Stamp;
-use ringfort_proto::legacy;
+use ringfort_proto::migrate;
 
-/// Links entries whose facts come from their texts, as with those of release 0.4.0.
+/// Links entries whose facts come from their texts.
 fn link(entries: Vec<Entry>) -> Vec<Linked> {
-    super::link(entries.into_iter().map(|it| Entry { facts: legacy::event_facts(&it.kind, &it.text), ..it }).collect())
+    super::link(
+        entries.into_iter().map(|it| Entry { facts: migrate::texts::event_facts(&it.kind, &it.text), ..it }).collect(),
+    )
 }
 
 fn is_told(what: &str) -> bool {
-    Effects::of(legacy::audit::record(what).action).impact != Impact::None
+    Effects::of(migrate::audit::record(what).action).impact != Impact::None
 }
 
 /// Told by a node, at a millisecond, of a node.

@@ -21,7 +21,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::AuditRecord;
-use crate::legacy;
+use crate::migrate;
 use ringfort_base::{checksum, codec, schema, time};
 
 pub mod record;
@@ -81,17 +81,17 @@ pub struct Entry {
     /// [`Log::records`].
     #[serde(skip)]
     pub record: AuditRecord,
-    /// The entry was written without a record, so [`legacy`] has derived one from its text.
+    /// The entry was written without a record, so [`migrate::audit`] has derived one from its text.
     #[serde(skip)]
-    is_legacy: bool,
+    is_derived: bool,
 }
 
 impl Entry {
     /// An entry that has no hash yet.
     fn new(seq: u64, by: Attribution, what: String, record: Option<AuditRecord>, outcome: Outcome) -> Self {
-        let is_legacy = record.is_none();
-        let record = record.unwrap_or_else(|| legacy::audit::record(&what));
-        Self { seq, by, what, outcome, hash: [0; 32], record, is_legacy }
+        let is_derived = record.is_none();
+        let record = record.unwrap_or_else(|| migrate::audit::record(&what));
+        Self { seq, by, what, outcome, hash: [0; 32], record, is_derived }
     }
 
     /// The hash that this entry must have after one with the hash `previous`.
@@ -213,7 +213,7 @@ impl Log {
     /// The entries' records by sequence number. The control state stores them in a section of its own.
     #[must_use]
     pub fn records(&self) -> BTreeMap<u64, &AuditRecord> {
-        self.entries().filter(|entry| !entry.is_legacy).map(|entry| (entry.seq, &entry.record)).collect()
+        self.entries().filter(|entry| !entry.is_derived).map(|entry| (entry.seq, &entry.record)).collect()
     }
 
     /// Puts the result of [`Self::records`] back into a decoded log.
@@ -221,7 +221,7 @@ impl Log {
         for entry in self.chunks.iter_mut().flat_map(Arc::make_mut) {
             if let Some(record) = records.remove(&entry.seq) {
                 entry.record = record;
-                entry.is_legacy = false;
+                entry.is_derived = false;
             }
         }
     }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 use super::rights::{self, Area, Subject};
 use super::scope::{Need, Scope};
-use crate::control::format::Level;
 
 /// Stands for the device's id in a pattern.
 pub const ID: &str = "{id}";
@@ -179,13 +178,6 @@ impl Definition {
 
     pub fn patterns(&self) -> impl Iterator<Item = &Pattern> {
         self.read.iter().chain(&self.write)
-    }
-
-    /// The format level that a cluster needs to store it.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        // The devices of a fleet without patterns can only call the app.
-        self.patterns().map(|pattern| pattern.head.level().max(Level::ONE)).max().unwrap_or(Level::TWO)
     }
 
     #[must_use]

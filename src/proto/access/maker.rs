@@ -4,12 +4,11 @@
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
 //! maker, and its record has the stamp: a fingerprint of the maker's credential.
 
+use crate::access::audit::Via;
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
-use crate::access::audit::{Entry, Via};
 use crate::access::scope::Need;
 use crate::control::State;
 use crate::control::members::Invite;
-use crate::legacy;
 use ringfort_base::{checksum, codec};
 
 /// The admin who made an invite or a link.
@@ -17,47 +16,41 @@ use ringfort_base::{checksum, codec};
 pub struct IssuingAdmin {
     pub name: String,
     pub via: Via,
-    /// Distinguishes this token or password from a later one under the same name. Older releases did not record it.
-    stamp: Option<String>,
+    /// Distinguishes this token or password from a later one under the same name.
+    stamp: String,
 }
 
 impl IssuingAdmin {
     /// The admin who has this name now, if there is one.
     #[must_use]
     pub fn current(state: &State, via: Via, name: &str, now_ms: u64) -> Option<Self> {
-        let (stamp, _) = admin_stamp(state, via, name, now_ms)?;
-        Some(Self { name: name.to_owned(), via, stamp: Some(stamp) })
+        let stamp = admin_stamp(state, via, name, now_ms)?;
+        Some(Self { name: name.to_owned(), via, stamp })
     }
 
     /// The maker of an invite; `None` if the audit log no longer has its entry.
     #[must_use]
     pub fn of_invite(state: &State, invite: &Invite) -> Option<Self> {
         let wanted = invite_reference(invite);
-        let entries = || state.access_audit.entries().rev();
-        let stamped = entries().find_map(|entry| match &entry.record.detail {
-            Some(Detail::Invite { reference, stamp }) if *reference == wanted => Some((entry, Some(stamp.clone()))),
+        let (entry, stamp) = state.access_audit.entries().rev().find_map(|entry| match &entry.record.detail {
+            Some(Detail::Invite { reference, stamp }) if *reference == wanted => Some((entry, stamp.clone())),
             _ => None,
-        });
-
-        let unstamped = legacy::audit::invite_text(invite.expires_ms, invite.replaces);
-        let is_unstamped = |entry: &&Entry| entry.record.detail.is_none() && entry.what == unstamped;
-        let (entry, stamp) = stamped.or_else(|| Some((entries().find(is_unstamped)?, None)))?;
+        })?;
         Some(Self { name: entry.by.name.clone(), via: entry.by.via, stamp })
     }
 
     /// The audit record for a new invite, which [`IssuingAdmin::of_invite`] reads.
     #[must_use]
     pub fn audit_record(&self, invite: &Invite) -> AuditRecord {
-        let stamp = self.stamp.clone().unwrap_or_default();
+        let stamp = self.stamp.clone();
         AuditRecord::from(AuditAction::InviteNode)
             .with_detail(Detail::Invite { reference: invite_reference(invite), stamp })
     }
 
-    /// Whether an invite or link that this admin created at `made_ms` is still valid.
+    /// Whether an invite or link that this admin has created is still valid.
     #[must_use]
-    pub fn still_authorizes(&self, state: &State, made_ms: u64, now_ms: u64) -> bool {
-        admin_stamp(state, self.via, &self.name, now_ms)
-            .is_some_and(|(stamp, since_ms)| self.stamp.as_ref().map_or(since_ms <= made_ms, |known| *known == stamp))
+    pub fn still_authorizes(&self, state: &State, now_ms: u64) -> bool {
+        admin_stamp(state, self.via, &self.name, now_ms).is_some_and(|stamp| stamp == self.stamp)
     }
 }
 
@@ -66,24 +59,23 @@ impl IssuingAdmin {
 #[must_use]
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
-        && !IssuingAdmin::of_invite(state, invite)
-            .is_some_and(|maker| maker.still_authorizes(state, invite.made_ms, now_ms))
+        && !IssuingAdmin::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, now_ms))
 }
 
-/// The credential stamp and the creation time of this token or user. `None` unless it is a valid admin.
-fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<(String, u64)> {
+/// The credential stamp of this token or user. `None` unless it is a valid admin.
+fn admin_stamp(state: &State, via: Via, name: &str, now_ms: u64) -> Option<String> {
     match via {
-        Via::Local => Some(("0".to_owned(), 0)),
+        Via::Local => Some("0".to_owned()),
         Via::Anonymous => None,
         Via::Token => {
             let (id, token) = state.tokens.iter().find(|(_, token)| token.name == name)?;
             let valid = token.expires_ms.is_none_or(|expires| now_ms < expires);
-            (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| (id.to_string(), token.made_ms))
+            (valid && Need::Admin.met_by(&token.rights.scopes)).then(|| id.to_string())
         }
         Via::Session => {
             let user = state.users.get(name).filter(|user| Need::Admin.met_by(&user.scopes))?;
             // The hash contains a random salt, so a reader of the audit cannot test passwords against the stamp.
-            Some((digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes()]), user.made_ms))
+            Some(digest(&[user.password_hash.as_bytes(), &user.made_ms.to_le_bytes()]))
         }
     }
 }

@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::access::scope::Scope;
-use crate::control::format::Level;
 use crate::kv::key;
 use ringfort_base::limits::{KEY_BYTES_MAX, TOKEN_AREAS_MAX};
 
@@ -67,15 +66,6 @@ impl Area {
         document.or_else(|| self.bucket.strip_prefix(SINK).map(Subject::Sink)).unwrap_or(Subject::Bucket(&self.bucket))
     }
 
-    /// The format level from which all machines honour it.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        match self.subject() {
-            Subject::Bucket(_) => Level::BASE,
-            Subject::Document(_) | Subject::Sink(_) => Level::TWO,
-        }
-    }
-
     /// Whether the area contains every key of `bucket` that begins with `start`. For a single key, pass the key.
     #[must_use]
     pub fn covers(&self, bucket: &str, start: &[u8]) -> bool {
@@ -109,13 +99,6 @@ impl Rights {
     #[must_use]
     pub fn is_for_devices(&self) -> bool {
         self.scopes.iter().all(|scope| matches!(scope, Scope::DeviceRead | Scope::DeviceWrite))
-    }
-
-    /// The format level that a cluster needs to store them.
-    #[must_use]
-    pub fn level(&self) -> Level {
-        let of_scopes = self.scopes.iter().map(|scope| scope.level());
-        of_scopes.chain(self.only.iter().map(Area::level)).max().unwrap_or(Level::BASE)
     }
 
     /// Checks that the areas suit the scopes and are within their limits.
@@ -289,7 +272,8 @@ mod tests {
 
     #[test]
     fn rights_without_areas_are_stored_as_scopes_were_and_others_in_these_bytes() {
-        let before: Vec<_> = Scope::ALL.into_iter().filter(|scope| scope.level().0 == 0).collect();
+        let before: Vec<_> =
+            Scope::ALL.into_iter().filter(|scope| !scope.is_for_pages() && *scope != Scope::Routes).collect();
         let bytes = postcard::to_stdvec(&before).unwrap();
         assert_eq!(postcard::from_bytes::<Rights>(&bytes).unwrap(), before.clone().into());
         assert_eq!(postcard::to_stdvec(&Rights::from(before)).unwrap(), bytes);

@@ -1,6 +1,5 @@
 //! Scopes define what a token may do. A scope allows only what it names, and everything else is denied.
 
-use crate::control::format::Level;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -84,22 +83,6 @@ impl Scope {
     #[must_use]
     pub fn is_for_pages(self) -> bool {
         matches!(self, Self::App | Self::AppRead)
-    }
-
-    /// The format level that a cluster needs to store it.
-    #[must_use]
-    pub fn level(self) -> Level {
-        match self {
-            Self::DeviceRead
-            | Self::DeviceWrite
-            | Self::Data
-            | Self::DataRead
-            | Self::Operate
-            | Self::Support
-            | Self::Admin => Level::BASE,
-            Self::Routes => Level::ONE,
-            Self::App | Self::AppRead => Level::THREE,
-        }
     }
 
     #[must_use]

@@ -52,7 +52,7 @@ pub struct Row {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub wake_at: Option<u64>,
     /// The seed for the ids of the jobs that the next timer enqueues, so that they get the same ids if a restore
-    /// repeats the timer. Needs format level 3.
+    /// repeats the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seed: Option<Tag>,
     /// The outbox: puts that are committed, but may not have been delivered yet.

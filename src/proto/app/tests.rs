@@ -36,8 +36,7 @@ fn order(state: &mut State, command: AppCommand) -> Result<Applied, Refused> {
 
 fn state() -> State {
     let mut state = State::default();
-    assert!(order(&mut state, AppCommand::Prepare).is_err(), "it needs level 2");
-    state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
+    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
     state
 }
 

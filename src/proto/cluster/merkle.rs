@@ -92,17 +92,6 @@ impl Tree {
         &self.0[..]
     }
 
-    /// One tree for all buckets, as releases before 0.5.0 compare it. A bucket without leaves makes all leaves differ.
-    #[must_use]
-    pub fn sum_of(buckets: &[BucketTree]) -> Self {
-        let mut sum = Self::default();
-        for bucket in buckets {
-            let leaves = bucket.leaves.as_ref().map_or([bucket.root; LEAVES], |tree| *tree.0);
-            sum.0.iter_mut().zip(leaves).for_each(|(sum, leaf)| *sum = sum.wrapping_add(leaf));
-        }
-        sum
-    }
-
     /// The difference of two trees that span all buckets.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Difference {

@@ -1,8 +1,8 @@
 //! Applies the commands that change tokens, users and sessions.
 
+use crate::migrate::Rule;
 use std::collections::BTreeSet;
 
-use super::format::Level;
 use crate::access::scope::Scope;
 use crate::control::{Applied, Command, Refused, Session, SessionKey, State, Token, User};
 use ringfort_base::limits::{NAME_BYTES_MAX, USERS_MAX};
@@ -212,7 +212,7 @@ impl State {
         match self.tokens.remove(&id) {
             Some(token) => {
                 self.tokens_by_hash.remove(&token.hash);
-                if self.level() >= Level::ONE {
+                if self.has_rule(Rule::RemembersRemovedTokens) {
                     let removed = &mut self.sections.removed_tokens;
                     removed.insert(0, (token.hash, token.name));
                     removed.truncate(REMOVED_TOKENS_MAX);

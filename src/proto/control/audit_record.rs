@@ -2,7 +2,6 @@
 //! timeline.
 
 use super::fleets::FleetCommand;
-use super::format::Level;
 use super::members::Change;
 use super::part::Part;
 use super::schemas::SchemaCommand;
@@ -15,7 +14,6 @@ use crate::app::AppCommand;
 use crate::control::restore::RestoreCommand;
 use crate::documents::DocumentCommand;
 use crate::kv::bucket::Definition;
-use crate::legacy;
 use crate::log::sink::SinkCommand;
 use crate::resource::Resource;
 use crate::resource::ResourceKind::{Bucket, Document, Fleet, Index, Server, Sink, Source, Task, Token, User};
@@ -24,14 +22,10 @@ use crate::sources::state::SourceCommand;
 use crate::tasks::state::{self as tasks, TaskCommand};
 
 impl Command {
-    /// Wraps this command so that it leaves an audit entry, in the form that a cluster at `level` can store.
+    /// Wraps this command so that it leaves an audit entry.
     #[must_use]
-    pub fn with_audit(self, by: Attribution, what: String, record: AuditRecord, level: Level) -> Self {
-        if level >= Level::THREE {
-            Self::Audited { by, what, record: Box::new(record), command: Box::new(self) }
-        } else {
-            Self::Ordered { by, what: legacy::audit::text(what, &record, &self), command: Box::new(self) }
-        }
+    pub fn with_audit(self, by: Attribution, what: String, record: AuditRecord) -> Self {
+        Self::Audited { by, what, record: Box::new(record), command: Box::new(self) }
     }
 
     /// The audit record that describes what this command would do to `state`.
@@ -285,16 +279,17 @@ fn app_action(command: &AppCommand) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Attribution, Bucket, Command, FleetCommand, Level, State};
+    use super::{Action, Attribution, Bucket, Command, FleetCommand, State};
     use crate::access::audit::Via;
     use crate::access::audit::record::Detail;
     use crate::access::fleet::{Definition, Pattern};
     use crate::control::fleets::Fleet;
+    use crate::control::format::Level;
 
     fn note(state: &mut State, what: &str) {
         let by = Attribution { name: "admin".to_owned(), via: Via::Local, from: None, at_ms: 7 };
         let record = Action::EditValue.on(Bucket, "b").with_detail(Detail::Key(9));
-        state.apply(Command::NoteAccess.with_audit(by, what.to_owned(), record, state.level())).unwrap();
+        state.apply(crate::migrate::with_audit(state, Command::NoteAccess, by, what.to_owned(), record)).unwrap();
     }
 
     #[test]
@@ -324,7 +319,7 @@ mod tests {
     fn records_have_these_bytes_and_need_no_particular_text() {
         let mut state = State::default();
         note(&mut state, "changes a value in bucket `b` by hand (key 0000000000000009)");
-        state.sections.format = Level::THREE.format();
+        state.sections.format = Level::OLDEST.format();
         note(&mut state, "any text");
 
         let bytes = postcard::to_stdvec(&state).unwrap();

@@ -2,12 +2,12 @@
 
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
-use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::files::chunks_bucket;
 use crate::kv::bucket::{Definition, Kind, PartitionBy};
 use crate::kv::key;
+use crate::migrate::Rule;
 use crate::{cache, presence};
 
 use ringfort_base::id::BucketId;
@@ -99,7 +99,7 @@ impl State {
         if bucket.definition.kind != definition.kind {
             return Err(Refused::KindFixed(name));
         }
-        if self.level() >= Level::TWO {
+        if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             self.check_no_new_ttl_on_linked_map(&name, &definition)?;
         }
         // On a copy, because a later step may still refuse.

@@ -1,11 +1,11 @@
 //! The fleets in the control state: their public keys, patterns and blocked ids. Nothing else is stored about a device.
 
+use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::difference::private;
-use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Refused, State};
 use crate::access::fleet::{self, Definition, Device, Pattern};
@@ -46,7 +46,7 @@ pub enum FleetCommand {
         name: String,
         ids: Vec<String>,
     },
-    /// Needs format level 2. 0 is no limit.
+    /// 0 is no limit.
     SetVolume {
         name: String,
         bytes_per_hour: u64,
@@ -64,14 +64,6 @@ pub enum Lapse {
 }
 
 impl FleetCommand {
-    pub(super) fn level(&self) -> Level {
-        match self {
-            Self::Put { definition, .. } => definition.level(),
-            Self::Remove { .. } | Self::Block { .. } | Self::Unblock { .. } => Level::ONE,
-            Self::SetVolume { .. } => Level::TWO,
-        }
-    }
-
     pub(super) fn in_words(&self) -> String {
         let devices = |ids: &[String]| match ids {
             [one] => format!("device {}", private(one)),
@@ -124,16 +116,11 @@ impl State {
         }
     }
 
-    /// The bytes that one device of a fleet may write in an hour; 0 is no limit. Below level 2 nobody could raise a limit.
+    /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
     #[must_use]
     pub fn fleet_volume(&self, name: &str) -> u64 {
-        let default = if self.level() < Level::TWO { 0 } else { fleet::VOLUME_DEFAULT };
+        let default = if self.has_rule(Rule::LimitsFleetVolumes) { fleet::VOLUME_DEFAULT } else { 0 };
         self.sections.fleet_volumes.get(name).copied().unwrap_or(default)
-    }
-
-    /// Fleets from an earlier release have no limit until an admin sets one.
-    pub(super) fn keep_fleets_unlimited(&mut self) {
-        self.sections.fleet_volumes.extend(self.sections.fleets.keys().map(|name| (name.clone(), 0)));
     }
 
     fn set_volume(&mut self, name: String, bytes_per_hour: u64) -> Result<Applied, Refused> {
@@ -222,7 +209,7 @@ mod tests {
     use super::{FleetCommand, Lapse};
     use crate::access::fleet::{Definition, Device, Pattern, PublicKey};
     use crate::control::format::Level;
-    use crate::control::{Applied, Command, Refused, State};
+    use crate::control::{Applied, Command, State};
     use ringfort_base::codec;
 
     fn put(name: &str, keys: &[u8], read: &[&str]) -> Command {
@@ -240,8 +227,7 @@ mod tests {
 
     fn with_fleet() -> State {
         let mut state = State::default();
-        assert!(matches!(state.apply(put("f", &[1], &["b/{id}/"])), Err(Refused::Level(_))));
-        state.sections.format = Level::ONE.format();
+        state.sections.format = Level::OLDEST.format();
         assert_eq!(state.apply(put("f", &[1], &["b/{id}/"])), Ok(Applied::Made));
         state
     }

@@ -4,9 +4,9 @@
 //! documents that were created later. So all new numbers begin above a floor. A restore sets it by the clock, which
 //! advances faster than numbers are used. A recovery raises it by a jump.
 
-use super::format::Level;
 use super::{Applied, Refused, State};
 use crate::kv::object::Stamp;
+use crate::migrate::Rule;
 use crate::register::floor_after_restore;
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::BucketId;
@@ -47,9 +47,9 @@ impl State {
         floor_after_restore(0, self.sections.restored_ms).saturating_add(self.recoveries() * FENCE_JUMP)
     }
 
-    /// The number of a document's next version is above it. Releases below level 2 allow no gap in the numbers.
+    /// The number of a document's next version is above it.
     pub(super) fn version_floor(&self) -> u64 {
-        if self.level() < Level::TWO {
+        if !self.has_rule(Rule::SkipsDocumentVersions) {
             return 0;
         }
         self.sections.restored_ms.saturating_add(self.recoveries() * VERSION_JUMP)

@@ -3,17 +3,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Token, User};
 use crate::app::AppCommand;
 use crate::control::members::MemberState;
-use crate::control::schemas::SchemaCommand;
 use crate::control::{Applied, Command, Refused, State};
-use crate::kv::bucket::Kind;
-use crate::kv::index;
-use crate::log::sink::SinkCommand;
-use crate::tasks::state::TaskCommand;
-use ringfort_base::id::{BucketId, NodeId};
-use ringfort_base::release;
+use crate::migrate;
+use ringfort_base::id::NodeId;
+use ringfort_base::release::{self, OLDEST_PEER};
 
 #[cfg(test)]
 mod tests;
@@ -21,35 +16,29 @@ mod tests;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct Level(pub u8);
 
-/// The first release of each level above the base, in order.
-const FIRST_RELEASES: [&str; 4] = ["0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+/// Each level at which this program serves, with its first release.
+const FIRST_RELEASES: [(Level, &str); 2] = [(Level::OLDEST, OLDEST_PEER), (Level::FOUR, "0.6.0")];
 
 impl Level {
-    /// All that release 0.2.0 reads.
-    pub const BASE: Self = Self(0);
-    /// All that release 0.3.0 adds.
-    pub const ONE: Self = Self(1);
-    /// All that release 0.4.0 adds.
-    pub const TWO: Self = Self(2);
-    /// All that release 0.5.0 adds.
-    pub const THREE: Self = Self(3);
+    /// All that the [oldest peer](OLDEST_PEER) reads. A cluster below it [is migrated](migrate) before it serves.
+    pub const OLDEST: Self = Self(3);
     /// All that release 0.6.0 adds.
     pub const FOUR: Self = Self(4);
     /// The highest that this program reads.
     pub const NEWEST: Self = Self::FOUR;
 
-    /// The highest level that a release reads, as far as this program knows.
+    /// The highest level that a release reads, as far as this program knows. The default for an unsupported release.
     #[must_use]
     pub fn of(name: &str) -> Self {
-        let reached = (1..=u8::MAX).zip(FIRST_RELEASES).filter(|(_, first)| !release::is_newer(first, name));
-        Self(reached.map(|(level, _)| level).max().unwrap_or(0))
+        let reached = FIRST_RELEASES.into_iter().filter(|(_, first)| !release::is_newer(first, name));
+        reached.map(|(level, _)| level).max().unwrap_or_default()
     }
 
-    /// This level with its first release; none for the base.
+    /// This level with its first release. `None` for a level at which this program does not serve.
     #[must_use]
     pub fn format(self) -> Option<Format> {
-        let first = FIRST_RELEASES.get(usize::from(self.0).checked_sub(1)?)?;
-        Some(Format { level: self, release: (*first).to_owned() })
+        let (level, first) = FIRST_RELEASES.into_iter().find(|(level, _)| *level == self)?;
+        Some(Format { level, release: first.to_owned() })
     }
 }
 
@@ -64,8 +53,8 @@ impl Command {
     /// The level that the cluster must have before this command enters its log.
     #[must_use]
     pub fn level(&self) -> Level {
-        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(THREE)` into a loop and then assumes that
-        // every result is at least three, so a new cluster refuses its first command.
+        // Do not recurse here. Rust 1.95 (LLVM 22) turns `inner.level().max(OLDEST)` into a loop and then assumes that
+        // every result is at least that level, so a new cluster refuses its first command.
         let mut level = self.own_level();
         let mut current = self;
         while let Self::Ordered { command, .. } | Self::Audited { command, .. } = current {
@@ -75,56 +64,15 @@ impl Command {
         level
     }
 
-    /// The level of this command alone, without the command that it wraps.
+    /// The level of this command alone, without the command that it wraps. The default if every cluster takes it.
     fn own_level(&self) -> Level {
-        match self {
-            Self::Ordered { .. } => Level::BASE,
-            Self::BeginBranch { .. } => Level::FOUR,
-            Self::Audited { .. } | Self::Hub(_) => Level::THREE,
-            Self::Restore(_) | Self::App(AppCommand::Declare { .. }) => Level::FOUR,
-            Self::PutBucket { definition, .. } => match definition.kind {
-                Kind::Lww | Kind::Siblings => Level::BASE,
-                Kind::Strong | Kind::Register | Kind::Map => Level::ONE,
-                Kind::File | Kind::Queue => Level::TWO,
-            },
-            // It has its own gate: `State::check_raise`.
-            Self::RaiseLevel(_) => Level::BASE,
-            Self::Schema(SchemaCommand::PutIndex { index, .. }) if index.of_type == index::Type::NumberWithComma => {
-                Level::TWO
-            }
-            Self::Schema(SchemaCommand::PutByPrefix { .. }) | Self::UpdateRestore { .. } => Level::THREE,
-            Self::Sink(SinkCommand::PutAuthorized { .. }) | Self::Trust(_) => Level::TWO,
-            Self::Sink(SinkCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
-            Self::Task(TaskCommand::Put { definition, .. }) if definition.export().is_some() => Level::TWO,
-            Self::Document(_) | Self::Source(_) | Self::Sink(_) | Self::Schema(_) | Self::Set(_) => Level::ONE,
-            Self::Fleet(command) => command.level(),
-            Self::StartPresence { .. } | Self::Site(_) | Self::RaiseFences { .. } => Level::ONE,
-            Self::RaiseStamps { .. } | Self::App(AppCommand::Hold(_) | AppCommand::AddOutputs(_)) => Level::THREE,
-            Self::SetGroups { .. } | Self::RestoreUserId { .. } | Self::App(AppCommand::SetSecret { .. }) => {
-                Level::THREE
-            }
-            Self::RaiseFloors { .. } | Self::StartCacheDrops | Self::StopPresence { .. } | Self::App(_) => Level::TWO,
-            Self::Task(TaskCommand::Enrol { .. } | TaskCommand::Retire { .. }) => Level::ONE,
-            Self::AddToken(Token { rights, .. }) => rights.level(),
-            Self::PutUser { user: User { scopes, .. }, .. }
-            | Self::AddFirstUser { user: User { scopes, .. }, .. }
-            | Self::SetScopes { scopes, .. } => scopes.iter().map(|scope| scope.level()).max().unwrap_or(Level::BASE),
-            Self::Begin(_)
-            | Self::RemoveBucket { .. }
-            | Self::SetColumns { .. }
-            | Self::RemoveToken { .. }
-            | Self::RemoveUser { .. }
-            | Self::AddSession { .. }
-            | Self::RemoveSession { .. }
-            | Self::Note
-            | Self::SetPassword { .. }
-            | Self::SignIn { .. }
-            | Self::ChangePassword { .. }
-            | Self::NoteAccess
-            | Self::Cluster(_)
-            | Self::Recovered { .. }
-            | Self::Update(_)
-            | Self::Task(_) => Level::BASE,
+        if matches!(self, Self::BeginBranch { .. } | Self::Restore(_) | Self::App(AppCommand::Declare { .. })) {
+            Level::FOUR
+        } else if matches!(self, Self::Audited { .. }) {
+            // A peer that is still being migrated would refuse it.
+            Level::OLDEST
+        } else {
+            Level::default()
         }
     }
 
@@ -141,7 +89,7 @@ impl Command {
 impl State {
     #[must_use]
     pub fn level(&self) -> Level {
-        self.sections.format.as_ref().map_or(Level::BASE, |format| format.level)
+        self.sections.format.as_ref().map(|format| format.level).unwrap_or_default()
     }
 
     /// Whether a node understands the messages of this level. That is enough for one that stores no new format.
@@ -174,18 +122,15 @@ impl State {
             return Ok(Applied::Unchanged);
         }
         self.check_raise(&format)?;
-        let is_new_to_level_two = self.level() < Level::TWO && format.level >= Level::TWO;
+
+        let old = self.level();
         self.sections.format = Some(format);
-        if is_new_to_level_two {
-            self.sections.first_bucket_of_level_two = Some(BucketId(self.next_bucket));
-            self.let_all_refused_states_follow();
-            self.keep_fleets_unlimited();
-        }
+        migrate::after_raise(self, old);
         Ok(Applied::Changed)
     }
 
     /// Refuses a command that got into the log without the level that it needs.
-    pub(super) fn check_level(&self, needed: Level) -> Result<(), Refused> {
+    pub(crate) fn check_level(&self, needed: Level) -> Result<(), Refused> {
         if needed <= self.level() {
             return Ok(());
         }
@@ -198,7 +143,7 @@ impl State {
         if !release::is_newer(first, runs) {
             return Ok(());
         }
-        // A variant that the older program can decode.
+        // A variant that an older program can decode.
         Err(Refused::Update(format!(
             "this cluster needs release {first} or newer, and this machine runs {runs}; install a newer one here"
         )))

@@ -21,7 +21,7 @@ use ringfort_base::limits::{NODE_ADDRESSES_MAX, NODE_WEIGHT_DEFAULT, NODE_WEIGHT
 use ringfort_base::time;
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;
 
 /// Removed nodes that are remembered by name. Their ids are never reused in any case.
 const REMOVED_NODES_MAX: usize = 256;

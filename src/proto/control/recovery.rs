@@ -2,11 +2,11 @@
 //! decisions are unknown. So recovery reuses nothing that they may have issued, and trusts nothing that rested on their
 //! reports.
 
+use crate::migrate::Rule;
 use std::collections::BTreeSet;
 
 use crate::access::audit::record::AuditAction;
 use crate::access::audit::{Attribution, Outcome};
-use crate::control::format::Level;
 use crate::control::members::MemberState;
 use crate::control::{Refused, State};
 use ringfort_base::id::NodeId;
@@ -80,7 +80,7 @@ impl State {
 
     /// Records a recovery or a repair in both audit chains, because changes of access may be lost.
     pub fn audit_recovery(&mut self, by: Attribution, what: String) {
-        let record = (self.level() >= Level::THREE).then(|| AuditAction::Recover.into());
+        let record = self.has_rule(Rule::TypesRecoveryRecords).then(|| AuditAction::Recover.into());
         self.access_audit.push(by.clone(), what.clone(), record.clone(), Outcome::Changed);
         self.audit.push(by, what, record, Outcome::Changed);
     }

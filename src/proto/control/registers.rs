@@ -1,10 +1,10 @@
 //! Strong buckets and registers within the control state: what they refuse, and the floors of fences.
 
-use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Bucket, Refused, State};
 use crate::cluster::ring::layout::Layout;
 use crate::kv::bucket::{Definition, Kind, NO_TTL};
+use crate::migrate::Rule;
 use crate::register::{REFUSED_TTL_MS, refused_bucket};
 use crate::tasks::state::FENCE_JUMP;
 use ringfort_base::id::{BucketId, NodeId};
@@ -62,7 +62,7 @@ impl State {
     }
 
     /// The bucket of a register's refused states, if it must change for the register to have this definition. Changes only
-    /// `layout`. Releases below level 2 leave that bucket as it was created.
+    /// `layout`.
     pub(super) fn refused_bucket_for(
         &self,
         register: BucketId,
@@ -72,20 +72,10 @@ impl State {
         let name = refused_bucket(register);
         let definition = refused_like(definition);
         match self.buckets.get(&name) {
-            Some(bucket) if bucket.definition != definition && self.level() >= Level::TWO => {
+            Some(bucket) if bucket.definition != definition && self.has_rule(Rule::RefusedStatesFollowRegister) => {
                 Ok(Some((name, bucket.redefined(definition, layout)?)))
             }
             Some(_) | None => Ok(None),
-        }
-    }
-
-    /// For registers whose `n` changed below level 2.
-    pub(super) fn let_all_refused_states_follow(&mut self) {
-        let registers = self.user_buckets().filter(|(_, bucket)| bucket.definition.kind == Kind::Register);
-        let registers: Vec<_> = registers.map(|(name, bucket)| (name.clone(), bucket.definition.clone())).collect();
-        for (name, definition) in registers {
-            // Refused while partitions move. The register's next `bucket set` does it then.
-            let _busy = self.put_bucket(name, definition);
         }
     }
 

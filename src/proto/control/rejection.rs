@@ -1,4 +1,4 @@
-//! How the commands of format level 1 are refused: a reason for programs, and a sentence for people.
+//! How most commands are refused: a reason for programs, and a sentence for people.
 
 use serde::{Deserialize, Serialize};
 

@@ -106,7 +106,7 @@ mod tests {
 
         let empty = state.unfinished_restore(&marker).unwrap();
         let record = Unfinished { closed: ["r".to_owned(), staging.clone()].into(), ..empty.clone() };
-        state.apply(record.clone().replacing(&empty, Level::FOUR)).unwrap();
+        state.apply(record.clone().replacing(&empty)).unwrap();
         assert!(state.apply(Command::RemoveBucket { name: "r".to_owned() }).is_err());
 
         let replace = |record: &Unfinished| Command::Restore(RestoreCommand::ReplaceBucket(Box::new(record.clone())));

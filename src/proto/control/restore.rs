@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::control::copy::RestoredCopy;
-use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::{Applied, Bucket, Command, Refused, State};
 use ringfort_base::checksum;
@@ -39,7 +38,7 @@ pub struct Unfinished {
     pub attempt: Option<Attempt>,
     /// These refuse reads and writes, whether they exist yet or not.
     pub closed: BTreeSet<String>,
-    /// The time of the backup, once its definitions and its first buckets are in service. Needs format level 3.
+    /// The time of the backup, once its definitions and its first buckets are in service.
     pub opened_from: Option<String>,
 }
 
@@ -141,27 +140,23 @@ impl Unfinished {
         std::iter::once(attempt).chain(opened_from).chain(self.closed.iter().cloned()).collect()
     }
 
-    /// Stores this record in place of `old`. The command fails if the restore has finished meanwhile. From level 3 on it
-    /// fails after any change, because a stale record would close a bucket that has been opened since.
+    /// Stores this record in place of `old`. The command fails after any change, because a stale record would close a
+    /// bucket that has been opened since.
     #[must_use]
-    pub fn replacing(self, old: &Self, level: Level) -> Command {
-        if level >= Level::THREE {
-            Command::UpdateRestore { old: Box::new(old.clone()), new: Box::new(self) }
-        } else {
-            Command::SetColumns { columns: self.columns(), bucket: self.marker }
-        }
+    pub fn replacing(self, old: &Self) -> Command {
+        Command::UpdateRestore { old: Box::new(old.clone()), new: Box::new(self) }
     }
 
     /// Keeps only some buckets closed, and ends the restore if none is left.
     #[must_use]
-    pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool, level: Level) -> Command {
+    pub fn retaining(&self, stays_closed: impl FnMut(&String) -> bool) -> Command {
         let mut rest = self.clone();
         rest.closed.retain(stays_closed);
         // A bucket that was to be replaced opens again when its staging bucket is given up.
         if rest.closed.iter().all(|name| Some(name) == self.replaced()) {
             Command::RemoveBucket { name: rest.marker }
         } else {
-            rest.replacing(self, level)
+            rest.replacing(self)
         }
     }
 }
@@ -257,7 +252,8 @@ impl State {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Attempt, Level, Obstacle, Start, Unfinished, marker_of};
+    use super::{Attempt, Obstacle, Start, Unfinished, marker_of};
+    use crate::control::format::Level;
     use crate::control::{Command, State};
     use crate::kv::bucket::Definition;
     use ringfort_base::id::NodeId;
@@ -279,7 +275,7 @@ mod tests {
         let attempt = Some(Attempt { node: NodeId(2), number: 7 });
         let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]), opened_from: None };
         create(&mut state, &whole);
-        state.apply(first.clone().replacing(&first, Level::TWO)).unwrap();
+        state.apply(first.clone().replacing(&first)).unwrap();
         assert_eq!(state.buckets["ringfort.unfinished-restore.all"].columns, ["2/7", "a", "b"], "the stored form");
         create(&mut state, "a");
         create(&mut state, "later");
@@ -293,30 +289,27 @@ mod tests {
         assert_eq!(state.plan_restore(&marker_of(Some("c")), "t1", &names(&["c"])), Ok(Start::New));
 
         state.apply(Command::RemoveBucket { name: whole.clone() }).unwrap();
-        assert!(
-            state.apply(first.clone().replacing(&first, Level::TWO)).is_err(),
-            "a late attempt cannot close the buckets again"
-        );
+        assert!(state.apply(first.clone().replacing(&first)).is_err(), "a late attempt cannot close the buckets again");
         assert_eq!(state.plan_restore(&whole, "t1", &first.closed), Err(Obstacle::NotEmpty("`a`, `later`".into())));
     }
 
     #[test]
     fn an_opened_bucket_is_never_closed_again_and_the_rest_needs_the_same_backup() {
         let mut state = State::default();
-        state.sections.format = Level::THREE.format();
+        state.sections.format = Level::OLDEST.format();
         let whole = marker_of(None);
         create(&mut state, &whole);
         let empty = state.unfinished_restore(&whole).unwrap();
         let closed = Unfinished { closed: names(&["a", "b", "c"]), ..empty.clone() };
-        state.apply(closed.clone().replacing(&empty, Level::THREE)).unwrap();
+        state.apply(closed.clone().replacing(&empty)).unwrap();
         assert!(state.is_app_held());
 
         let opened = Unfinished { closed: names(&["b", "c"]), opened_from: Some("t1".into()), ..empty };
-        state.apply(opened.clone().replacing(&closed, Level::THREE)).unwrap();
+        state.apply(opened.clone().replacing(&closed)).unwrap();
         assert_eq!(state.buckets[&whole].columns, ["", "=t1", "b", "c"], "the stored form");
         assert!(!state.is_app_held() && state.is_being_restored());
 
-        assert!(state.apply(closed.retaining(|name| name != "c", Level::THREE)).is_err());
+        assert!(state.apply(closed.retaining(|name| name != "c")).is_err());
         assert_eq!(state.plan_restore(&whole, "t1", &closed.closed), Ok(Start::Again(opened)));
         assert_eq!(state.plan_restore(&whole, "t2", &closed.closed), Err(Obstacle::OtherBackup("t1".into())));
     }

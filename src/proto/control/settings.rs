@@ -66,9 +66,9 @@ mod tests {
     use crate::control::{Applied, Command, Refused, State, Token};
     use ringfort_base::codec;
 
-    fn at_level_one() -> State {
+    fn empty() -> State {
         let mut state = State::default();
-        state.sections.format = Level::ONE.format();
+        state.sections.format = Level::OLDEST.format();
         state
     }
 
@@ -88,7 +88,7 @@ mod tests {
             (&[(MAIL_SERVER, Some("smtp://b"))], false),
             (&[(MAIL_SERVER, None)], false),
         ] {
-            let mut state = at_level_one();
+            let mut state = empty();
             set(&mut state, &[(MAIL_PASSWORD, Some("old"))]).unwrap();
             set(&mut state, &[(MAIL_SERVER, Some("smtp://a"))]).unwrap();
             set(&mut state, change).unwrap();
@@ -98,16 +98,16 @@ mod tests {
 
     #[test]
     fn a_refused_change_keeps_all_values() {
-        let mut state = at_level_one();
+        let mut state = empty();
         let long = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
-        assert_eq!(state, at_level_one());
+        assert_eq!(state, empty());
         assert!(matches!(set(&mut State::default(), &[("a", Some("1"))]), Err(Refused::Level(_))));
     }
 
     #[test]
     fn golden_bytes_of_settings_and_removed_tokens() {
-        let mut state = at_level_one();
+        let mut state = empty();
         set(&mut state, &[("a", Some("1"))]).unwrap();
         let rights = vec![Scope::Data].into();
         state

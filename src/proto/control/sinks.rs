@@ -1,8 +1,8 @@
 //! Applies the commands of sinks. A bucket has a log exactly while it has a sink.
 
+use crate::migrate::Rule;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::format::Level;
 use super::rejection::Reason;
 use super::secret::Secret;
 use super::{Applied, Bucket, Refused, State};
@@ -111,7 +111,7 @@ impl State {
         }
         for (bucket_name, bucket) in buckets.iter().filter_map(|name| self.buckets.get_key_value(name)) {
             if bucket.definition.kind == Kind::Strong && name != SITE {
-                self.check_level(Level::TWO)?;
+                crate::migrate::check_sink_of_strong_bucket(self)?;
             } else {
                 super::registers::check_may_be_sent(bucket_name, bucket.definition.kind)?;
             }
@@ -206,11 +206,11 @@ impl State {
         .map_err(|why| Reason::Conflict.because(why))
     }
 
-    /// From level 3 on, the sink's other buckets may be open and have changes that exist nowhere else.
+    /// The sink's other buckets may be open and have changes that exist nowhere else.
     fn detach_closed_bucket(&mut self, name: &str, bucket: &str) -> Result<Applied, Refused> {
         let mut sink = self.sink(name)?.clone();
         sink.feeds.remove(bucket);
-        if sink.feeds.is_empty() || self.level() < Level::THREE {
+        if sink.feeds.is_empty() || !self.has_rule(Rule::KeepsSinksOfOpenBuckets) {
             return self.remove_sink(name);
         }
         Ok(self.store_sink(name.to_owned(), sink))
@@ -256,7 +256,7 @@ mod tests {
         let mut state = State::default();
         let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
         let bucket = Command::PutBucket { name: "b".to_owned(), definition: bucket::Definition::default() };
-        for command in [Command::Begin(birth), Command::RaiseLevel(Level::ONE.format().unwrap()), bucket] {
+        for command in [Command::Begin(birth), Command::RaiseLevel(Level::OLDEST.format().unwrap()), bucket] {
             state.apply(command).unwrap();
         }
         state

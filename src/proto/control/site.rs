@@ -1,8 +1,8 @@
 //! Applies the commands of the second site, and keeps other commands from breaking its buckets.
 
+use crate::migrate::Rule;
 use std::collections::BTreeMap;
 
-use super::format::Level;
 use super::rejection::Reason;
 use super::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
@@ -93,7 +93,7 @@ impl State {
         Ok(())
     }
 
-    /// The maps that these terms add to the link. Their rule against a TTL needs level 2.
+    /// The maps that these terms add to the link.
     #[must_use]
     pub fn newly_linked_maps(&self, terms: &Terms, theirs: &BTreeMap<String, Definition>) -> Vec<String> {
         let is_new = |name: &&String| self.site_link().is_none_or(|link| !link.terms.buckets.contains(*name));
@@ -113,7 +113,7 @@ impl State {
         self.check_not_copy()?;
         self.check_other_site(link.other)?;
         self.check_terms(&link.terms)?;
-        if self.level() >= Level::TWO {
+        if self.has_rule(Rule::RefusesTtlOnLinkedMaps) {
             for name in self.newly_linked_maps(&link.terms, &theirs) {
                 let here = self.buckets.get(&name).map(|bucket| &bucket.definition);
                 if here.into_iter().chain(theirs.get(&name)).any(|definition| definition.ttl_ms.is_some()) {

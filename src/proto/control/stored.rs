@@ -1,7 +1,7 @@
 //! The stored form of the control state.
 //!
 //! ```text
-//! [the fields of 0.1.0] [update] [tasks] [sections: a list of (tag, bytes)]
+//! [the base fields] [update] [tasks] [sections: a list of (tag, bytes)]
 //! ```
 //!
 //! Unused parts at the end are left out, so an older release can read the state as long as no newer part is in use.
@@ -51,7 +51,7 @@ const SETTINGS: u32 = 9;
 const REMOVED_TOKENS: u32 = 10;
 const FLEETS: u32 = 11;
 const RESTORED: u32 = 12;
-const FIRST_BUCKET_OF_LEVEL_TWO: u32 = 13;
+const FIRST_BUCKET_SCOPED_BY_NAME: u32 = 13;
 /// The section for [`Site::without_ttl`], because the stored form of the site cannot gain a field.
 const WITHOUT_TTL: u32 = 14;
 const FLEET_VOLUMES: u32 = 15;
@@ -69,7 +69,7 @@ const RESTORED_COPY: u32 = 25;
 const APP_BUCKETS: u32 = 26;
 const HISTORY: u32 = 27;
 
-/// The parts of the state that need format level 1 or higher.
+/// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sections {
     pub format: Option<Format>,
@@ -86,8 +86,8 @@ pub struct Sections {
     pub fleets: Shared<Fleets>,
     /// When a whole backup was last restored here, or 0. New fencing tokens and version numbers begin above it.
     pub restored_ms: u64,
-    /// Buckets with this id or a higher one were created at format level 2 or later.
-    pub first_bucket_of_level_two: Option<BucketId>,
+    /// From this id on, a bucket's name scopes its idempotency keys. An older bucket keeps using its id.
+    pub first_bucket_scoped_by_name: Option<BucketId>,
     /// See [`State::fleet_volume`].
     pub fleet_volumes: Shared<BTreeMap<String, u64>>,
     pub app: Shared<App>,
@@ -125,7 +125,7 @@ impl Sections {
             removed_tokens,
             fleets,
             restored_ms,
-            first_bucket_of_level_two,
+            first_bucket_scoped_by_name,
             fleet_volumes,
             app,
             sink_authorizations,
@@ -155,7 +155,7 @@ impl Sections {
             (!removed_tokens.is_empty()).then(|| (REMOVED_TOKENS, postcard::to_stdvec(removed_tokens))),
             (!fleets.is_empty()).then(|| (FLEETS, postcard::to_stdvec(fleets))),
             (*restored_ms > 0).then(|| (RESTORED, postcard::to_stdvec(restored_ms))),
-            first_bucket_of_level_two.map(|first| (FIRST_BUCKET_OF_LEVEL_TWO, postcard::to_stdvec(&first))),
+            first_bucket_scoped_by_name.map(|first| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_stdvec(&first))),
             (!site.without_ttl.is_empty()).then(|| (WITHOUT_TTL, postcard::to_stdvec(&site.without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_stdvec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_stdvec(app))),
@@ -190,7 +190,7 @@ impl Sections {
                 REMOVED_TOKENS => sections.removed_tokens = decode_exact(bytes)?,
                 FLEETS => sections.fleets = decode_exact(bytes)?,
                 RESTORED => sections.restored_ms = decode_exact(bytes)?,
-                FIRST_BUCKET_OF_LEVEL_TWO => sections.first_bucket_of_level_two = Some(decode_exact(bytes)?),
+                FIRST_BUCKET_SCOPED_BY_NAME => sections.first_bucket_scoped_by_name = Some(decode_exact(bytes)?),
                 WITHOUT_TTL => sections.site.without_ttl = decode_exact(bytes)?,
                 FLEET_VOLUMES => sections.fleet_volumes = decode_exact(bytes)?,
                 APP => sections.app = decode_exact(bytes)?,
@@ -223,7 +223,7 @@ fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rest.is_empty().then_some(value)
 }
 
-/// Encodes and decodes only the fields that release 0.1.0 had, with the code that serde derives for [`State`].
+/// Encodes and decodes only the base fields, with the code that serde derives for [`State`].
 struct BaseFields<S>(S);
 
 impl Serialize for BaseFields<&State> {

@@ -1,15 +1,11 @@
 //! Tasks within the control state: their first use, and their ledger's bucket.
 
-use crate::control::members::MemberState;
 use crate::control::{Applied, Refused, State};
 use crate::kv::bucket::Definition;
+use crate::migrate;
+use crate::tasks::ledger;
 use crate::tasks::state::{FENCE_JUMP, TaskCommand, Tasks};
-use crate::tasks::{TaskError, ledger};
 use ringfort_base::limits::LEDGER_TTL_MS;
-use ringfort_base::release;
-
-/// The first release that knows these commands.
-const FIRST: &str = "0.2.0";
 
 impl State {
     pub(super) fn apply_to_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
@@ -20,12 +16,8 @@ impl State {
     pub(super) fn change_tasks(&mut self, command: TaskCommand) -> Result<Applied, Refused> {
         let mut tasks = Tasks::clone(&self.tasks);
         if !tasks.is_used() {
-            // A node that has not announced itself yet has no release.
-            let members = self.members.values().filter(|member| member.state != MemberState::Removed);
-            let mut releases = members.map(|member| member.release.as_str());
-            if let Some(old) = releases.find(|it| release::is_one(it) && release::is_newer(FIRST, it)) {
-                return Err(TaskError::OldRelease(old.to_owned()).into());
-            }
+            migrate::check_first_task(self)?;
+
             // A lost control state may have had tasks.
             tasks.fence_floor = self.fence_floor();
             tasks.revision = self.recoveries() * FENCE_JUMP;

@@ -13,21 +13,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::format::Level;
 use crate::control::members::{Member, MemberState};
 use crate::control::{Applied, Refused, State};
 use crate::hub::OfferKind;
-use crate::legacy::CRASH_LOOP;
+use crate::migrate;
 use ringfort_base::id::NodeId;
 use ringfort_base::release;
 
+pub mod preflight;
 pub mod preview;
 
 #[cfg(test)]
 mod tests;
 
-/// The first release that supports rollouts. Earlier ones know none of these commands.
-const FIRST: &str = "0.2.0";
+/// Marks the reason of a failed update. Two releases apply the same control log, so both must look for this phrase.
+pub const CRASH_LOOP: &str = "crashed at every start";
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Update {
@@ -333,7 +333,7 @@ impl State {
     }
 
     fn offer(&mut self, release: String, file: ReleaseFile, at_ms: u64, waits: bool) -> Result<Applied, Refused> {
-        let Some(before) = self.check_offer(&release, file, self.level())? else { return Ok(Applied::Unchanged) };
+        let Some(before) = self.check_offer(&release, file)? else { return Ok(Applied::Unchanged) };
         let stage = if waits { Stage::Paused } else { Stage::Going };
         let file_before = self.update.rollout.as_ref().filter(|last| last.release == before).and_then(|last| last.file);
         let file = Some(file);
@@ -343,17 +343,11 @@ impl State {
         Ok(Applied::Made)
     }
 
-    /// The release that this update would start from, by the rules of `level`. `None` if it is already under way.
-    pub fn check_offer(&self, release: &str, file: ReleaseFile, level: Level) -> Result<Option<String>, Refused> {
+    /// The release that this update would start from. `None` if it is already under way.
+    pub fn check_offer(&self, release: &str, file: ReleaseFile) -> Result<Option<String>, Refused> {
         let members = || self.members.values().filter(|member| member.state != MemberState::Removed);
-        if let Some(old) = members().find(|member| release::is_newer(FIRST, &member.release)) {
-            let name = &old.name;
-            let runs = &old.release;
-            return Err(Refused::Update(format!(
-                "machine {name} runs release {runs}, which cannot be updated from here; install a newer one there with \
-                 `ringfort install`"
-            )));
-        }
+        migrate::check_offer(self, release)?;
+
         let last = self.update.rollout.as_ref();
         if let Some(last) = last.filter(|last| last.stage != Stage::Finished && !last.is_complete(&self.members)) {
             // A machine may have lost the file before another one had it.
@@ -369,13 +363,6 @@ impl State {
         let before = running.max_by(|one, other| release::compare(one, other)).unwrap_or_default().to_owned();
         if !release::is_newer(release, &before) {
             return Err(Refused::Update(format!("{release} is no update: release {before} runs here")));
-        }
-        // From level 1 on, a fix to the old line may follow the rollback of a newer release.
-        if level < Level::ONE && release::is_newer(&self.update.newest, release) {
-            let newest = &self.update.newest;
-            return Err(Refused::Update(format!(
-                "{release} is too old: this cluster has run release {newest} already"
-            )));
         }
         Ok(Some(before))
     }

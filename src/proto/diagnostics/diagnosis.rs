@@ -69,7 +69,6 @@ pub enum DiagnosisRequest {
         release: String,
         offset: u64,
     },
-    /// Only for a node whose release reads format level 1.
     Ask(Question),
 }
 
@@ -84,31 +83,28 @@ pub enum Question {
     /// Tests the settings of this group.
     Test(String),
     Restart,
-    /// Needs format level 2.
     App(crate::app::AppRequest),
     Contacts,
-    /// Asks for the key and the certificate of the authority with this SHA-256. Needs format level 2.
+    /// Asks for the key and the certificate of the authority with this SHA-256.
     NewAuthority([u8; 32]),
     /// One part of the node's history of outcomes.
     Outcomes(u8),
     /// Its slowest requests, busiest keys and resources.
     Load,
-    /// The wall time that the node trusts. It must understand format level 3.
+    /// The wall time that the node trusts.
     TrustedTime,
     /// Whether a check that began at most so long ago found all tables of the index intact. Starts one if there was none.
-    /// The node must understand format level 3.
     TablesIntact {
         max_age_ms: u64,
     },
-    /// A bucket's keys in each partition. Needs format level 3.
+    /// A bucket's keys in each partition.
     KeyCounts(BucketId),
-    /// Whether it is uploading a backup, and the newest one that it knows. The node must understand format level 3.
+    /// Whether it is uploading a backup, and the newest one that it knows.
     S3Upload,
-    /// What the app's code has used on the node, and its recent errors. The node must understand format level 3.
+    /// What the app's code has used on the node, and its recent errors.
     Dependencies,
-    /// The node must understand format level 3.
     Devices(DevicesRequest),
-    /// Its last check-in with the vendor. The node must understand format level 3.
+    /// Its last check-in with the vendor.
     CheckIn,
     /// The next bytes of a file in its backup directory. The node must understand format level 4.
     BackupChunk {

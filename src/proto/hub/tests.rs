@@ -5,12 +5,12 @@ use super::schedule::{Pace, Schedule};
 use super::window::Window;
 use super::{
     BundleRequest, DAY_MS, HubCommand, HubResponse, HubState, Offer, OfferFile, OfferKind, RECORDS_MAX,
-    REQUEST_LIFETIME_MS, RequestStatus, VersionId, is_higher,
+    REQUEST_LIFETIME_MS, RequestStatus, VersionId,
 };
 use crate::app::{AppCommand, DeployedVersion, Rollback};
 use crate::control::format::Level;
 use crate::control::update::ReleaseFile;
-use crate::control::update::preview::Preview;
+use crate::control::update::preview::{Origin, Preview};
 use crate::control::{Command, State};
 use ringfort_base::{codec, time};
 
@@ -123,42 +123,29 @@ fn an_offer_that_returns_is_announced_once() {
 }
 
 #[test]
-fn a_rollback_is_remembered_from_level_three_until_that_version_runs_again() {
-    for (level, expected) in [(Level::TWO, vec![]), (Level::THREE, vec![app("1.1")])] {
-        let mut state = at_level(level);
-        deploy(&mut state, "1.0");
-        deploy(&mut state, "1.1");
-        assert!(state.install_obstacle(0).is_some());
+fn a_rollback_is_remembered_until_that_version_runs_again() {
+    let mut state = at_level(Level::OLDEST);
+    deploy(&mut state, "1.0");
+    deploy(&mut state, "1.1");
+    assert!(state.install_obstacle(0).is_some());
 
-        let rollback = Rollback { why: String::new(), at_ms: 0, is_automatic: true };
-        state.apply(Command::App(AppCommand::RollBack { revision: 2, rollback })).unwrap();
-        assert_eq!(state.rolled_back_versions(), expected);
-        assert_eq!(state.install_obstacle(0).is_none(), level == Level::THREE);
+    let rollback = Rollback { why: String::new(), at_ms: 0, is_automatic: true };
+    state.apply(Command::App(AppCommand::RollBack { revision: 2, rollback })).unwrap();
+    assert_eq!(state.rolled_back_versions(), [app("1.1")]);
+    assert_eq!(state.install_obstacle(0), None);
 
-        deploy(&mut state, "1.1");
-        assert_eq!(state.rolled_back_versions(), []);
-    }
+    deploy(&mut state, "1.1");
+    assert_eq!(state.rolled_back_versions(), []);
 }
 
 #[test]
-fn only_comparable_versions_are_higher() {
-    for (version, than) in [("1.10.0", "1.9.0"), ("1.0.0", "1.0.0-rc.1"), ("2027.2", "2027.1.5"), ("2", "1.9.9")] {
-        assert!(is_higher(version, than) && !is_higher(than, version), "{version} {than}");
-    }
-    for (one, other) in [("1.0.0", "1.0.0"), ("1.0", "1.0.0"), ("0.0.1", "spring"), ("b", "a"), ("2.0.0", "")] {
-        assert!(!is_higher(one, other) && !is_higher(other, one), "{one} {other}");
-    }
-}
-
-#[test]
-fn the_hub_has_these_bytes_and_needs_level_three() {
+fn the_hub_has_these_bytes() {
     let commands = [offer("1", 5), request("r", 6), decide("r", RequestStatus::Declined)].map(Command::Hub);
     let sha256 = "07".repeat(32);
     let expected = format!("2a00016f0001010131016e01016b{sha256}052a00016f0101720377687900062a01017203");
     assert_eq!(codec::hex(&postcard::to_stdvec(&commands).unwrap()), expected);
-    assert!(at_level(Level::TWO).apply(commands[0].clone()).is_err());
 
-    let mut state = at_level(Level::THREE);
+    let mut state = at_level(Level::OLDEST);
     for command in commands.into_iter().chain([Command::Hub(offer("1", 7))]) {
         state.apply(command).unwrap();
     }
@@ -173,7 +160,7 @@ fn the_hub_has_these_bytes_and_needs_level_three() {
 #[test]
 fn the_check_of_an_offered_release_has_these_bytes() {
     let preview = Preview { release: "1".to_owned(), file: ReleaseFile { bytes: 5, sha256: [7; 32] } };
-    let detail = preview.audit_record_of_offer([8; 32]).detail.unwrap();
+    let detail = preview.audit_record_of_check(Origin::Hub([8; 32])).detail.unwrap();
     let expected = format!("03013105{}{}", "07".repeat(32), "08".repeat(32));
     assert_eq!(codec::hex(&postcard::to_stdvec(&detail).unwrap()), expected);
 }

@@ -264,8 +264,8 @@ pub enum Condition {
 /// Where the context of a write comes from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Basis {
-    /// The context of the client's earlier read. Values written since stay as siblings. `None` comes from nodes of
-    /// release 0.1.0 and means the same as `Current`.
+    /// The context of the client's earlier read. Values written since stay as siblings. `None` means the same as
+    /// `Current`.
     Read(Option<Context>),
     /// The client sent no context, so the write replaces all current values.
     Current,

@@ -30,7 +30,7 @@ pub enum Outcome {
 ///
 /// A delivered entry stays delivered, so its outcome cannot show that a resend has parked it. A second record, under
 /// the request's inverted number, holds that: in `answered` when the entry is parked, and also in `asked` once it has
-/// left that state. Release 0.3.0 finds nothing to send in such a record.
+/// left that state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Again {
     asked: Tally,

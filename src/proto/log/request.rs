@@ -47,7 +47,7 @@ pub enum SinkRequest {
         sink: String,
         lease: u64,
     },
-    /// Takes the entries of these keys, each with its log, out of a lease. Release 0.3.0 refuses this and the following requests.
+    /// Takes the entries of these keys, each with its log, out of a lease.
     Withhold {
         sink: String,
         lease: u64,

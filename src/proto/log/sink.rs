@@ -165,7 +165,7 @@ pub enum SinkCommand {
         copies: u32,
         to: Option<Blob>,
     },
-    /// [`Self::Put`] with the value of `Authorization`, or with its removal. Needs level 2.
+    /// [`Self::Put`] with the value of `Authorization`, or with its removal.
     PutAuthorized {
         name: String,
         buckets: Vec<String>,

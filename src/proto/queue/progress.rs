@@ -12,7 +12,7 @@ const BYTES_MAX: usize = 32 << 10;
 /// The JSON overhead of one entry: its hash and punctuation.
 const ENTRY_OVERHEAD_BYTES: usize = 22;
 
-/// Results, keyed by a hash of their request. Storing them needs format level 3.
+/// Results, keyed by a hash of their request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress(BTreeMap<Tag, String>);
 

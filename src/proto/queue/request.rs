@@ -24,7 +24,7 @@ pub enum QueueRequest {
         partitions: Partitions,
         is_wanted_now: bool,
     },
-    /// Charges the bytes that a job has written to its device's write quota. Needs format level 3.
+    /// Charges the bytes that a job has written to its device's write quota.
     Charge {
         device: Tag,
         bytes: u64,

@@ -35,7 +35,7 @@ pub struct Row {
     /// Dead jobs, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead: Vec<Job>,
-    /// The number of dead jobs that release 0.4.0 deleted to make room for newer ones.
+    /// The number of dead jobs that an earlier release has deleted to make room for newer ones.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub displaced: u32,
     /// Clock uncertainty: while the nodes' clocks disagree, the true time may be this much later than `at`.
@@ -77,7 +77,7 @@ pub struct Job {
     pub death: Option<Death>,
     #[serde(default, skip_serializing_if = "Progress::is_empty")]
     pub progress: Progress,
-    /// The device whose request enqueued the job. The job's writes count against its quota. Needs format level 3.
+    /// The device whose request enqueued the job. The job's writes count against its quota.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device: Option<Tag>,
     #[serde(rename = "type", default, skip_serializing_if = "String::is_empty")]

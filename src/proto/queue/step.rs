@@ -54,9 +54,6 @@ pub enum Step {
     /// Only advances the row to the current time.
     Advance,
     /// A put made by the app's job with this id. If that job is dead, the put may reuse its idempotency key.
-    ///
-    /// A node on release 0.4.0 rejects this variant and the later ones when they are forwarded to it. The sender then
-    /// proposes the step itself.
     PutByJob(NewJob, Tag, Reserve),
     /// A take that uses no try, for a worker that survives when a job crashes. The worker reports such a crash with
     /// [`Report::Charge`].

@@ -59,7 +59,7 @@ fn create(state: &mut State, n: u8) -> BucketId {
 /// Three nodes with a register, in which life 1 is enrolled.
 fn cluster(n: u8) -> (State, BucketId) {
     let mut state = grown();
-    state.sections.format = Level::ONE.format();
+    state.sections.format = Level::OLDEST.format();
     let register = create(&mut state, n);
     for command in [TaskCommand::Lead(Leader::default()), TaskCommand::Enrol { life: life(1), url: None, register }] {
         state.apply(Command::Task(command)).unwrap();
@@ -111,7 +111,6 @@ fn floors_lives_and_their_commands_keep_their_bytes() {
     let enrol = TaskCommand::Enrol { life: life(1), url: Some("u".to_owned()), register };
     let commands =
         [Command::Task(enrol), Command::Task(retire), Command::RaiseFences { register: "r".to_owned(), floor: 5 }];
-    assert!(commands.iter().all(|command| command.level() == Level::ONE));
     assert_eq!(
         codec::hex(&postcard::to_stdvec(&commands).unwrap()),
         "1504026731b81701010175011505026732b8170200001c017205"

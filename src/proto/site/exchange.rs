@@ -34,9 +34,8 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
 pub const KEYS_MAX: usize = 500;
 /// Differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
-/// The format level of the objects that are sent. A site at a higher level still names this one, so its link to an
-/// older release keeps working.
-pub const LEVEL: Level = Level::ONE;
+/// The format level that a site must read in order to merge the objects that are sent. Their form has not changed since.
+pub const LEVEL: Level = Level(1);
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
 
@@ -167,8 +166,8 @@ pub fn changes(key: &Blob, held: &Object, received: &Object, kind: Kind, logged_
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stock {
     pub definition: Definition,
-    /// Deleted keys count too. Only a caller of release 0.3.0 decides by this; later ones ask for a [`Call::Survey`].
-    pub has_values: bool,
+    /// No site reads it, but it has its place in the encoding.
+    pub unused: bool,
     pub is_linked: bool,
 }
 
@@ -250,12 +249,7 @@ pub type Granted = (u64, Result<Vec<Compared>, String>);
 pub enum Call {
     /// Asks for the terms of the invite.
     Offer,
-    /// Uses up the invite. The secret with this hash replaces it.
-    Accept {
-        hash: [u8; 32],
-        theirs: BTreeMap<String, Definition>,
-        is_new: bool,
-    },
+    Retired1(crate::message::Retired),
     Beat(Report),
     /// A parcel to merge, with the receiver's floors from before it was read. `None` only asks for the floors.
     Deliver(Option<(Floors, Parcel)>),
@@ -275,8 +269,7 @@ pub enum Call {
         now_ms: u64,
     },
     Grant(Granted),
-    /// Asks what this bucket holds. Release 0.3.0 refuses this call and the following ones, which a working link does
-    /// not need.
+    /// Asks what this bucket holds.
     Survey(String),
     /// As [`Self::Fetch`], for a smaller batch.
     FetchSome {
@@ -289,8 +282,8 @@ pub enum Call {
         batch: String,
         keys: Vec<Wanted>,
     },
-    /// As [`Self::Accept`], from a caller that has checked what the buckets of both sites hold.
-    AcceptSurveyed {
+    /// Uses up the invite, after the caller has checked what both sites hold. The secret with this hash replaces it.
+    Accept {
         hash: [u8; 32],
         theirs: BTreeMap<String, Definition>,
         is_new: bool,

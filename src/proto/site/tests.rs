@@ -40,7 +40,7 @@ fn begun() -> State {
     let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
     assert!(state.apply(link(2, terms(&["a"], Direction::Both), Kind::Lww)).is_err(), "it needs the level");
-    state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();
+    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
     state
 }
 
@@ -83,7 +83,7 @@ fn stored_and_sent_forms_keep_their_bytes() {
     let bytes = [
         postcard::to_stdvec(&commands).unwrap(),
         postcard::to_stdvec(&state.sections.site).unwrap(),
-        Frame { cluster: ClusterId(1), level: Level::ONE, body }.encode(),
+        Frame { cluster: ClusterId(1), level: Level(1), body }.encode(),
     ];
     let mut lines = bytes.map(|bytes| codec::hex(&bytes)).to_vec();
     lines.push(Code { cluster: ClusterId(1), dial: dial() }.line(&terms));

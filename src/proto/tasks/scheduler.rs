@@ -51,7 +51,7 @@ pub enum TaskRequest {
         is_new: bool,
     },
     Programs,
-    /// A life asks for its first id of a register. Needs format level 1, as does the next one.
+    /// A life asks for its first id of a register.
     Enrol {
         program: Program,
         register: BucketId,

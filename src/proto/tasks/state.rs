@@ -110,7 +110,7 @@ pub enum TaskCommand {
     },
     /// Shuts out the decisions of earlier leaders.
     Lead(Leader),
-    /// Lets a life hold ids of a register. Needs format level 1, as does the next one.
+    /// Lets a life hold ids of a register.
     Enrol {
         life: Life,
         url: Option<String>,

@@ -10,9 +10,8 @@ use super::schedule::Ticks;
 use super::scheduler::{Lease, Now, Scheduler, Step, TaskRequest, TaskResponse};
 use super::state::{Change, Decision, FENCE_JUMP, Leader, Task, TaskCommand, Tasks};
 use crate::control::layout::tests::grown;
-use crate::control::{Command, Refused, State};
+use crate::control::{Command, State};
 use ringfort_base::codec;
-use ringfort_base::id::NodeId;
 
 const MINUTE: u64 = 60_000;
 const DAY: u64 = 1440 * MINUTE;
@@ -286,15 +285,12 @@ fn fences_rise_over_a_removal_and_a_recovery() {
 }
 
 #[test]
-fn tasks_wait_for_the_last_old_release_and_are_stored_with_or_without_an_update() {
+fn tasks_are_stored_with_or_without_an_update() {
     let mut state = grown();
     let command = Command::Task(put("t", json!({ "always": true })));
-    state.members.get_mut(&NodeId(2)).unwrap().release = "0.1.0".to_owned();
-    assert!(matches!(state.apply(command.clone()), Err(Refused::Task(TaskError::OldRelease(_)))));
-    state.members.values_mut().for_each(|member| member.release = "0.2.0".to_owned());
     state.apply(command).unwrap();
     assert!(state.buckets.contains_key(BUCKET));
-    for newest in ["", "0.3.0"] {
+    for newest in ["", "1.3.0"] {
         state.update.newest = newest.to_owned();
         assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
     }

@@ -110,24 +110,7 @@ impl Cluster {
         if !self.is_up(node) {
             return Err("it is down".to_owned());
         }
-        let needed = if matches!(question, Question::BackupChunk { .. }) {
-            Level::FOUR
-        } else if matches!(
-            question,
-            Question::TrustedTime
-                | Question::TablesIntact { .. }
-                | Question::S3Upload
-                | Question::Dependencies
-                | Question::Devices(_)
-                | Question::CheckIn
-        ) {
-            Level::THREE
-        } else if matches!(question, Question::Outcomes(_) | Question::Load) {
-            Level::TWO
-        } else {
-            Level::ONE
-        };
-        if Level::of(&release) < needed {
+        if matches!(question, Question::BackupChunk { .. }) && Level::of(&release) < Level::FOUR {
             return Err(format!("it still runs release {release}"));
         }
         match self.diagnose(node, &DiagnosisRequest::Ask(question), within).await {
@@ -154,9 +137,7 @@ impl Cluster {
             .unwrap_or(Err(NotAnswered::Silent))
         {
             Ok(ResponseFrame { response: Response::Diagnosis(found), .. }) => Ok(*found),
-            Ok(ResponseFrame { response: Response::Refused(Why::NotYet), .. }) => {
-                Err("it is starting, or runs an older release")
-            }
+            Ok(ResponseFrame { response: Response::Refused(Why::NotYet), .. }) => Err("it is starting"),
             Ok(_) => Err(NOT_UNDERSTOOD),
             Err(NotAnswered::NotSent) => Err("there is no connection to it"),
             Err(NotAnswered::Silent) => Err("it did not answer in time"),

@@ -134,7 +134,7 @@ impl View {
         let closed = state.unfinished_restores().flat_map(|restore| restore.closed).collect();
         let mirrors = state.sections.sources.iter().filter(|(_, source)| source.definition.mode == Mode::Mirror);
         let mirrors = mirrors.map(|(name, source)| (source.definition.bucket.clone(), name.clone())).collect();
-        let first = state.sections.first_bucket_of_level_two;
+        let first = state.sections.first_bucket_scoped_by_name;
         let newer = state.user_buckets().filter(|(_, bucket)| first.is_some_and(|first| bucket.id >= first));
         let name_hashes = newer.map(|(name, bucket)| (bucket.id, xxh3_64(name.as_bytes()))).collect();
         let linked = state.site_link().into_iter().flat_map(|link| &link.terms.buckets);
@@ -156,7 +156,7 @@ impl View {
     }
 
     /// The bytes that scope an `Idempotency-Key` to one key. They come from the bucket's name, so that a second site
-    /// recognises a retry. A bucket from below level 2 uses its id, or a retry across the update would count twice.
+    /// recognises a retry. A bucket that began with its id keeps that, or a retry would count twice.
     pub fn operation_scope(&self, key: &IndexKey) -> Vec<u8> {
         match self.name_hashes.get(&key.bucket()) {
             Some(name) => [&name.to_le_bytes(), key.user_key()].concat(),

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::caller::Caller;
 use crate::control::Control;
 use crate::error::NodeError;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Bucket, Command, Refused, restore};
 use ringfort_proto::kv::bucket::{Class, Definition, Kind, PartitionBy};
@@ -56,12 +55,8 @@ impl Control {
             self.state().check_partition_by(name, wanted)?;
         }
 
-        let definition = with_options(known.clone().unwrap_or_default(), &options);
+        let definition = with_options(known.unwrap_or_default(), &options);
         self.state().check_no_new_ttl_on_linked_map(name, &definition)?;
-        // Only from this level on does a register's internal bucket of refused states follow the change.
-        if known.is_some_and(|known| known.kind == Kind::Register && known.n != definition.n) {
-            self.require_level(caller, Level::TWO).await?;
-        }
         let command = options.command(name, definition);
         let applied = self.submit(caller, command).await?;
         if applied == Applied::Made {

@@ -146,8 +146,7 @@ impl Configuration {
             .map(|(key, new)| shared::change_in_words(key, &text(old.get(key)), &text(new.as_ref())))
             .collect();
         if !words.is_empty() {
-            let level =
-                changes.iter().map(|(key, new)| shared::level(key, &text(new.as_ref()))).max().unwrap_or_default();
+            let level = changes.keys().map(|key| shared::level(key)).max().unwrap_or_default();
             Box::pin(self.control.require_level(caller, level)).await?;
             let what = format!("changes the settings: {}", words.join("; "));
             self.control.submit_with_text(caller, what, Command::Set(changes)).await?;

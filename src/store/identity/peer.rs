@@ -28,8 +28,7 @@ pub struct PeerFiles {
     pub key: Redacted<String>,
 }
 
-/// Reads this node's credentials. A certificate from an older release that lacks the expected name is reissued for the
-/// same key.
+/// Reads this node's credentials. A certificate that does not name this node is reissued for the same key.
 pub fn read(dir: &Path, who: &Identity) -> Result<PeerFiles, IdentityError> {
     check(dir)?;
     let path = dir.join(CERTIFICATE_FILE);
@@ -63,7 +62,7 @@ pub fn check(dir: &Path) -> Result<(), IdentityError> {
         .ok_or_else(|| damaged(AUTHORITY_FILE, "it is no certificate"))
 }
 
-/// Creates a key and a certificate for a newly admitted node, and vouches for it. Older releases ignore the vouchers.
+/// Creates a key and a certificate for a newly admitted node, and vouches for it.
 pub fn issue(dir: &Path, cluster: ClusterId, node: NodeId) -> Result<PeerFiles, IdentityError> {
     let issuer = identity::authority(dir)?;
     let key = KeyPair::generate()?;

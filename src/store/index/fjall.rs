@@ -122,12 +122,17 @@ impl FjallIndex {
     pub(crate) fn open_with_cache(dir: &Path, cache_bytes: u64) -> Result<Self, IndexError> {
         let start = || prepare_to_open(dir).and_then(|()| Self::start(dir, cache_bytes));
         let index = start()?;
-        if index.database.lock().as_ref().is_some_and(|(_, objects)| settings::are_wanted(&objects.config)) {
+        if index
+            .database
+            .lock()
+            .as_ref()
+            .is_some_and(|(_, objects)| super::migrate::has_current_settings(&objects.config))
+        {
             settings::remove_leftover(dir);
             return Ok(index);
         }
         drop(index);
-        if let Err(error) = settings::replace(dir) {
+        if let Err(error) = super::migrate::replace_settings(dir) {
             tracing::warn!(%error, "the index keeps the settings of an older release until the next start");
         }
         start()

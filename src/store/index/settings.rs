@@ -1,4 +1,4 @@
-//! How the tables of the index are laid out and cached, and how an index of an older release gets these settings.
+//! How the tables of the index are laid out and cached.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use fjall::config::PartitioningPolicy;
 use fjall::{Database, KeyspaceCreateOptions};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::fjall::{KEYSPACE, NAMES_DIR, VERSION_FILE};
 
@@ -21,7 +20,7 @@ const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// Larger than a memtable gets: we rotate it ourselves.
 const MEMTABLE_NEVER_FULL: u64 = 1 << 40;
 /// A temporary empty database whose settings are copied.
-const TEMPLATE_DIR: &str = "template";
+pub(super) const TEMPLATE_DIR: &str = "template";
 const LOCK_FILE: &str = "lock";
 
 pub(super) fn cache_bytes(memory: Option<u64>) -> u64 {
@@ -38,22 +37,6 @@ pub(super) fn wanted() -> KeyspaceCreateOptions {
         .manual_journal_persist(true)
         .index_block_partitioning_policy(PartitioningPolicy::all(true))
         .filter_block_partitioning_policy(PartitioningPolicy::all(true))
-}
-
-pub(super) fn are_wanted(stored: &KeyspaceCreateOptions) -> bool {
-    let wanted = wanted();
-    stored.index_block_partitioning_policy == wanted.index_block_partitioning_policy
-        && stored.filter_block_partitioning_policy == wanted.filter_block_partitioning_policy
-}
-
-/// fjall stores the settings when it creates a keyspace, and has no call to change them. So the closed index swaps that record
-/// with the one of an empty database, in one step. Each table describes its own layout, and gets the new one when it is compacted.
-pub(super) fn replace(dir: &Path) -> io::Result<()> {
-    let template = create_template(dir)?;
-    renameat_with(CWD, template.join(NAMES_DIR), CWD, dir.join(NAMES_DIR), RenameFlags::EXCHANGE)?;
-    File::open(dir.join(NAMES_DIR).join(".."))?.sync_all()?;
-    remove_leftover(dir);
-    Ok(())
 }
 
 /// Replaces all files of a closed database but those of its keyspace. After an interruption it does not open, and this is
@@ -74,7 +57,7 @@ pub(super) fn recreate(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn create_template(dir: &Path) -> io::Result<PathBuf> {
+pub(super) fn create_template(dir: &Path) -> io::Result<PathBuf> {
     let template = dir.join(TEMPLATE_DIR);
     remove_leftover(dir);
     let empty = Database::builder(&template).worker_threads_unchecked(0).open();
@@ -90,13 +73,11 @@ pub(super) fn remove_leftover(dir: &Path) {
 mod tests {
     use std::sync::Arc;
 
-    use fjall::{Database, KeyspaceCreateOptions};
+    use fjall::Database;
     use lsm_tree::compaction::MoveDown;
     use lsm_tree::{AbstractTree, SeqNo};
 
-    use super::{KEYSPACE, TEMPLATE_DIR, are_wanted, cache_bytes};
-    use crate::index::Index;
-    use crate::index::fjall::FjallIndex;
+    use super::{KEYSPACE, cache_bytes};
 
     #[test]
     fn the_cache_follows_the_memory_within_bounds() {
@@ -130,25 +111,5 @@ mod tests {
         assert!(keyspace.tree.get(7_u32.to_be_bytes(), SeqNo::MAX).unwrap().is_some());
         let bytes = bytes_read() - before;
         assert!(bytes < 32 * 1024, "{bytes}");
-    }
-
-    #[test]
-    fn an_index_with_older_settings_gets_the_new_ones_and_keeps_its_keys() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || {
-            let database = Database::builder(dir.path()).worker_threads_unchecked(0).open().unwrap();
-            (database.keyspace(KEYSPACE, KeyspaceCreateOptions::default).unwrap(), database)
-        };
-        let old = open();
-        assert!(!are_wanted(&old.0.config));
-        old.0.tree.insert("k", "v", 7);
-        old.0.tree.flush_active_memtable(0).unwrap();
-        drop(old);
-        // As an interrupted change leaves it.
-        std::fs::create_dir_all(dir.path().join(TEMPLATE_DIR).join("keyspaces/0")).unwrap();
-        for _ in 0..2 {
-            assert_eq!(FjallIndex::open(dir.path()).unwrap().get(b"k").unwrap().unwrap(), b"v");
-        }
-        assert!(are_wanted(&open().0.config) && !dir.path().join(TEMPLATE_DIR).exists());
     }
 }

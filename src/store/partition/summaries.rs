@@ -96,7 +96,7 @@ impl Summaries {
             freed_bytes: AtomicU64::new(0),
         };
 
-        // Tables with later changes were written by an older release.
+        // The file does not describe tables with later changes.
         match this.file.read().filter(|saved| index.last_change() <= saved.last_change) {
             Some(saved) if this.due.open(saved.due_garbage_bytes, &saved.due_unflushed.0) => {
                 index.restore_garbage(saved.garbage_bytes);

@@ -406,7 +406,7 @@ async fn a_reload_changes_what_can_change_and_says_what_needs_a_restart() {
     assert_eq!(customer.node.status().await["disk"]["reserve"], 300 * 1024 * 1024);
     timing::until("the log says more", async || {
         Kept::open(&customer.url, &customer.authority.pem()).await.answers().await;
-        customer.node.log().contains(" TRACE ringfort::node::worker")
+        customer.node.log().contains(" TRACE ringfort::runtime::worker")
     })
     .await;
     let view = customer.node.owner().ask(hyper::Method::GET, "/v1/config").await.map_err(|f| f.message).unwrap();

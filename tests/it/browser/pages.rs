@@ -24,8 +24,6 @@ const NO_PAGES: [(&str, &str); 17] = [
     ("/settings/about/notices", "the licence notices as a file"),
     ("/data/{bucket}/raw", "the bytes of a value"),
     ("/logs/{file}", "lines as a file"),
-    ("/shared", "leads elsewhere"),
-    ("/lab", "leads elsewhere"),
     ("/manual", "leads elsewhere"),
 ];
 

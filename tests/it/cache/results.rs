@@ -195,22 +195,3 @@ async fn a_bucket_that_needs_no_majority_caches_without_one() {
     assert_eq!(with_ticket(&client, "PUT", PAGE, &miss, "new").await.status, 200);
     assert_eq!(call(&client, "DELETE", PAGE, &[], "").await.status, 204);
 }
-
-#[tokio::test]
-async fn a_read_leaves_the_format_level_alone_and_a_drop_raises_it() {
-    const PAGE: &str = "/v1/cache/pages/prices";
-    const WORDS: [&str; 4] = ["--name", "n1", "--listen", "http://127.0.0.1:0"];
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("d");
-    let mut older = Node::start_saying(&data, &["env", "RINGFORT_TEST_RELEASE=0.3.9"], &WORDS).await;
-    assert_eq!(call(&older.owner(), "PUT", "/v1/buckets/pages", &[], "{}").await.status, 201);
-    older.stop();
-    let node = Node::start_saying(&data, &[], &WORDS).await;
-    let owner = node.owner();
-    assert_eq!(level_once_upgraded(&owner, "n1").await, 1);
-    let miss = get(&owner, PAGE).await;
-    assert_eq!(with_ticket(&owner, "PUT", PAGE, &miss, "new").await.status, 200);
-    assert_eq!(level_once_upgraded(&owner, "n1").await, 1);
-    assert_eq!(call(&owner, "DELETE", PAGE, &[], "").await.status, 204);
-    assert_eq!(level_once_upgraded(&owner, "n1").await, 2);
-}

@@ -1,4 +1,4 @@
-//! Commands against a server that answers as an older node or a failing proxy does.
+//! Commands against a server that answers as a failing proxy does.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;

@@ -191,14 +191,13 @@ async fn a_survivor_goes_on_when_two_of_three_machines_are_gone_and_what_is_old_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn document_versions_jump_after_a_recovery_also_in_a_cluster_that_was_still_at_level_1() {
+async fn document_versions_jump_after_a_recovery() {
     const TARIFF: &str = "/v1/documents/tariff";
-    let mut cluster = Cluster::start_as("0.3.9", 3).await;
+    let mut cluster = Cluster::start(3).await;
     assert_eq!(call(&cluster.client(2), "PUT", TARIFF, &[], "29").await.json()["version"], 1);
     cluster.has_one_history(&[0, 1, 2]).await;
     let kept = cluster.dir.path().join("kept");
     lose_two_of_three(&mut cluster, &kept).await;
-    assert_eq!(level_once_upgraded(&cluster.owner(2), "n3").await, 1);
     let next = call(&cluster.client(2), "PUT", TARIFF, &[], "31").await;
     assert!(next.json()["version"].as_u64() > Some(1_000_000), "{next:?}");
 }

@@ -92,8 +92,6 @@ async fn every_page_is_locked_down_and_light() {
                 ("/claim", "/sign-in"),
                 ("/sign-in/oidc", "/sign-in"),
                 ("/sign-in/oidc/callback", "/sign-in"),
-                ("/shared", "/convergence"),
-                ("/lab", "/ring#what-if"),
                 ("/manual", "/manual/"),
             ];
             assert!(leads.contains(&(path, reply.header("location").unwrap())), "{path}: {reply:?}");
@@ -392,10 +390,6 @@ async fn what_if_answers_what_an_address_asks_and_refuses_what_is_no_question() 
     }
     let hostile = ann.page("/ring?zone=%22%3E%3Cscript%3Ealert(1)%3C/script%3E").await;
     assert!(!hostile.contains("<script>alert"), "{hostile}");
-    for (old, new) in [("/lab", "/ring#what-if"), ("/shared", "/convergence")] {
-        let moved = ann.get(old).await;
-        assert_eq!((moved.status, moved.header("location")), (303, Some(new)), "{old}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

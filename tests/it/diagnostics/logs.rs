@@ -96,14 +96,14 @@ async fn a_level_is_changed_for_a_time_and_ends_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(&dir.path().join("data")).await;
     let set = async |level: &str, lasts: &str| {
-        let body = json!({ "target": "ringfort::node::worker", "level": level, "for": lasts }).to_string();
+        let body = json!({ "target": "ringfort::runtime::worker", "level": level, "for": lasts }).to_string();
         call(&node.owner(), "POST", "/v1/log-level", &[], body).await
     };
     assert_eq!(set("trace", "1s").await.json()["refused"], json!([]));
     let lines = async || {
         // Looking through a book is such a task itself.
         let _looked = page(&node, "limit=1").await;
-        let found = page(&node, "target=ringfort::node::worker&limit=1000").await;
+        let found = page(&node, "target=ringfort::runtime::worker&limit=1000").await;
         found["lines"].as_array().unwrap().len()
     };
     // Tasks begin whenever somebody comes.

@@ -30,7 +30,7 @@ fn signal_thread(process: i64, name: &str, signal: Signal) {
 
 fn assert_first_thread_is_in_drill(report: &Report) {
     let mut frames = report.backtrace.iter().take_while(|line| !line.starts_with("thread "));
-    assert!(frames.any(|frame| frame.contains("ringfort::node::diagnostics::drill::")), "{:#?}", report.backtrace);
+    assert!(frames.any(|frame| frame.contains("ringfort::runtime::drill::")), "{:#?}", report.backtrace);
     assert!(report.thread.as_ref().unwrap().starts_with("worker"), "{:?}", report.thread);
 }
 

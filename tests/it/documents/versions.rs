@@ -201,9 +201,7 @@ async fn scopes_and_limited_tokens_hold_under_every_path() {
     let dispatch = node.client("dispatch", &["routes"]).await;
     let data = node.client("data", &["data"]).await;
     let table = json!({ "rules": [{ "path": "/s/*", "to": "bucket:b" }] }).to_string();
-    assert!(
-        put(&dispatch, "/v1/documents/routes", &table).await["notes"][0].as_str().unwrap().contains("no bucket `b`")
-    );
+    assert!(put(&dispatch, "/v1/routes", &table).await["notes"][0].as_str().unwrap().contains("no bucket `b`"));
     for (caller, path) in [(&data, "/v1/routes"), (&data, "/v1/documents/%72outes"), (&dispatch, TARIFF)] {
         assert_eq!(call(caller, "PUT", path, &[], table.clone()).await.status, 403, "{path}");
     }

@@ -182,31 +182,6 @@ async fn a_release_installs_in_the_window_and_a_failing_one_is_held() {
 }
 
 #[tokio::test]
-async fn the_window_does_not_repeat_a_release_that_was_rolled_back_at_level_two() {
-    let hub = Hub::start().await;
-    let data = hub.vendor.path("north");
-    Node::start_with(&data, &[], &[("RINGFORT_TEST_RELEASE", "0.4.9")]).await.stop();
-    let site = updatable_site(&hub, "north").await;
-
-    let file = release(hub.vendor.dir.path(), "9.0.0", "");
-    assert_eq!(call(&site.owner(), "POST", "/v1/update", &[], file.clone()).await.status, 202);
-    assert_eq!(ends(&site, &["complete", "stopped"]).await["release"], "9.0.0");
-    assert_eq!(ask(&site.owner(), "POST", "update/rollback", json!({})).await.status, 200);
-    let view = eventually("the rollback", async || {
-        Some(ends(&site, &["complete", "finished"]).await).filter(|view| view["release"] != "9.0.0")
-    })
-    .await;
-    assert_eq!(view["level"], 2);
-
-    offer_release(&hub, "9.0.0", file).await;
-    set(&site.owner(), "update_window", ALWAYS).await;
-    hub.enrol(&site.owner(), "north").await;
-    hub.until_round_trip("north").await;
-    assert!(!audit(&site).await.contains("update window"));
-    assert_eq!(get(&site.owner(), "update").await["release"], view["release"]);
-}
-
-#[tokio::test]
 async fn a_checked_offer_does_not_install_once_the_hub_holds_it() {
     let hub = Hub::start().await;
     let site = hub.vendor.site("north").await;

@@ -49,13 +49,6 @@ impl Cluster {
         Self::start_by(Command::new(binary), nodes).await
     }
 
-    /// The nodes pass for this release until they are started again.
-    pub async fn start_as(release: &str, nodes: u16) -> Self {
-        let mut command = Command::new(support::BINARY);
-        command.env("RINGFORT_TEST_RELEASE", release);
-        Self::start_by(command, nodes).await
-    }
-
     async fn start_by(command: Command, nodes: u16) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), command, &["--nodes", &nodes.to_string()]).await
     }

@@ -57,17 +57,6 @@ pub async fn ends(node: &Node, ends: &[&str]) -> Value {
     .await
 }
 
-/// Waits until the cluster knows that this machine runs the program under test, and returns the format level.
-pub async fn level_once_upgraded(owner: &Client, machine: &str) -> Value {
-    eventually("the new release is known", async || {
-        let members = call(owner, "GET", "/v1/members", &[], "").await.json();
-        let is_upgraded = |member: &Value| member["name"] == machine && member["release"] == env!("CARGO_PKG_VERSION");
-        members["members"].as_array()?.iter().any(is_upgraded).then_some(())
-    })
-    .await;
-    call(owner, "GET", "/v1/update", &[], "").await.json()["level"].take()
-}
-
 /// The oldest release that can open data at this build's highest format level.
 pub fn required_release() -> String {
     Level::NEWEST.format().unwrap().release

@@ -13,7 +13,7 @@ use crate::support::{Ask, call, eventually};
 
 const OWN: &str = env!("CARGO_PKG_VERSION");
 /// This program as a release below the format level.
-const AS_OLDER: [&str; 2] = ["env", "RINGFORT_TEST_RELEASE=0.2.9"];
+const AS_OLDER: [&str; 2] = ["env", "RINGFORT_TEST_RELEASE=0.5.9"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rolling_update_fails_no_write_and_new_formats_wait_for_its_finish() {
@@ -62,7 +62,7 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_warns_during_an_upgrade_by_hand() {
-    let mut site = Site::start(&["env", "RINGFORT_TEST_RELEASE=0.4.9"]).await;
+    let mut site = Site::start(&AS_OLDER).await;
     set(&site.nodes[0].owner(), "app_unsigned", "true").await;
     site.nodes[0].kill();
     site.in_front.clear();
@@ -73,7 +73,7 @@ async fn a_deployment_warns_during_an_upgrade_by_hand() {
     let vendor = Vendor::new();
     vendor.pack("1", "export default { fetch: () => new Response() }");
     let plan = apply(&site.nodes[0].owner(), vendor.pack_with(&["--unsigned"])).await;
-    assert!(plan["notes"].to_string().contains("machine n2 still runs release 0.4.9"), "{plan}");
+    assert!(plan["notes"].to_string().contains("machine n2 still runs release 0.5.9"), "{plan}");
 }
 
 /// Has a machine check a build of release 9.0.0 whose program has this comment.

@@ -197,7 +197,7 @@ async fn a_program_below_the_level_of_its_data_stops_with_a_clear_sentence() {
     let mut node = machine(dir.path()).await;
     assert_eq!(call(&node.owner(), "GET", "/v1/update", &[], "").await.json()["level"], 4);
     node.stop();
-    let mut older = Node::spawn(&node.data, &[], &[("RINGFORT_TEST_RELEASE", "0.2.9")]);
+    let mut older = Node::spawn(&node.data, &[], &[("RINGFORT_TEST_RELEASE", "0.5.9")]);
     assert_eq!(older.wait().code(), Some(78));
     assert!(
         older.log().contains(&format!("is intact, but it needs release {}", required_release())),
@@ -217,15 +217,7 @@ async fn an_update_passes_if_the_first_bucket_holds_files() {
     assert_eq!(call(&node.owner(), "PUT", "/v1/buckets/firmware", &[], r#"{"kind":"file"}"#).await.status, 201);
     call(&node.owner(), "POST", "/v1/update", &[], release(dir.path(), "9.0.0", "")).await;
 
-    // The installed program of an earlier release sends this request, and needs a page.
-    let probe = "/v1/kv/firmware?limit=1";
-    let status = async |path| Some(node.owner().send(Method::GET, path, &[], full_body("")).await.ok()?.head.status);
-    support::eventually("a page", async || status(probe).await.filter(hyper::StatusCode::is_success)).await;
-    // The socket is gone for a moment while the releases switch.
-    assert_eq!(support::eventually("a response", async || status("/v1/kv/firmware").await).await, 409);
-
     assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], "9.0.0");
-    assert_eq!(call(&node.owner(), "GET", probe, &[], "").await.status, 409);
 }
 
 #[tokio::test]

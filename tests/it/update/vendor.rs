@@ -13,10 +13,13 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
+use crate::support::apps::set;
 use crate::support::node::GRACE_EXPIRED;
 use crate::support::timing::assert_within;
 use crate::support::update::{ends, release, trusted};
 use crate::support::{Node, call, eventually};
+
+const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 
 /// Serves files by their paths, and redirects `/moved` to `/new/list.json`. Returns its port.
 async fn server(files: BTreeMap<String, Vec<u8>>) -> u16 {
@@ -61,6 +64,32 @@ async fn a_moved_list_is_followed_without_any_authorities_and_pre_releases_are_t
         assert_eq!(fetched.json()["update"]["release"], name, "{fetched:?}");
         assert_eq!(ends(&node, &["complete", "stopped"]).await["release"], name);
     }
+}
+
+#[tokio::test]
+async fn a_checked_release_begins_only_while_the_list_has_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let list = |releases| json!({ "schema": 1, "releases": releases }).to_string().into_bytes();
+    let listed = json!([{ "version": "9.0.0", "assets": [{ "name": TARGET, "url": "file" }] }]);
+    let files = [("/with", list(listed)), ("/without", list(json!([]))), ("/file", release(dir.path(), "9.0.0", ""))];
+    let port = server(files.map(|(path, body)| (path.to_owned(), body)).into()).await;
+
+    let node = machine(dir.path(), &[]).await;
+    let use_list = async |name| set(&node.owner(), "update_url", &format!("http://127.0.0.1:{port}/{name}")).await;
+    let post = async |path, body| call(&node.owner(), "POST", path, &[FORM], body).await.status;
+
+    for (check, body) in [("/v1/hub/offers/release/check", "{}"), ("/settings/updates/order", "order=fetch")] {
+        use_list("with").await;
+        assert!(post(check, body).await < 400, "{check}");
+
+        for (list, status) in [("without", 409), ("missing", 422)] {
+            use_list(list).await;
+            assert_eq!(post("/v1/update/resume", "").await, status, "{check} {list}");
+        }
+    }
+
+    use_list("with").await;
+    assert_eq!(post("/v1/update/resume", "").await, 200);
 }
 
 #[tokio::test]

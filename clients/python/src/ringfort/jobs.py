@@ -25,8 +25,6 @@ log = logging.getLogger("ringfort")
 
 # A node keeps no more of an error.
 ERROR_BYTES_MAX = 1024
-# An old node costs one refused request in this time, and an updated one is soon noticed.
-NEXT_PAUSE_S = 300.0
 NOT_PLAIN = (
     "the function must finish its job before it returns; wrap an async one: lambda job: asyncio.run(handle(job))"
 )
@@ -37,21 +35,11 @@ class NextTake:
 
     def __init__(self, group: str | None, lease: float) -> None:
         self.group, self.lease = group, lease
-        self._paused_until = 0.0
-
-    @property
-    def is_paused(self) -> bool:
-        return time.monotonic() < self._paused_until
 
     def as_field(self) -> dict[str, Any]:
         # The same text as in the query of a take, which also accepts a number or a UUID.
         group = {} if self.group is None else {"group": spelled(self.group).decode()}
         return {"next": group | {"lease": duration(self.lease)}}
-
-    def note_refusal(self, refused: Refused) -> None:
-        # Ringfort 0.4.0 does not know the field.
-        if refused.status in (400, 422):
-            self._paused_until = time.monotonic() + NEXT_PAUSE_S
 
 
 class Job:
@@ -126,7 +114,7 @@ class Job:
     def _run(self, handle: Callable[["Job"], object], stop: threading.Event, next_take: NextTake) -> "Job | None":
         """Returns the next job if the report has leased one."""
         if time.monotonic() >= self._latest_start:
-            self._give_back(TimeoutError("the job reached its worker after its TTL or its lease"), stop.is_set)
+            self._deliver(self.release, stop.is_set)
             return None
 
         ended, process = threading.Event(), this_process()
@@ -141,7 +129,7 @@ class Job:
             except (KeyboardInterrupt, SystemExit) as error:
                 if is_planned_stop(error) and this_process() == process and not self._is_reported:
                     # The process is about to end, so it does not wait through an outage.
-                    self._give_back(error, is_over=lambda: True)
+                    self._deliver(self.release, is_over=lambda: True)
                 raise
 
             if inspect.isawaitable(result) or isinstance(result, Generator | AsyncGenerator | Future):
@@ -174,7 +162,7 @@ class Job:
 
         # Even if the outage has outlasted the lease: the receipt is valid until the next take.
         if failure is not None and is_transient(failure, Place(self._path, self.group)):
-            self._give_back(failure, stop.is_set)
+            self._deliver(self.release, stop.is_set)
             return None
 
         # A function that has seen `is_lost` may have returned early. One that has not is done, however late.
@@ -184,13 +172,14 @@ class Job:
 
         def report() -> Job | None:
             # Only the first attempt asks for a job, because a lost answer may have leased one.
-            if next_take and not (self._is_reported or next_take.is_paused or stop.is_set()):
+            if next_take and not (self._is_reported or stop.is_set()):
                 try:
                     return self._report_and_take(failure, next_take)
                 except Fenced:
                     raise
                 except Refused as refused:
-                    next_take.note_refusal(refused)
+                    # Only the take may have been refused, for example because the token lacks the right to it.
+                    log.debug("the report of the job %s takes no other: %s", self.id, refused)
 
             if failure is None:
                 self.done()
@@ -223,18 +212,6 @@ class Job:
         self._is_reported = True
         self._report(verb, "repeat", fields, next_take=next_take, reader=reader)
         return following
-
-    def _give_back(self, reason: BaseException | str, is_over: Callable[[], bool]) -> None:
-        def release_or_fail() -> None:
-            try:
-                self.release()
-            except Fenced:
-                raise
-            except Refused:
-                # Ringfort 0.4.0 lacks the route. Without a report, the job would wait for the end of its lease.
-                self.fail(reason)
-
-        self._deliver(release_or_fail, is_over)
 
     def _deliver(self, report: Callable[[], T], is_over: Callable[[], bool]) -> T | None:
         """Repeats a report through an outage."""

@@ -218,7 +218,7 @@ def run_chain(job: Job, handle: Callable[[Job], object], stop: threading.Event, 
     """Runs the job, and then each one that a report brings."""
     while following := job._run(handle, stop, next_take):
         if stop.is_set():
-            following._give_back("the job reached its worker after the stop", stop.is_set)
+            following._deliver(following.release, stop.is_set)
             return
         job = following
 

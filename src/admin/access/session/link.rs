@@ -28,7 +28,6 @@ pub(super) struct Link {
     /// Tells the user from a later one with the same name.
     user_made_ms: u64,
     maker: IssuingAdmin,
-    made_ms: u64,
     until: Instant,
 }
 
@@ -38,7 +37,7 @@ impl Link {
         let user = state.users.get(&self.user);
         self.until > time::mono()
             && user.is_some_and(|user| user.made_ms == self.user_made_ms && user.password_hash == self.password_hash)
-            && self.maker.still_authorizes(state, self.made_ms, WallTime::now().as_millis())
+            && self.maker.still_authorizes(state, WallTime::now().as_millis())
     }
 }
 
@@ -65,7 +64,6 @@ impl Access {
             password_hash: known.password_hash.clone(),
             user_made_ms: known.made_ms,
             maker: caller.as_maker(&state)?,
-            made_ms: WallTime::now().as_millis(),
             until: time::mono() + ttl,
         };
         let code = codec::base64url(&random_secret()?);

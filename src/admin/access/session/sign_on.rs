@@ -22,7 +22,6 @@ use ringfort_base::{checksum, codec};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::access::sign_on;
 use ringfort_proto::control::difference::private;
-use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Command, Refused, User};
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::Runtime;
@@ -255,8 +254,6 @@ impl SignOn {
             return Err(self.note(Failure::Refused(why)));
         }
         if state.users.get(&name).is_none_or(|known| known.scopes != scopes) {
-            // An older release would show the mark as a password.
-            self.control.require_level(&caller, Level::TWO).await?;
             let user = User { password_hash: mark.clone(), scopes, made_ms: WallTime::now().as_millis() };
             let command = Command::PutUser { name: name.clone(), user };
             self.change_user(&caller, command.in_words(), command).await?;

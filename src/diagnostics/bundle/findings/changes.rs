@@ -11,7 +11,6 @@ use ringfort_observe::alarm::remedy::Remedy;
 use ringfort_observe::outcomes::{OK, Series, WRITES};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::diagnostics::alarm_code::Code;
-use ringfort_proto::legacy;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
 /// An alarm about refusals or a backlog is raised up to this long after its problem has begun.
@@ -20,8 +19,7 @@ const ALARM_LAG_MS: u64 = 30_000;
 /// The changes in the timeline, the latest first.
 fn timeline_changes(documents: &Documents) -> Vec<Change> {
     let change = |entry: &Value| {
-        let facts = parse_at(entry, "/facts")
-            .unwrap_or_else(|| legacy::event_facts(&text(entry, "/kind"), &text(entry, "/text")));
+        let facts = parse_at(entry, "/facts")?;
         Change::new(text(entry, "/at"), text(entry, "/text"), facts)
     };
     list(documents, "timeline", "/entries").iter().rev().filter_map(change).collect()

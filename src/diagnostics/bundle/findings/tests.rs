@@ -79,7 +79,7 @@ fn what_raises_no_alarm_is_found_too() {
 
 #[test]
 fn damage_is_found_in_the_lines_of_each_module_that_opens_files() {
-    for (target, count) in [("ringfort::node::open::damaged_files", 1), ("ringfort::node::sinks", 0)] {
+    for (target, count) in [("ringfort::node::open::damaged_files", 1), ("ringfort::features::sinks", 0)] {
         let line = json!({ "name": "n1", "target": target, "fields": { "kept_as": "marks.damaged" }, "message": "damaged marks are set aside" });
         assert_eq!(Findings::of(&[("log", json!({ "lines": [line] }))].into()).earlier.len(), count, "{target}");
     }

@@ -150,7 +150,7 @@ mod tests {
             heard(Some(both)),
             [(3, OwnerAnswer::Owner(from, Input::Digest(None))), (7, OwnerAnswer::Stale(from, 9))]
         );
-        for bad in [None, Some(Response::Contexts(vec![Ok(None)])), Some(Response::Digest(None))] {
+        for bad in [None, Some(Response::Contexts(vec![Ok(None)])), Some(Response::Received)] {
             assert_eq!(heard(bad), [3, 7].map(|at| (at, OwnerAnswer::Owner(from, Input::Refused))));
         }
     }

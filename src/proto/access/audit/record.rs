@@ -87,7 +87,7 @@ pub enum Detail {
     },
     /// The hash of an edited key.
     Key(u64),
-    /// A release that came as the hub's offer of the file with this SHA-256. Needs format level 3.
+    /// A release that came as the hub's offer of the file with this SHA-256, or with zeros from the vendor's list.
     OfferedRelease {
         preview: Box<Preview>,
         sha256: [u8; 32],

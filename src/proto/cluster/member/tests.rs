@@ -500,7 +500,7 @@ fn what_a_node_says_of_itself_reaches_everybody() {
     world.until(20_000, World::all_up);
     let disk = DiskNews { free: 5, total: 9, stored: 2 };
     let handoff = HandoffNews { bytes: 70, bytes_per_s: 7, eta_s: Some(3) };
-    let release = "0.2.0".into();
+    let release = "1.2.0".into();
     let serving = Serving::Yes;
     let load = 3;
     let requests_per_s = 11;

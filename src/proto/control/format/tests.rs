@@ -1,19 +1,15 @@
 //! When the level may rise, whom it keeps out, and its stored bytes.
 
-use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
-use crate::control::fleets::FleetCommand;
-use crate::control::format::{Format, Level};
+use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Admission, Change};
-use crate::control::schemas::SchemaCommand;
 use crate::control::update::{Progress, ReleaseFile, UpdateCommand};
 use crate::control::{Applied, Command, Refused, State};
-use crate::kv::index;
 use ringfort_base::codec;
-use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::id::NodeId;
 
 fn raise(state: &mut State) -> Result<Applied, Refused> {
-    state.apply(Command::RaiseLevel(Level::ONE.format().unwrap()))
+    state.apply(Command::RaiseLevel(Level::FOUR.format().unwrap()))
 }
 
 fn all_run(state: &mut State, release: &str) {
@@ -27,25 +23,25 @@ fn admit(state: &mut State, release: &str) -> Result<Applied, Refused> {
     state.apply(Command::Cluster(Change::Admit(Box::new(admission))))
 }
 
-/// One machine that was updated from 0.2.0, and can go back.
+/// One machine that was updated from 0.5.0, and can go back.
 fn updated() -> State {
     let mut state = begun();
     let file = ReleaseFile { bytes: 9, sha256: [1; 32] };
-    all_run(&mut state, "0.2.0");
-    let offer = UpdateCommand::Offer { release: "0.3.0".to_owned(), file, at_ms: 5, waits: false };
+    all_run(&mut state, "0.5.0");
+    let offer = UpdateCommand::Offer { release: "0.6.0".to_owned(), file, at_ms: 5, waits: false };
     let report =
         UpdateCommand::Report { node: NodeId(1), of_ms: 5, progress: Progress::Updated { away_ms: 0, failed: 0 } };
     for command in [offer, report] {
         state.apply(Command::Update(command)).unwrap();
     }
-    all_run(&mut state, "0.3.0");
+    all_run(&mut state, "0.6.0");
     state
 }
 
 #[test]
 fn a_release_reads_the_levels_up_to_its_own() {
-    let levels = ["", "0.2.9", "0.3.0-rc.1", "0.3.0", "0.4.0", "7.0.0"].map(|name| Level::of(name).0);
-    assert_eq!(levels, [0, 0, 0, 1, 2, 4]);
+    let levels = ["", "0.5.0-rc.1", "0.5.0", "0.6.0-rc.1", "0.6.0", "7.0.0"].map(|name| Level::of(name).0);
+    assert_eq!(levels, [0, 0, 3, 3, 4, 4]);
     assert_eq!(Level::of(env!("CARGO_PKG_VERSION")), Level::NEWEST, "a new level needs a new release");
 }
 
@@ -53,11 +49,11 @@ fn a_release_reads_the_levels_up_to_its_own() {
 fn the_level_waits_until_the_way_back_is_closed() {
     let mut state = updated();
     let refused = raise(&mut state).unwrap_err().to_string();
-    assert!(refused.contains("go back to 0.2.0") && refused.contains("`ringfort update finish`"), "{refused}");
+    assert!(refused.contains("go back to 0.5.0") && refused.contains("`ringfort update finish`"), "{refused}");
     assert_eq!(state, updated());
     state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
     assert_eq!([raise(&mut state), raise(&mut state)], [Ok(Applied::Changed), Ok(Applied::Unchanged)]);
-    assert_eq!(state.level(), Level::ONE);
+    assert_eq!(state.level(), Level::FOUR);
 }
 
 #[test]
@@ -65,16 +61,16 @@ fn a_rollback_that_has_restarted_nobody_yet_holds_the_level_down() {
     let mut state = updated();
     state.apply(Command::Update(UpdateCommand::RollBack { at_ms: 6 })).unwrap();
     assert!(matches!(raise(&mut state), Err(Refused::Level(_))));
-    assert_eq!(state.agreed_release(), "0.2.0");
+    assert_eq!(state.agreed_release(), "0.5.0");
 }
 
 #[test]
 fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
     let mut state = begun();
-    all_run(&mut state, "0.3.0");
-    admit(&mut state, "0.2.0").unwrap();
-    assert!(raise(&mut state).unwrap_err().to_string().contains("still runs 0.2.0"));
-    all_run(&mut state, "0.3.0");
+    all_run(&mut state, "0.6.0");
+    admit(&mut state, "0.5.0").unwrap();
+    assert!(raise(&mut state).unwrap_err().to_string().contains("still runs 0.5.0"));
+    all_run(&mut state, "0.6.0");
     assert_eq!(raise(&mut state), Ok(Applied::Changed));
 }
 
@@ -82,83 +78,16 @@ fn a_cluster_that_is_upgraded_by_hand_gets_there_with_its_last_machine() {
 fn an_older_program_cannot_join_and_its_invite_stays_good() {
     let mut state = begun();
     raise(&mut state).unwrap();
-    assert!(admit(&mut state, "0.2.0").unwrap_err().to_string().contains("needs release 0.3.0"));
-    assert_eq!(admit(&mut state, "0.3.0"), Ok(Applied::Admitted(NodeId(2))));
+    assert!(admit(&mut state, "0.5.0").unwrap_err().to_string().contains("needs release 0.6.0"));
+    assert_eq!(admit(&mut state, "0.6.0"), Ok(Applied::Admitted(NodeId(2))));
 }
 
 #[test]
 fn a_command_above_the_level_is_refused() {
     let mut state = begun();
-    assert!(matches!(state.check_level(Level::ONE), Err(Refused::Level(_))));
+    assert!(matches!(state.check_level(Level::FOUR), Err(Refused::Level(_))));
     raise(&mut state).unwrap();
-    assert_eq!(state.check_level(Level::ONE), Ok(()));
-}
-
-#[test]
-fn the_level_has_these_bytes() {
-    let mut state = State::default();
-    let head = postcard::to_stdvec(&state).unwrap();
-    let format = Format { level: Level(1), release: "0.3.0".to_owned() };
-    state.sections.format = Some(format.clone());
-    let bytes = postcard::to_stdvec(&state).unwrap();
-    let stored =
-        [codec::hex(&Command::RaiseLevel(format).to_bytes()), codec::hex(bytes.strip_prefix(&head[..]).unwrap())];
-    assert_eq!(stored.join("\n"), include_str!("golden_level_1.hex").trim());
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
-}
-
-#[test]
-fn level_two_has_these_bytes() {
-    let mut state = State::default();
-    state.sections.restored_ms = 300;
-    state.sections.first_bucket_of_level_two = Some(BucketId(7));
-    state.sections.site.without_ttl.insert("m".to_owned());
-    let bytes = postcard::to_stdvec(&state).unwrap();
-    let commands = [Command::RaiseFloors { at_ms: 300 }, Command::StartCacheDrops].map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2.hex").trim().rsplit_once('\n').unwrap();
-    assert_eq!(commands.join("\n"), of_commands);
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
-}
-
-#[test]
-fn volumes_and_the_end_of_presence_have_these_bytes() {
-    let mut state = State::default();
-    state.sections.fleet_volumes.insert("m".to_owned(), 300);
-    let bytes = postcard::to_stdvec(&state).unwrap();
-    let volume = Command::Fleet(FleetCommand::SetVolume { name: "m".to_owned(), bytes_per_hour: 300 });
-    let commands = [volume, Command::StopPresence { bucket: "b".to_owned() }].map(|it| codec::hex(&it.to_bytes()));
-    let (of_commands, of_sections) = include_str!("golden_level_2_fleets.hex").trim().rsplit_once('\n').unwrap();
-    assert_eq!(commands.join("\n"), of_commands);
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
-}
-
-#[test]
-fn an_index_with_decimal_commas_needs_level_two_and_has_these_bytes() {
-    let put = |of_type| {
-        let index = index::Definition { field: "/n".to_owned(), of_type };
-        Command::Schema(SchemaCommand::PutIndex { bucket: "b".to_owned(), name: "i".to_owned(), index })
-    };
-    let with_comma = put(index::Type::NumberWithComma);
-    assert_eq!([put(index::Type::Number).level(), with_comma.level()], [Level::ONE, Level::TWO]);
-    assert_eq!(codec::hex(&with_comma.to_bytes()), include_str!("golden_level_2_index.hex").trim());
-}
-
-#[test]
-fn a_fleet_from_before_level_two_keeps_writing_without_a_limit() {
-    let mut state = begun();
-    let create = |state: &mut State, name: &str| {
-        let definition =
-            Definition { keys: Vec::new(), read: vec![Pattern::parse("a").unwrap()], write: Vec::new(), rate: 1 };
-        state.apply(Command::Fleet(FleetCommand::Put { name: name.to_owned(), definition })).unwrap();
-    };
-    raise(&mut state).unwrap();
-    create(&mut state, "old");
-    assert_eq!(state.fleet_volume("old"), 0);
-    state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
-    create(&mut state, "new");
-    assert_eq!([state.fleet_volume("old"), state.fleet_volume("new")], [0, VOLUME_DEFAULT]);
+    assert_eq!(state.check_level(Level::FOUR), Ok(()));
 }
 
 #[test]
@@ -186,37 +115,17 @@ fn prefix_buckets_and_staged_restores_have_these_bytes() {
 
     let put = PutByPrefix { name: "b".to_owned(), definition: Default::default(), strong: Default::default() };
     let old = Unfinished { marker: "m".to_owned(), attempt: None, closed: ["b".to_owned()].into(), opened_from: None };
-    let update = Unfinished { opened_from: Some("t".to_owned()), ..old.clone() }.replacing(&old, Level::THREE);
+    let update = Unfinished { opened_from: Some("t".to_owned()), ..old.clone() }.replacing(&old);
 
     for (command, golden) in
         [(Command::Schema(put), "1d03016201030202000100"), (update, "26016d0001016200016d00010162010174")]
     {
-        assert_eq!(command.level(), Level::THREE);
         assert_eq!(codec::hex(&postcard::to_stdvec(&command).unwrap()), golden);
     }
 }
 
 #[test]
-fn level_three_has_these_bytes() {
-    use crate::app::AppCommand::{AddOutputs, Hold};
-
-    let raise = Command::RaiseStamps { bucket: "b".to_owned(), floor_ms: 300 };
-    let commands = [Command::App(Hold(true)), Command::App(AddOutputs(["b".to_owned()].into())), raise];
-    assert!(commands.iter().all(|command| command.level() == Level::THREE));
-    let (of_commands, of_sections) = include_str!("golden_level_3.hex").trim().rsplit_once('\n').unwrap();
-    assert_eq!(commands.map(|it| codec::hex(&it.to_bytes())).join("\n"), of_commands);
-
-    let mut state = State::default();
-    state.sections.app_site.is_held = true;
-    state.sections.app_site.outputs.insert("b".to_owned());
-    state.sections.stamp_floors.insert(BucketId(7), crate::kv::object::Stamp(300));
-    let bytes = postcard::to_stdvec(&state).unwrap();
-    assert!(codec::hex(&bytes).ends_with(of_sections), "{}", codec::hex(&bytes));
-    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
-}
-
-#[test]
-fn secrets_groups_and_the_scopes_for_pages_have_these_bytes_and_need_level_three() {
+fn secrets_groups_and_the_scopes_for_pages_have_these_bytes() {
     use crate::access::scope::Scope;
     use crate::app::AppCommand::SetSecret;
     use crate::control::secret::Secret;
@@ -228,7 +137,6 @@ fn secrets_groups_and_the_scopes_for_pages_have_these_bytes_and_need_level_three
         Command::SetScopes { name: "u".to_owned(), scopes: vec![Scope::App, Scope::AppRead] },
         Command::RestoreUserId { name: "u".to_owned(), made_ms: 7 },
     ];
-    assert!(commands.iter().all(|command| command.level() == Level::THREE));
     let expected = [35, 8, 1, b'a', 1, 1, b's', 40, 1, b'u', 1, 1, b'g', 9, 1, b'u', 2, 8, 9, 41, 1, b'u', 7];
     assert_eq!(postcard::to_stdvec(&commands).unwrap(), expected);
 

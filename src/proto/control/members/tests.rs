@@ -11,14 +11,14 @@ use crate::control::part::Part;
 use crate::control::{Applied, ClusterIdentity, Command, Refused, State};
 use ringfort_base::id::{ClusterId, NodeId};
 
-pub(in crate::control) fn begun() -> State {
+pub(crate) fn begun() -> State {
     let mut state = State::default();
     let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [3; 32] };
     assert_eq!(state.apply(Command::Begin(birth)), Ok(Applied::Made));
     state
 }
 
-pub(in crate::control) fn admission(secret: u8, key: u8) -> Admission {
+pub(crate) fn admission(secret: u8, key: u8) -> Admission {
     Admission {
         secret_hash: [secret; 32],
         key: [key; 32],
@@ -27,7 +27,7 @@ pub(in crate::control) fn admission(secret: u8, key: u8) -> Admission {
         weight: 100,
         addresses: vec![format!("10.0.0.{key}:7400")],
         url: Some(format!("https://n{key}.example:7443")),
-        release: "0.2.0".into(),
+        release: "1.2.0".into(),
         at_ms: 50,
     }
 }
@@ -144,7 +144,7 @@ fn what_a_node_says_of_itself_is_checked() {
     }
     let good = Admission { addresses: vec!["[fe80::1%eth0]:7400".into(), "n.example:1".into()], ..admission(1, 1) };
     assert_eq!(admit(&mut state, good), Ok(Applied::Admitted(NodeId(2))), "no refusal used the invite up");
-    let said = Announcement { addresses: vec![], url: None, release: "0.3.0".into(), name: Some("a".into()) };
+    let said = Announcement { addresses: vec![], url: None, release: "1.3.0".into(), name: Some("a".into()) };
     let announce = |node, announcement: Announcement| Change::Announce { node: NodeId(node), announcement };
     assert_eq!(change(&mut state, announce(2, said.clone())), Ok(Applied::Changed));
     assert_eq!(change(&mut state, announce(2, said.clone())), Ok(Applied::Unchanged));

@@ -35,7 +35,7 @@ fn three(pinned: u8) -> State {
             context_secret: [0; 32],
         }))
         .unwrap();
-    state.apply(Command::RaiseLevel(Level::TWO.format().unwrap())).unwrap();
+    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
     let member = state.members[&NodeId(1)].clone();
     state.members.extend([2, 3].map(|node| (NodeId(node), member.clone())));
     state.next_node = 4;

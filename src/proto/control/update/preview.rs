@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
 use crate::control::State;
-use crate::control::format::Level;
 use crate::control::update::ReleaseFile;
 use ringfort_base::codec;
 
@@ -16,6 +15,19 @@ pub struct Preview {
     pub release: String,
     pub file: ReleaseFile,
 }
+
+/// Where a release came from. One from the vendor begins only if the vendor still offers it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    Upload,
+    /// The list at `update_url`.
+    List,
+    /// The hub has offered the file with this SHA-256.
+    Hub([u8; 32]),
+}
+
+/// Stands for the digest of an offer in a list, which names none.
+const NO_DIGEST: [u8; 32] = [0; 32];
 
 impl Preview {
     /// The audit text that records the preview.
@@ -35,9 +47,13 @@ impl Preview {
         AuditRecord::from(action).with_detail(Detail::Release(Box::new(self.clone())))
     }
 
-    /// The record of a check whose file the hub has offered with this SHA-256.
     #[must_use]
-    pub fn audit_record_of_offer(&self, sha256: [u8; 32]) -> AuditRecord {
+    pub fn audit_record_of_check(&self, origin: Origin) -> AuditRecord {
+        let sha256 = match origin {
+            Origin::Upload => return self.audit_record(AuditAction::CheckRelease),
+            Origin::List => NO_DIGEST,
+            Origin::Hub(sha256) => sha256,
+        };
         let detail = Detail::OfferedRelease { preview: Box::new(self.clone()), sha256 };
         AuditRecord::from(AuditAction::CheckRelease).with_detail(detail)
     }
@@ -51,15 +67,18 @@ impl State {
             return None;
         };
 
-        let replaced = self.check_offer(&preview.release, preview.file, Level::NEWEST).ok()??;
+        let replaced = self.check_offer(&preview.release, preview.file).ok()??;
         Some((Preview::clone(preview), replaced, at_ms))
     }
 
-    /// The version and the offered SHA-256 of the waiting release, if it came from the hub.
+    /// The version of the waiting release, and where it came from.
     #[must_use]
-    pub fn waiting_offer(&self) -> Option<(String, [u8; 32])> {
-        let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else { return None };
-        self.waiting_release().map(|(preview, ..)| (preview.release, *sha256))
+    pub fn waiting_origin(&self) -> Option<(String, Origin)> {
+        let (preview, ..) = self.waiting_release()?;
+        let (Detail::OfferedRelease { sha256, .. }, _) = self.open_check()? else {
+            return Some((preview.release, Origin::Upload));
+        };
+        Some((preview.release, if *sha256 == NO_DIGEST { Origin::List } else { Origin::Hub(*sha256) }))
     }
 
     /// The last check of a release and its time, unless an admin has since cancelled it or begun an update.

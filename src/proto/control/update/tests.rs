@@ -8,9 +8,8 @@ use crate::control::format::Level;
 use crate::control::members::tests::{admission, begun};
 use crate::control::members::{Announcement, Change};
 use crate::control::update::preview::Preview;
-use crate::control::update::{Action, CRASH_LOOP, Local, Progress, ReleaseFile, Rollout, Stage, Update, UpdateCommand};
+use crate::control::update::{Action, CRASH_LOOP, Local, Progress, ReleaseFile, Stage, Update, UpdateCommand};
 use crate::control::{Applied, Command, Refused, State};
-use ringfort_base::codec;
 use ringfort_base::id::NodeId;
 use ringfort_test_deps::rounds;
 
@@ -44,12 +43,13 @@ fn offer(release: &str) -> UpdateCommand {
 impl Site {
     fn of_three() -> Self {
         let mut state = begun();
+        state.sections.format = Level::OLDEST.format();
         for (secret, key) in [(1, 2), (2, 3)] {
             let invite = Change::Invite { hash: [secret; 32], made_ms: 1, expires_ms: 100, replaces: None };
             state.apply(Command::Cluster(invite)).unwrap();
             state.apply(Command::Cluster(Change::Admit(Box::new(admission(secret, key))))).unwrap();
         }
-        let machine = Machine { running: "0.2.0".to_owned(), has: vec!["0.2.0".to_owned()], refused: None };
+        let machine = Machine { running: "1.2.0".to_owned(), has: vec!["1.2.0".to_owned()], refused: None };
         let machines = [1, 2, 3].map(|node| (NodeId(node), machine.clone())).into();
         let mut site = Self { state, machines, bad: None, away_at_most: 0, down: BTreeSet::new() };
         site.announce();
@@ -126,11 +126,11 @@ impl Site {
 fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look() {
     for draw in 1..rounds(11, 200) {
         let mut site = Site::of_three();
-        assert_eq!(apply(&mut site.state, offer("0.3.0")), Ok(Applied::Made));
-        assert_eq!(site.state.agreed_release(), "0.2.0");
+        assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made));
+        assert_eq!(site.state.agreed_release(), "1.2.0");
         site.run(draw);
-        assert_eq!((site.running(), site.away_at_most), (vec!["0.3.0"; 3], 1), "{draw}");
-        assert_eq!(site.state.agreed_release(), "0.2.0", "there is a way back");
+        assert_eq!((site.running(), site.away_at_most), (vec!["1.3.0"; 3], 1), "{draw}");
+        assert_eq!(site.state.agreed_release(), "1.2.0", "there is a way back");
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
         assert_eq!(
             apply(&mut site.state, UpdateCommand::RollBack { at_ms: 10 }),
@@ -138,11 +138,11 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
             "a second press"
         );
         site.run(draw);
-        assert_eq!((site.running(), site.away_at_most), (vec!["0.2.0"; 3], 1), "{draw}");
-        assert_eq!(apply(&mut site.state, offer("0.3.0")), Ok(Applied::Made), "once more");
+        assert_eq!((site.running(), site.away_at_most), (vec!["1.2.0"; 3], 1), "{draw}");
+        assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made), "once more");
         site.run(draw);
         apply(&mut site.state, UpdateCommand::Finish).unwrap();
-        assert_eq!(site.state.agreed_release(), "0.3.0");
+        assert_eq!(site.state.agreed_release(), "1.3.0");
         assert!(apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).is_err());
     }
 }
@@ -151,49 +151,46 @@ fn all_machines_are_updated_one_at_a_time_and_back_in_whatever_order_they_look()
 fn the_first_failure_stops_all_until_somebody_says_otherwise() {
     for draw in 1..rounds(6, 50) {
         let mut site = Site::of_three();
-        site.bad = Some((NodeId(2), "0.3.0"));
-        apply(&mut site.state, offer("0.3.0")).unwrap();
+        site.bad = Some((NodeId(2), "1.3.0"));
+        apply(&mut site.state, offer("1.3.0")).unwrap();
         site.run(draw);
-        assert_eq!(site.running(), ["0.3.0", "0.2.0", "0.2.0"], "{draw}");
-        assert!(apply(&mut site.state, offer("0.3.1")).is_err(), "the one before is not over");
+        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"], "{draw}");
+        assert!(apply(&mut site.state, offer("1.3.1")).is_err(), "the one before is not over");
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
         site.run(draw);
-        assert_eq!(site.running(), ["0.2.0"; 3], "{draw}");
+        assert_eq!(site.running(), ["1.2.0"; 3], "{draw}");
         assert_eq!(site.state.update.rollout.as_ref().unwrap().stage, Stage::Finished);
-        assert_eq!(apply(&mut site.state, offer("0.3.1")), Ok(Applied::Made));
+        assert_eq!(apply(&mut site.state, offer("1.3.1")), Ok(Applied::Made));
     }
 }
 
 #[test]
-fn nothing_older_is_taken_and_no_release_that_some_machine_cannot_leave() {
+fn nothing_older_than_the_running_release_is_taken() {
     let mut site = Site::of_three();
     let refused = |state: &mut State, release: &str, why: &str| {
         let reason = apply(state, offer(release)).unwrap_err().to_string();
         assert!(reason.contains(why), "{reason}");
     };
-    refused(&mut site.state, "0.2.0", "no update");
-    refused(&mut site.state, "0.1.9", "no update");
-    apply(&mut site.state, offer("0.4.0")).unwrap();
+    refused(&mut site.state, "1.2.0", "no update");
+    refused(&mut site.state, "1.1.9", "no update");
+    apply(&mut site.state, offer("1.4.0")).unwrap();
     site.run(3);
     apply(&mut site.state, UpdateCommand::RollBack { at_ms: 9 }).unwrap();
     site.run(3);
-    refused(&mut site.state, "0.3.0", "has run release 0.4.0");
-    site.machines.get_mut(&NodeId(3)).unwrap().running = "0.1.0".to_owned();
-    site.announce();
-    refused(&mut site.state, "0.5.0", "cannot be updated from here");
+    assert_eq!(apply(&mut site.state, offer("1.3.0")), Ok(Applied::Made), "a fix to the old line");
 }
 
 #[test]
 fn a_machine_that_was_installed_anew_by_hand_is_left_alone_and_an_old_one_is_updated() {
     let mut site = Site::of_three();
-    apply(&mut site.state, offer("0.3.0")).unwrap();
+    apply(&mut site.state, offer("1.3.0")).unwrap();
     site.run(3);
     apply(&mut site.state, UpdateCommand::Finish).unwrap();
-    site.machines.get_mut(&NodeId(1)).unwrap().running = "0.4.0".to_owned();
-    site.machines.insert(NodeId(2), Machine { running: "0.2.0".to_owned(), has: Vec::new(), refused: None });
+    site.machines.get_mut(&NodeId(1)).unwrap().running = "1.4.0".to_owned();
+    site.machines.insert(NodeId(2), Machine { running: "1.2.0".to_owned(), has: Vec::new(), refused: None });
     site.announce();
     site.run(3);
-    assert_eq!(site.running(), ["0.4.0", "0.3.0", "0.3.0"]);
+    assert_eq!(site.running(), ["1.4.0", "1.3.0", "1.3.0"]);
 }
 
 #[test]
@@ -201,45 +198,17 @@ fn a_state_without_updates_is_stored_as_before_there_were_any() {
     let mut state = begun();
     let before = postcard::to_stdvec(&state).unwrap();
     assert_eq!(postcard::from_bytes::<State>(&before).unwrap(), state);
-    state.update = Update { newest: "0.3.0".to_owned(), rollout: None };
+    state.update = Update { newest: "1.3.0".to_owned(), rollout: None };
     let with = postcard::to_stdvec(&state).unwrap();
     assert_eq!(with.get(..before.len()), Some(&before[..]));
     assert_eq!(postcard::from_bytes::<State>(&with).unwrap(), state);
 }
 
-const HEAD: &str = "0105302e332e300105302e332e3005302e322e3001090101010101010101010101010101010101010101010101010101010101010101000005";
-const MACHINES: &str = "04010002010302ae0301040303626164";
-
-/// A rollout in each of its stages is stored with these bytes in the control state.
-#[test]
-fn an_update_is_stored_in_these_bytes() {
-    let away = Progress::Updated { away_ms: 430, failed: 1 };
-    let failed = Progress::Failed { reason: "bad".to_owned() };
-    let machines = [(NodeId(1), Progress::Ready), (NodeId(2), Progress::Away), (NodeId(3), away), (NodeId(4), failed)];
-    let rollout = |stage| Rollout {
-        release: "0.3.0".to_owned(),
-        before: "0.2.0".to_owned(),
-        file: Some(FILE),
-        file_before: None,
-        is_back: false,
-        begun_ms: 5,
-        stage,
-        machines: machines.clone().into(),
-    };
-    for (number, stage) in [Stage::Paused, Stage::Going, Stage::Finished].into_iter().enumerate() {
-        let update = Update { newest: "0.3.0".to_owned(), rollout: Some(rollout(stage)) };
-        let sealed = codec::seal(1, b"update", &update);
-        let golden = format!("{HEAD}{number:02x}{MACHINES}");
-        assert!(codec::hex(&sealed).starts_with(&golden), "{}", codec::hex(&sealed));
-        assert_eq!(codec::unseal::<Update>(1, b"update", &sealed), Ok(update));
-    }
-}
-
 fn updated_site() -> Site {
     let mut site = Site::of_three();
-    apply(&mut site.state, offer("0.3.0")).unwrap();
+    apply(&mut site.state, offer("1.3.0")).unwrap();
     site.run(1);
-    assert_eq!(site.running(), ["0.3.0"; 3]);
+    assert_eq!(site.running(), ["1.3.0"; 3]);
     site
 }
 
@@ -248,19 +217,19 @@ fn a_crash_loop_on_one_machine_takes_the_others_back_one_at_a_time() {
     for draw in 0..rounds(5, 50) {
         let mut site = updated_site();
         let machine = site.machines.get_mut(&NodeId(2)).unwrap();
-        (machine.running, machine.refused) = ("0.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
+        (machine.running, machine.refused) = ("1.2.0".to_owned(), Some(format!("it {CRASH_LOOP}")));
         site.announce();
         for node in [2, 3, 1, 3] {
             site.step(NodeId(node), false);
         }
-        assert_eq!(site.running(), ["0.2.0", "0.2.0", "0.3.0"], "n3 waits until the cluster hears from n1 again");
+        assert_eq!(site.running(), ["1.2.0", "1.2.0", "1.3.0"], "n3 waits until the cluster hears from n1 again");
         site.run(draw);
-        assert_eq!(site.running(), ["0.2.0"; 3]);
+        assert_eq!(site.running(), ["1.2.0"; 3]);
         let rollout = site.state.update.rollout.as_ref().unwrap();
         assert!(rollout.machines.values().all(|progress| matches!(progress, Progress::Failed { .. })));
         apply(&mut site.state, UpdateCommand::Resume).unwrap();
         site.run(draw);
-        assert_eq!(site.running(), ["0.3.0"; 3]);
+        assert_eq!(site.running(), ["1.3.0"; 3]);
     }
 }
 
@@ -271,47 +240,51 @@ fn a_rollback_goes_on_without_a_machine_that_is_down_and_takes_it_when_it_return
         site.down.insert(NodeId(1));
         apply(&mut site.state, UpdateCommand::RollBack { at_ms: 6 }).unwrap();
         site.run(draw);
-        assert_eq!(site.running(), ["0.3.0", "0.2.0", "0.3.0"]);
+        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.3.0"]);
         site.run(draw);
-        assert_eq!(site.running(), ["0.3.0", "0.2.0", "0.2.0"]);
+        assert_eq!(site.running(), ["1.3.0", "1.2.0", "1.2.0"]);
         site.down.clear();
         site.run(draw);
-        assert_eq!(site.running(), ["0.2.0"; 3]);
+        assert_eq!(site.running(), ["1.2.0"; 3]);
         assert_eq!(site.state.update.rollout.unwrap().stage, Stage::Finished);
     }
 }
 
 #[test]
 fn a_preview_waits_until_it_is_cancelled_or_begun_and_changes_no_rollout() {
-    let preview = Preview { release: "0.5.0".to_owned(), file: FILE };
+    let preview = Preview { release: "1.5.0".to_owned(), file: FILE };
     let order = |state: &mut State, action, command: Command| {
         let by = Attribution { name: "admin".into(), via: Via::Local, from: None, at_ms: 7 };
-        state
-            .apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action), state.level()))
-            .unwrap();
+        state.apply(command.with_audit(by, "any text".to_owned(), preview.audit_record(action))).unwrap();
     };
 
-    for format in [None, crate::control::format::Level::THREE.format()] {
-        let mut state = updated_site().state;
-        state.sections.format = format;
-        let update = state.update.clone();
+    let mut state = updated_site().state;
+    let update = state.update.clone();
 
-        order(&mut state, AuditAction::CheckRelease, Command::Note);
-        assert_eq!(state.waiting_release(), Some((preview.clone(), "0.3.0".to_owned(), 7)));
-        order(&mut state, AuditAction::CancelRelease, Command::Note);
-        assert_eq!((state.waiting_release(), &state.update), (None, &update));
-        order(&mut state, AuditAction::CheckRelease, Command::Note);
-        order(&mut state, AuditAction::BeginUpdate, Command::Update(offer("0.5.0")));
-        assert_eq!(state.waiting_release(), None);
-    }
+    order(&mut state, AuditAction::CheckRelease, Command::Note);
+    assert_eq!(state.waiting_release(), Some((preview.clone(), "1.3.0".to_owned(), 7)));
+    order(&mut state, AuditAction::CancelRelease, Command::Note);
+    assert_eq!((state.waiting_release(), &state.update), (None, &update));
+    order(&mut state, AuditAction::CheckRelease, Command::Note);
+    order(&mut state, AuditAction::BeginUpdate, Command::Update(offer("1.5.0")));
+    assert_eq!(state.waiting_release(), None);
 }
 
 #[test]
-fn from_level_one_a_fix_may_follow_the_rollback_of_a_newer_release() {
-    let mut state = updated_site().state;
-    apply(&mut state, UpdateCommand::Finish).unwrap();
-    state.update.newest = "0.6.0".to_owned();
-    assert!(apply(&mut state, offer("0.5.0")).unwrap_err().to_string().contains("too old"));
-    state.apply(Command::RaiseLevel(Level::ONE.format().unwrap())).unwrap();
-    assert_eq!(apply(&mut state, offer("0.5.0")), Ok(Applied::Made));
+fn a_release_settles_only_when_the_way_back_from_it_closes() {
+    let settled = |site: &Site| ["1.2.0", "1.3.0", "1.4.0"].map(|name| site.state.update.has_settled(name));
+    assert_eq!(settled(&updated_site()), [true, false, false]);
+
+    for (command, expected) in [
+        (UpdateCommand::Finish, [true, true, false]),
+        (offer("1.4.0"), [false, true, false]),
+        (UpdateCommand::RollBack { at_ms: 9 }, [true, false, false]),
+    ] {
+        let mut site = updated_site();
+        apply(&mut site.state, command).unwrap();
+        assert_eq!(settled(&site), expected);
+
+        site.run(1);
+        assert_eq!(settled(&site), expected);
+    }
 }

@@ -46,7 +46,7 @@ pub enum Refusal {
     /// An `lww` bucket cannot guarantee a condition.
     #[error("an lww bucket cannot keep a condition, as two writers could both succeed; use a bucket of kind `strong`")]
     ConditionOnLww,
-    /// Only nodes of release 0.1.0 send this. It stays to keep the variant numbers on the wire.
+    /// No node sends this. It stays to keep the variant numbers on the wire.
     #[error("a deletion needs the context of the read that it is based on")]
     ContextNeeded,
     /// The operation id was used for another request.

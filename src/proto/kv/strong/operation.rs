@@ -32,9 +32,7 @@ pub enum Operation {
         condition: Condition,
         name: Option<OpId>,
     },
-    /// Needs format level 2.
     Trim(Trim),
-    /// Needs format level 2.
     Queue(Box<Step>),
 }
 

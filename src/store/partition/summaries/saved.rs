@@ -1,4 +1,4 @@
-//! The file `summaries`. It lies in the directory of the index. Older releases ignore it.
+//! The file `summaries`. It lies in the directory of the index.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

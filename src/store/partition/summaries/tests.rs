@@ -290,7 +290,7 @@ fn summaries_that_may_not_describe_the_index_are_rebuilt() {
             2 => fs::write(&file, "damaged").unwrap(),
             3 => fs::remove_dir_all(dir.join("index/db/due")).unwrap(),
             _ => {
-                // Release 0.4.0 starts, and is killed before its first checkpoint.
+                // A release without summaries starts, and is killed before its first checkpoint.
                 let disk = Arc::new(FsDisk::new(dir.join("journal")));
                 let (mut log, _) = recovery::open(disk, SIZES, None, &mut |_, _| Ok(())).unwrap();
                 log.append([record::encode_incarnation(Incarnation(1)).as_slice()]).unwrap();

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use ringfort::base::release::OLDEST_PEER;
 use ringfort::cli::client::Client;
-use ringfort::proto::control::format::Level;
 use ringfort::proto::site::invite;
 use serde_json::{Value, json};
 
@@ -14,7 +14,8 @@ use crate::support::maps::{self, drain, patch};
 use crate::support::register::{self, Held};
 use crate::support::tasks::RARELY;
 use crate::support::update::ends;
-use crate::support::update::old_release::{OWN, as_old, finish_and_raise, old, old_level};
+use crate::support::update::old_release::{OWN, as_old};
+use crate::support::update::scenarios::level_waits_for_finish;
 use crate::support::update::site::Site;
 use crate::support::{Node, Reply, call, eventually, fleets, queues, sinks, sources};
 
@@ -49,14 +50,12 @@ async fn done(client: &Client, method: &str, path: &str, document: Value) -> Rep
 }
 
 async fn furnish(client: &Client, url: &str) -> Held {
-    // Since level 2, a map with a TTL cannot be linked.
-    let tries = if old_level() < Level::TWO { json!({ "kind": "map", "ttl": "1d" }) } else { json!({ "kind": "map" }) };
     for (path, document) in [
         ("buckets/prices", json!({})),
         ("buckets/prices/indexes/name", json!({ "field": "/name" })),
         ("buckets/notes", json!({ "kind": "siblings", "ttl": "30d" })),
         ("buckets/accounts", json!({ "kind": "strong" })),
-        ("buckets/tries", tries),
+        ("buckets/tries", json!({ "kind": "map" })),
         ("buckets/quotes", json!({})),
         ("kv/prices/a", json!({ "name": "Ann" })),
         ("kv/accounts/balance", json!(100)),
@@ -106,30 +105,9 @@ async fn read_all(client: &Client) -> BTreeMap<&'static str, (u16, Option<String
     for path in READS {
         let reply = ask(client, "GET", path, Value::Null).await;
         assert!(reply.status <= 300, "{path}: {reply:?}");
-        let mut text = reply.text().to_owned();
-        if path.starts_with("fleets/") && old_level() < Level::TWO {
-            // Release 0.4.0 adds two fields, and gives an older fleet no volume.
-            let mut fleet = reply.json();
-            let fields = fleet.as_object_mut().unwrap();
-            assert!(fields.remove("volume").is_none_or(|volume| volume == 0), "{reply:?}");
-            fields.remove("warnings");
-            text = fleet.to_string();
-        } else if !STORED_VALUES.contains(&path) {
-            let mut document = reply.json();
-            // Release 0.5.0 adds two fields to each user, and gives an older one no groups.
-            for user in document.get_mut("users").and_then(Value::as_array_mut).into_iter().flatten() {
-                let fields = user.as_object_mut().unwrap();
-                assert!(fields.remove("groups").is_none_or(|groups| groups == json!([])), "{reply:?}");
-                fields.remove("id");
-            }
 
-            // Releases write the fields of their own JSON objects in different orders.
-            text = document.to_string();
-            // Release 0.4.0 adds this to each user.
-            text = text.replace(r#","single_sign_on":false"#, "");
-            // Release 0.5.0 adds this to each bucket. Any other value would still differ.
-            text = text.replace(r#","partition_by":"key""#, "");
-        }
+        // Releases write the fields of their own JSON objects in different orders.
+        let text = if STORED_VALUES.contains(&path) { reply.text().to_owned() } else { reply.json().to_string() };
         all.insert(path, (reply.status, reply.header("etag").map(str::to_owned), text));
     }
     all
@@ -145,10 +123,7 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     let feed = sources::server_that_says("HTTP/1.1 200 OK\r\ncontent-length: 14\r\n\r\nid,name\nk,row\n".to_owned());
     let mut held = furnish(&office, &feed.await).await;
     assert_eq!(link(&office, &plant, &["tries"]).await.status, 201);
-    let began_at_level_two = old_level() >= Level::TWO;
-    if began_at_level_two {
-        furnish_level_two(&office).await;
-    }
+    furnish_app_and_jobs(&office).await;
     let before = read_all(&office).await;
 
     let mut count = 0;
@@ -160,14 +135,10 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
         assert_eq!(ask(&office, "GET", "presence/prices/a", Value::Null).await.status, 200, "{when}");
         assert!(get(&office, "settings").await.to_string().contains("backup_keep"), "{when}");
         held.save(&office, &json!(when).to_string()).await;
-        // A link of release 0.3.0 was made before a TTL on a linked map was refused.
-        let record = if began_at_level_two { "tries/ann" } else { "tries/ann?ttl=1h" };
         for client in [&office, &plant] {
-            patch(client, record, json!({ "n": { "add": 1 } })).await;
+            patch(client, "tries/ann", json!({ "n": { "add": 1 } })).await;
         }
-        if began_at_level_two {
-            level_two_works(&site, count / 2).await;
-        }
+        app_and_jobs_work(&site, count / 2).await;
         count += 2;
         let sum = json!({ "n": count });
         for client in [&office, &plant] {
@@ -179,57 +150,32 @@ async fn data_of_every_feature_stays_and_a_link_to_the_old_release_works_on() {
     let writers = site.write();
     site.update(OWN).await;
     all_works("after the update").await;
-    if !began_at_level_two {
-        let unfinished = (409, "update_not_finished".to_owned());
-        assert_eq!(ask(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await.problem(), unfinished);
-    }
     old_release_restores_a_backup(&office, &dir.path().join("restored")).await;
 
     assert_eq!(site.order("rollback").await.status, 200);
-    site.until_they_run(&[0, 1, 2], &old()).await;
+    site.until_they_run(&[0, 1, 2], OLDEST_PEER).await;
     ends(&site.nodes[0], &["finished"]).await;
     all_works("after the rollback").await;
     site.update(OWN).await;
-    finish_and_raise(&site).await;
+    level_waits_for_finish(&site).await;
     all_works("at the newest level").await;
-    if !began_at_level_two {
-        furnish_level_two(&office).await;
-        level_two_works(&site, 0).await;
-        all_works("beside an app").await;
-    }
     assert_eq!(site.none_is_lost(writers).await, Vec::<String>::new());
     done(&office, "PUT", "buckets/devices", json!({ "n": 2 })).await;
-    if began_at_level_two {
-        assert_eq!(link(&office, &plant, &["quotes"]).await.status, 201);
-    } else {
-        new_links_need_the_new_release(&office, &plant).await;
-    }
+    assert_eq!(link(&office, &plant, &["quotes"]).await.status, 201);
 }
 
 async fn old_release_restores_a_backup(source: &Client, data: &Path) {
     let backup = ask(source, "GET", "backup", Value::Null).await.body;
     let node = Node::start_with(data, &as_old(), &[]).await;
-    if old_level() >= Level::TWO {
-        // The backup contains an unsigned app.
-        done(&node.owner(), "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
-    }
+    // The backup contains an unsigned app.
+    done(&node.owner(), "PUT", "settings/app_unsigned", json!({ "value": "true" })).await;
 
     let restored = call(&node.owner(), "POST", "/v1/restore", &[], backup).await;
     assert_eq!(restored.status, 200, "{restored:?}");
 }
 
-async fn new_links_need_the_new_release(office: &Client, plant: &Client) {
-    done(plant, "PUT", "buckets/counts", json!({ "kind": "map" })).await;
-    let refused = link(office, plant, &["counts"]).await;
-    assert!(refused.text().contains("update it to release 0.4.0"), "{refused:?}");
-    done(plant, "PUT", "buckets/prices", json!({})).await;
-    let refused = link(plant, office, &["prices"]).await;
-    assert!(refused.text().contains("update the calling site"), "{refused:?}");
-    assert_eq!(link(office, plant, &["quotes"]).await.status, 201);
-}
-
-/// Creates what format level 2 added: a file, a queue with a waiting job, and an app.
-async fn furnish_level_two(owner: &Client) {
+/// Creates a file, a queue with a waiting job, and an app.
+async fn furnish_app_and_jobs(owner: &Client) {
     done(owner, "PUT", "buckets/firmware", json!({ "kind": "file" })).await;
     done(owner, "PUT", "files/firmware/a.img", json!("image")).await;
     done(owner, "PUT", "buckets/q", json!({ "kind": "queue" })).await;
@@ -246,8 +192,8 @@ async fn furnish_level_two(owner: &Client) {
     apply(owner, vendor.pack_with(&["--unsigned"])).await;
 }
 
-/// Uses the data of [`furnish_level_two`]. `round` is the number of earlier calls.
-async fn level_two_works(site: &Site, round: usize) {
+/// Uses the data of [`furnish_app_and_jobs`]. `round` is the number of earlier calls.
+async fn app_and_jobs_work(site: &Site, round: usize) {
     let owner = site.nodes[0].owner();
     assert_eq!(get(&owner, "files/firmware/a.img").await, "image");
 

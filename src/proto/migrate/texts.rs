@@ -1,24 +1,17 @@
-//! Reads the texts of releases up to 0.4.0, which stored and sent sentences without a type. It is the only module that may
-//! decide by Ringfort's own wording. Its phrases are stored formats: never change one to match a new message.
+//! Reads the timeline entries and crash reports of releases up to 0.4.0, which stored sentences without a type. Only
+//! `migrate` may decide by Ringfort's own wording. Its phrases are stored formats: never change one to match a new message.
 
-pub mod audit;
-pub mod quotes;
 #[cfg(test)]
 mod tests;
 
+use super::audit;
 use crate::access::audit::record::AuditAction;
-use crate::diagnostics::facts::{AlarmFacts, CrashCause, EventFacts};
+use crate::diagnostics::facts::{CrashCause, EventFacts};
 use crate::resource::{Resource, ResourceKind};
 use ringfort_base::id::NodeId;
-use ringfort_base::time;
-
-/// Marks the reason of a failed update. All releases apply the same control log, so all must look for this phrase.
-pub const CRASH_LOOP: &str = "crashed at every start";
-/// Precedes the buckets and key prefixes of a limited token, which end its audit text.
-pub const TOKEN_AREAS: &str = ", only in `";
 
 /// The resources that a sentence names, as in "bucket `meters`".
-fn resources(text: &str) -> Vec<Resource> {
+pub(super) fn resources(text: &str) -> Vec<Resource> {
     let outside = text.split('`').step_by(2);
     let quoted = text.split('`').skip(1).step_by(2);
     let named = outside.zip(quoted).filter_map(|(before, name)| {
@@ -33,28 +26,8 @@ fn resources(text: &str) -> Vec<Resource> {
     named.chain(app).chain(site).collect()
 }
 
-fn number_after(text: &str, phrase: &str) -> Option<u64> {
+pub(super) fn number_after(text: &str, phrase: &str) -> Option<u64> {
     text.split_once(phrase)?.1.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
-}
-
-#[must_use]
-pub fn alarm_facts(code: &str, cause: &str) -> AlarmFacts {
-    let own = cause.strip_prefix("Node ").and_then(|rest| rest.split_once(" (")?.1.split_once("): "));
-    let own = own.filter(|(name, _)| !name.contains(')'));
-    let mut facts = AlarmFacts {
-        resources: resources(cause),
-        onsets_ms: cause.split("since ").filter_map(|rest| time::parse_rfc3339(rest.get(..24)?)).collect(),
-        machine: own.map(|(name, _)| name.to_owned()),
-        ..AlarmFacts::from_cause(own.map_or(cause, |(_, rest)| rest))
-    };
-
-    if (code == "access_refused" || cause.contains("its fleet"))
-        && let Some(fleet) = facts.first_resource_name(ResourceKind::Fleet)
-    {
-        let name = if cause.contains("does not have") { "" } else { fleet };
-        facts.limiting_fleet = Some(ResourceKind::Fleet.named(name));
-    }
-    facts
 }
 
 /// `kind` is the name of a timeline entry's kind.

@@ -1,5 +1,5 @@
-//! Older releases quoted a refused request in the alarm `requests_refused`, so a value or a token may be in the timelines and
-//! crash reports that they stored, and in the alarms that they send. Every reader of those removes the quote.
+//! Releases before 0.3.0 quoted a refused request in the alarm `requests_refused`, so a value or a token may be in the timelines and
+//! crash reports that they stored. Every reader of those removes the quote.
 
 use ringfort_base::time;
 

@@ -1,13 +1,11 @@
 //! Audit entries below format level 3, which have only a text.
 
-use super::{number_after, resources};
+use super::texts::{number_after, resources};
 use crate::access::audit::record::{AuditAction as Action, AuditRecord, Detail};
-use crate::control::Command;
-use crate::control::members::Change;
+use crate::control::update::ReleaseFile;
 use crate::control::update::preview::Preview;
-use crate::control::update::{ReleaseFile, UpdateCommand};
+use ringfort_base::codec;
 use ringfort_base::id::NodeId;
-use ringfort_base::{codec, time, units};
 
 const CHECKS: &str = "checks release ";
 const CANCELS: &str = "cancels the update to release ";
@@ -124,68 +122,4 @@ fn invite(text: &str) -> Option<Detail> {
 fn key(text: &str) -> Option<Detail> {
     let hash = text.split_once(" by hand (key ")?.1.strip_suffix(')')?;
     u64::from_str_radix(hash, 16).ok().map(Detail::Key)
-}
-
-/// The text for an entry that is stored without its record. It is `current`, unless an update, an invite or a restart
-/// depends on the wording.
-pub(crate) fn text(current: String, record: &AuditRecord, command: &Command) -> String {
-    match (record.action, &record.detail, command, record.node) {
-        (Action::CheckRelease, Some(Detail::Release(it)), ..) => {
-            format!("{CHECKS}{}: {} bytes, SHA-256 {}", it.release, it.file.bytes, codec::hex(&it.file.sha256))
-        }
-        (Action::CancelRelease, Some(Detail::Release(it)), ..) => format!("{CANCELS}{}", it.release),
-        (Action::BeginUpdate, _, Command::Update(UpdateCommand::Offer { release, .. }), _) => {
-            format!("{BEGINS}{release}")
-        }
-        (
-            _,
-            Some(Detail::Invite { reference, stamp }),
-            Command::Cluster(Change::Invite { expires_ms, replaces, .. }),
-            _,
-        ) => {
-            format!("{} (ref {reference}-{stamp})", invite_text(*expires_ms, *replaces))
-        }
-        (Action::RestartNode, .., Some(node)) if !current.starts_with(RESTARTS) => {
-            format!("{RESTARTS}{node} to restart")
-        }
-        _ => current,
-    }
-}
-
-/// The text of an invite without the reference to its maker, as the first releases wrote it.
-pub(crate) fn invite_text(expires_ms: u64, replaces: Option<NodeId>) -> String {
-    let replacing = replaces.map(|old| format!(" in the place of node {old}")).unwrap_or_default();
-    format!("{INVITES}{replacing}, good until {}", time::rfc3339(expires_ms))
-}
-
-/// Rephrases a bucket's definition from the audit log, such as `kind lww, n 3, r 2, w 2, ttl 3600000 ms, class normal`.
-#[must_use]
-pub fn explain_bucket(text: &str) -> Option<String> {
-    let (head, definition) = text.split_once("`: kind ")?;
-    let parts: Vec<&str> = definition.split(", ").collect();
-    let [kind, n, r, w, ttl, class] = parts.as_slice() else { return None };
-    let n = n.strip_prefix("n ")?;
-    let r = r.strip_prefix("r ")?;
-    let w = w.strip_prefix("w ")?;
-
-    let ttl = ttl.strip_prefix("ttl ")?;
-    let expiry = match ttl.strip_suffix(" ms").and_then(|ms| ms.parse().ok()) {
-        Some(ms) => format!("values are deleted after {}", units::short_duration(ms)),
-        None if ttl == "none" => "values stay".to_owned(),
-        // The plan of a deployment has formatted it already.
-        None => format!("values are deleted after {ttl}"),
-    };
-    let writers = match *kind {
-        "lww" => "the later of two writes stays",
-        "siblings" => "two writes at once are both kept",
-        "map" => "two writes at once are merged",
-        "file" => "it holds files",
-        _ => "all writes have one order",
-    };
-    let copies = if n == "1" { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
-    let class = class.strip_prefix("class ").filter(|class| *class != "normal");
-    let class = class.map(|class| format!("; {class}")).unwrap_or_default();
-
-    let head = head.replace("sets bucket", "defines bucket");
-    Some(format!("{head}`: {copies}; {writers}; {expiry}{class}"))
 }

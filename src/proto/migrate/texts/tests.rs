@@ -1,8 +1,8 @@
 //! The texts here are those of release 0.4.0.
 
-use super::{alarm_facts, audit, event_facts};
+use super::{audit, event_facts};
 use crate::access::audit::record::AuditAction as Action;
-use crate::resource::ResourceKind::{Bucket, Document, Fleet, Token};
+use crate::resource::ResourceKind::{Bucket, Document, Token};
 use ringfort_base::id::NodeId;
 
 #[test]
@@ -20,16 +20,4 @@ fn an_old_audit_text_gets_its_action_and_subject() {
         assert_eq!(audit::record(text), record, "{text}");
         assert_eq!(event_facts("ordered", &format!("admin: {text}")), record.into());
     }
-}
-
-#[test]
-fn an_old_alarm_gets_its_resources_and_its_start() {
-    let cause = "Node 2 (n2): Queue `jobs` answers `busy` to token `a` (fleet `b`) since 1970-01-01T00:00:00.100Z.";
-    let facts = alarm_facts("access_refused", cause);
-
-    assert_eq!(facts.resources, [Bucket.named("jobs"), Token.named("a"), Fleet.named("b")]);
-    assert_eq!(
-        (facts.machine.as_deref(), facts.onsets_ms, facts.limiting_fleet),
-        (Some("n2"), vec![100], Some(Fleet.named("b")))
-    );
 }

@@ -1,0 +1,43 @@
+//! What a cluster needs before it is updated to this release. The older release shows a refusal as the reason why the
+//! update has stopped, so each names its remedy in one line.
+
+use crate::control::State;
+use crate::control::format::Level;
+use ringfort_base::release::{self, OLDEST_PEER};
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unsupported {
+    #[error(
+        "machine {name} runs {release}, and this update starts from {OLDEST_PEER}; run `ringfort update rollback`, update \
+         to {OLDEST_PEER} and finish that, install {OLDEST_PEER} by hand on each machine, run `ringfort update raise`, and \
+         then update again"
+    )]
+    Peer { name: String, release: String },
+    #[error(
+        "this machine was installed as {0}, whose launcher cannot test this release; install {OLDEST_PEER} on it by hand \
+         (program, package or image), then run `ringfort update resume`"
+    )]
+    Launcher(String),
+    #[error(
+        "the cluster has format level {0}, and this update needs {needed}; run `ringfort update raise`, then `ringfort \
+         update resume`",
+        needed = Level::OLDEST.0
+    )]
+    Level(u8),
+}
+
+/// `launcher` is its release, if that is another than the node's.
+pub fn check(state: &State, launcher: Option<&str>) -> Result<(), Unsupported> {
+    let mut members = state.members.keys().filter_map(|node| state.member(*node));
+    if let Some(older) = members.find(|member| !release::is_supported(&member.release)) {
+        return Err(Unsupported::Peer { name: older.name.clone(), release: older.release.clone() });
+    }
+
+    if let Some(launcher) = launcher.filter(|launcher| !release::is_supported(launcher)) {
+        return Err(Unsupported::Launcher(launcher.to_owned()));
+    }
+    if state.level() < Level::OLDEST {
+        return Err(Unsupported::Level(state.level().0));
+    }
+    Ok(())
+}
