@@ -45,14 +45,15 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
         last_up.extend(node.cluster.reached().into_iter().map(|peer| (peer, time::mono())));
         let is_absent = |peer| last_up.get(&peer).unwrap_or(&began).elapsed() >= ABSENT_AFTER;
 
-        if let Err(error) = take_step(node, is_absent).await
+        let obstacle = take_step(node, is_absent).await.unwrap_or_else(|error| Some(error.to_string()));
+        if let Some(obstacle) = obstacle
             && reminded.elapsed() >= REMINDER_EVERY
         {
             // Otherwise `systemctl start` would block until the operator has started the next machine.
             service::is_ready();
             reminded = time::mono();
             tracing::warn!(
-                %error,
+                obstacle,
                 "this data is of an earlier release, and is served once most machines of the cluster run this one; start \
                  them, or run `ringfort recover control` if they are gone"
             );
@@ -75,15 +76,20 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     Ok(())
 }
 
-async fn take_step(node: &Node, is_absent: impl Fn(NodeId) -> bool) -> Result<(), NodeError> {
+/// Returns what this node waits for.
+async fn take_step(node: &Node, is_absent: impl Fn(NodeId) -> bool) -> Result<Option<String>, NodeError> {
     let control = &node.control;
     control.group.catch_up().await?;
-    let RaiseStep::Propose(command) = raise::next_step(&control.state(), is_absent) else { return Ok(()) };
+    let command = match raise::next_step(&control.state(), is_absent) {
+        RaiseStep::Done => return Ok(None),
+        RaiseStep::WaitFor(peer) => return Ok(Some(format!("node {peer} has not announced a newer release"))),
+        RaiseStep::Propose(command) => command,
+    };
 
     let applied = control.group.propose(command.clone()).await?;
     if matches!(command, Command::RaiseLevel(_)) && applied == Applied::Changed {
         // An audited command needs the level that this one has just set.
         control.record_audit(&Caller::local(), command.audit_record(&control.state()), command.in_words()).await?;
     }
-    Ok(())
+    Ok(None)
 }

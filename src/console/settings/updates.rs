@@ -16,6 +16,7 @@ use ringfort_http::problem::Problem;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::format::Level;
+use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::vendor::Channel;
 
@@ -32,6 +33,7 @@ const DONE: &[(&str, &str)] =
 struct Updates {
     page: Page,
     view: UpdateView,
+    steps_by_hand: Vec<String>,
     may_update: bool,
     done: &'static str,
     wrong: String,
@@ -42,20 +44,34 @@ struct Updates {
 #[template(path = "settings/updates.html", block = "live")]
 pub struct Live {
     view: UpdateView,
+    steps_by_hand: Vec<String>,
     may_update: bool,
 }
 
 /// What a live view of it shows; with its buttons where whoever looks may press them.
 #[must_use]
 pub fn live(node: &Node, may_update: bool) -> Live {
-    Live { view: node.updates.view(), may_update }
+    Live { view: node.updates.view(), steps_by_hand: steps_by_hand(node), may_update }
+}
+
+/// What an operator must do so that the update reaches an installed program.
+fn steps_by_hand(node: &Node) -> Vec<String> {
+    let outdated = node.alarms.list().into_iter().filter(|alarm| alarm.code == Code::ProgramOutdated);
+    outdated.map(|alarm| show::sentence(&alarm.text)).collect()
 }
 
 fn draw(node: &Node, visit: &Visit) -> Updates {
     let mut page = Page::new(node, visit, Section::Settings, "Updates");
     "/live?view=updates".clone_into(&mut page.live);
     let may_update = visit.caller.may(Need::Admin);
-    Updates { page, view: node.updates.view(), may_update, done: "", wrong: String::new() }
+    Updates {
+        page,
+        view: node.updates.view(),
+        steps_by_hand: steps_by_hand(node),
+        may_update,
+        done: "",
+        wrong: String::new(),
+    }
 }
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {

@@ -4,10 +4,8 @@ steady   the same load at two sizes: readings, as many expiries, queue jobs, and
 outage   a node misses 300,000 writes at the larger size, while its peers restart
 quiet    two readings a second, with pauses, beside 1 GB of files
 resize   from three nodes to four and back, then `bucket rm`, under load
-rollback nodes switch between this binary and --old under writes, deletes and kills; kept trees must match scanned ones
 history  the last 100 readings of a device on one node, at both sizes, beside SQLite and --old
 uploads  2 GB of files: the rate, and the bytes that an owner writes, beside --old
-move     the files of --old leave the tree, through 20 kills
 restore  how soon an app's objects respond during the restore of its readings
 s3       what `tests/run --s3` runs
 """
@@ -90,10 +88,7 @@ def running(keys):
     cluster = Cluster(options.binary, options.keep / str(keys), options.memory_mib)
     try:
         cluster.start()
-
-        # Release 0.4.0 keeps no trees, so its scan is part of what is measured.
-        if "scrub" in cluster.nodes[0].get("/v1/convergence"):
-            wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
+        wait_for("the Merkle trees", lambda: None not in cluster.digests(), 3 * HOUR)
         yield cluster
     finally:
         cluster.stop()
@@ -235,48 +230,17 @@ def resize():
     shutil.rmtree(cluster.dir)
 
 
-def rollback():
-    """An older release computes its digest by a scan. The first node always runs it."""
-    cluster, dice = Cluster(options.old, options.keep / "rollback", options.memory_mib), random.Random(1)
-
-    def change(client, key, value):
-        path = f"/v1/kv/readings/{key[4:7]}"
-        return client.send(*(("DELETE", path) if key[3] < "3" else ("PUT", path, value))) is not None
-
-    try:
-        cluster.start()
-        Client(cluster.nodes[0]).retry("PUT", "/v1/buckets/readings", '{"kind":"lww"}')
-        for step in range(16):
-            node, is_killed = cluster.nodes[1 + step % 2], dice.random() < 0.6
-            cluster.binary = options.old if step % 5 == 4 else options.binary
-            fill(cluster, dice.choice([1000, 40_000]))
-            with Load(cluster, change, RATE):
-                time.sleep(2)
-                node.stop(is_killed)
-                shutil.rmtree(node.data / "index/hints", ignore_errors=True)
-                node.start()
-                Client(node).retry("GET", "/readyz")
-                time.sleep(2)
-
-            wait_for("equal digests", lambda: len(digests := cluster.digests()) == 1 and None not in digests, 600)
-            assert not any(it.get("/v1/convergence").get("scrub", {}).get("last_mismatch") for it in cluster.nodes)
-            title = f"{node.name} {'killed' if is_killed else 'stopped'}, now {cluster.binary.name}; equal"
-            report(title, {"MB scanned": node.metric("survey_bytes_total") / 1e6})
-    finally:
-        cluster.stop()
-
-
-PARTS = {part.__name__: part for part in (steady, outage, quiet, resize, rollback)}
+PARTS = {part.__name__: part for part in (steady, outage, quiet, resize)}
 PARTS |= {
     it.__name__: lambda it=it: it(options)
-    for it in (large.history, large.uploads, large.move, large.restore, seaweed.s3)
+    for it in (large.history, large.uploads, large.restore, seaweed.s3)
 }
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())
 parser.add_argument("part", nargs="?", default="steady", choices=[*PARTS, "fill"])
 parser.add_argument(
-    "--old", type=Path, help="the binary of release 0.4.0; it creates the clusters, so both can run on them"
+    "--old", type=Path, help="the binary of release 0.5.0; it creates the clusters, so both can run on them"
 )
 parser.add_argument("--keys", type=int, nargs="+", default=[3_000_000, 30_000_000])
 parser.add_argument("--resize-keys", type=int, default=10_000_000)

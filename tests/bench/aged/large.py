@@ -129,43 +129,6 @@ def uploads(options):
             )
 
 
-def move(options):
-    """A lone node, so that no replica can hide a lost chunk."""
-    images = [os.urandom(20_000_000) for _ in range(options.files_mb // 20)]
-    with started(options.old, options.keep / "moved", 1) as cluster:
-        node, client = cluster.nodes[0], Client(cluster.nodes[0])
-        client.retry("PUT", "/v1/buckets/firmware", '{"kind":"file"}')
-        for number, image in enumerate(images):
-            client.retry("PUT", f"/v1/files/firmware/{number}", image)
-
-        def check(numbers):
-            client.retry("GET", "/readyz")
-            for number in numbers:
-                assert client.send("GET", f"/v1/files/firmware/{number}") == images[number], client.last[:300]
-
-        def megabytes(pattern):
-            total = 0
-            for path in node.data.glob(pattern):
-                with contextlib.suppress(FileNotFoundError):
-                    total += path.stat().st_size
-            return total // 1_000_000
-
-        cluster.binary = options.binary
-        for kills in range(1, 21):
-            node.stop(is_killed=True)
-            node.start()
-            check([random.randrange(len(images))])
-            client.retry("PUT", "/v1/files/firmware/raises-the-level", "1")
-            time.sleep(random.random() ** 2 * 3)
-            print(f"{kills} kills: {megabytes('index/chunks/*')} MB in chunk files", flush=True)
-
-        wait_for("a tree without chunks", lambda: megabytes("index/**/tables/*") < options.files_mb / 10, 900)
-        check(range(len(images)))
-        print(
-            f"all files are whole; tree {megabytes('index/**/tables/*')} MB, chunk files {megabytes('index/chunks/*')} MB"
-        )
-
-
 def make_backup_of_app(options, file):
     with started(options.binary, options.keep / "saved", 1) as cluster:
         node, app = cluster.nodes[0], cluster.dir / "app"

@@ -9,7 +9,7 @@ use crate::support::browser::inspect::Inspector;
 use crate::support::{fleets, maps};
 
 /// Rows that are not asked for by the list of pages, and why.
-const NO_PAGES: [(&str, &str); 17] = [
+const NO_PAGES: [(&str, &str); 15] = [
     ("/sign-in/app", "leads on to the app at once"),
     ("/data/{bucket}/import/{id}", "an import; looked at where one is made"),
     ("/data/{bucket}/import/{id}/errors.csv", "rows as a file"),

@@ -12,7 +12,6 @@ use crate::support::access::limited;
 use crate::support::cluster::Cluster;
 use crate::support::manual::run_manual;
 use crate::support::metrics::metric;
-use crate::support::update::level_once_upgraded;
 use crate::support::{Node, Reply, call, eventually};
 
 const QUOTE: &str = "/v1/cache/quotes/q?of=prices/a&of=prices/never-written";

@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::register::{self, Gate};
-use crate::support::update::level_once_upgraded;
 use crate::support::{self, Ask, Ended, call, client, eventually};
 
 const KEYS: usize = 200;

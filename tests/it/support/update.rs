@@ -7,7 +7,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use hyper::Method;
-use ringfort::cli::client::Client;
 use ringfort::proto::control::format::Level;
 use ringfort::runtime::program::TARGET;
 use serde_json::Value;
@@ -15,7 +14,7 @@ use zipsign_api::SigningKey;
 use zipsign_api::keys::encode_verifying_key;
 use zipsign_api::sign::copy_and_sign_tar;
 
-use crate::support::{Ask, BINARY, Node, call, eventually};
+use crate::support::{Ask, BINARY, Node, eventually};
 
 pub mod old_release;
 pub mod scenarios;

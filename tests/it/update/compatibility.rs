@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
 
-use crate::support::{Node, call, client, ringfort_in};
+use crate::support::{Node, call, ringfort_in};
 
 /// The word of a line of help at its beginning, behind a short option.
 fn first_word(line: &str) -> Option<&str> {

@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use crate::support::api::{ask, get};
 use crate::support::apps::set;
+use crate::support::timing::until;
 use crate::support::{self, Node, call, client, eventually, ringfort_in};
 
 fn unpack(name: &str) -> TempDir {
@@ -70,8 +71,12 @@ impl Fixture {
         let post = async |path, body| Some(ask(&owner, "POST", path, body).await).filter(|it| it.status == 200);
 
         if self.minor >= 3 {
-            let next = async || post("sinks/erp/next?wait=1s", Value::Null).await;
-            eventually("the sink", async || next().await.filter(|it| it.text().contains("undelivered"))).await;
+            let has_delivered = async || {
+                let Some(batch) = post("sinks/erp/next?wait=1s", Value::Null).await else { return false };
+                post("sinks/erp/done", json!({ "batch": batch.json()["batch"] })).await;
+                batch.text().contains("undelivered")
+            };
+            until("the sink", has_delivered).await;
         }
         if self.minor >= 4 {
             let take = async || post("queue/commands/take", Value::Null).await;
@@ -83,7 +88,7 @@ impl Fixture {
         }
 
         let create = async || ask(&owner, "PUT", "buckets/new", json!({ "kind": "strong" })).await.status < 300;
-        support::timing::until("a new bucket", create).await;
+        until("a new bucket", create).await;
         assert_eq!(call(&owner, "PUT", "/v1/kv/new/k", &[], "new").await.status, 200);
     }
 
@@ -149,7 +154,7 @@ async fn all_of_release_0_1_0_opens_whole() {
 async fn all_of_release_0_2_0_opens_whole_after_a_member_has_waited_alone() {
     let fixture = Fixture::unpack(2);
     let mut alone = fixture.spawn_member(0);
-    support::timing::until("the journal", async || alone.log().contains("journal=store")).await;
+    until("the journal", async || alone.log().matches("journal replayed").count() == 2).await;
     assert!(alone.stop().success(), "{}", alone.log());
     assert!(!alone.log().contains("serving"), "{}", alone.log());
 

@@ -76,7 +76,8 @@ async fn a_launcher_that_cannot_be_replaced_is_named_and_keeps_running() {
 
     fs::set_permissions(node.data.join("slots/9.0.0/ringfort"), Permissions::from_mode(0o600)).unwrap();
     call(&node.owner(), "POST", "/v1/update/finish", &[], "").await;
-    let names_the_step = async || call(&node.owner(), "GET", "/alarms", &[], "").await.text().contains("program file");
+    let names_the_step =
+        async || call(&node.owner(), "GET", "/settings/updates", &[], "").await.text().contains("program file");
     until("the alarm", names_the_step).await;
     assert_eq!((launcher(&node).as_str(), run(&node, &["brand-new"]).code), (OWN, 64));
 }

@@ -199,7 +199,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--lifetime", action="store_true", required=True)
     parser.add_argument("--binary", required=True)
-    parser.add_argument("--old", required=True, help="the binary of release 0.4.0")
+    parser.add_argument("--old", required=True, help="the binary of release 0.5.0")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--readings", type=int, default=10_000_000)
     parser.add_argument("--minutes", type=float, default=90, help="the least time for the 20 rounds")

@@ -2,10 +2,9 @@
 
 use futures_util::future::join_all;
 use ringfort::proto::control::format::Level;
-use serde_json::json;
 
 use crate::support::update::site::{Fault, Site};
-use crate::support::{call, eventually, fleets};
+use crate::support::{call, eventually};
 
 /// Each feature that needs the newest format level is tried here: 409 before `finish`, and it works afterwards.
 pub async fn level_waits_for_finish(site: &Site) {

@@ -7,7 +7,7 @@ use crate::support::update::old_release::{OWN, as_old};
 use crate::support::update::scenarios::{crash_loop, level_waits_for_finish};
 use crate::support::update::site::{Fault, Site};
 use crate::support::update::{ends, required_release};
-use crate::support::{Node, Reply, call, eventually};
+use crate::support::{Node, call, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_rollback_update_and_finish_under_load_fail_and_lose_nothing() {
