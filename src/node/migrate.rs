@@ -68,6 +68,8 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     let state = node.control.state();
     for (peer, status) in node.cluster.peer_status().iter().filter(|(peer, _)| node.cluster.is_up(**peer)) {
         if let Some((news, member)) = status.news.as_ref().zip(state.member(*peer))
+            // A peer's first report names no release.
+            && release::is_one(&news.release)
             && !release::is_supported(&news.release)
         {
             return Err(OlderPeer { name: member.name.clone(), release: news.release.clone() });

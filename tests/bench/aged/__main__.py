@@ -14,7 +14,6 @@ import argparse
 import contextlib
 import itertools
 import os
-import random
 import shutil
 import tempfile
 import threading

@@ -11,7 +11,7 @@ import statistics
 import subprocess
 import time
 
-from cluster import Client, Cluster, wait_for
+from cluster import Client, Cluster
 
 READINGS_OF_A_DEVICE = 1000
 APP = """

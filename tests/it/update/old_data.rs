@@ -117,6 +117,10 @@ impl Fixture {
         let backup = fs::read(self.dir.path().join("backup.gz")).unwrap();
         let restored = call(&node.owner(), "POST", "/v1/restore?promote=true", &[], backup).await;
         assert_eq!(restored.status, 200, "{restored:?}");
+        if self.minor >= 3 {
+            assert!(ask(&node.owner(), "POST", "sinks/erp/resume", Value::Null).await.status < 300);
+        }
+
         self.assert_whole("lone", &node).await;
         self.assert_works(&node).await;
     }
