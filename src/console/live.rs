@@ -138,6 +138,9 @@ impl View {
         if let Self::Sinks(name, rights) = self {
             return Some(("sinks", Box::pin(sinks::live(node, name.as_deref(), *rights)).await?.into()));
         }
+        if let Self::Updates(may) = self {
+            return Some(("updates", updates::live(node, *may).await.render().ok()?.into()));
+        }
         if let Self::Activity(search) = self {
             return Some(("activity", activity::live(node, search.clone()).await.render().ok()?.into()));
         }
@@ -167,13 +170,13 @@ impl View {
             | Self::Sources(..)
             | Self::Site
             | Self::Sinks(..)
+            | Self::Updates(_)
             | Self::Logs(_)
             | Self::Timeline(_)
             | Self::Crashes(_) => return None,
             Self::Members(choice) => ("members", members::live(node, choice.clone()).render()),
             Self::Ring(choice, may) => ("ring", ring::live(node, *choice, *may).render()),
             Self::Convergence => ("convergence", convergence::live(node).render()),
-            Self::Updates(may) => ("updates", updates::live(node, *may).render()),
             Self::Runtime(id) => ("runtime", runtime::live_runtime(node, *id).render()),
             Self::Within(id) => ("inside", runtime::live_within(node, *id).render()),
             Self::Member(id) => ("member", one::live(node, id)?.render()),

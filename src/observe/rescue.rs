@@ -313,18 +313,18 @@ mod tests {
 
     #[test]
     fn what_to_do_is_chosen_by_the_reason_and_always_ends_with_a_start() {
-        let of = |kind, reason: &str, lacks_room| {
-            let last = LastEnd { exit_status: None, id: None, kind, reason: reason.to_owned(), at_ms: 0 };
+        let of = |kind, exit_status, lacks_room| {
+            let last = LastEnd { exit_status, id: None, kind, reason: String::new(), at_ms: 0 };
             Cause::judge(Some(&last), lacks_room)
         };
         let cases = [
-            (of(Kind::Exit, "exit status 74: reading or writing failed", false), Cause::Store),
-            (of(Kind::Exit, "exit status 74: reading or writing failed", true), Cause::DiskFull),
-            (of(Kind::Exit, "exit status 75: it could not start", false), Cause::NotYet),
-            (of(Kind::Exit, "exit status 1: none of ours", false), Cause::Exit),
-            (of(Kind::Oom, "SIGKILL: …", false), Cause::OutOfMemory),
-            (of(Kind::Panic, "panic: no", false), Cause::Panic),
-            (of(Kind::Watchdog, "its runtime did not turn", false), Cause::Stuck),
+            (of(Kind::Exit, Some(74), false), Cause::Store),
+            (of(Kind::Exit, Some(74), true), Cause::DiskFull),
+            (of(Kind::Exit, Some(75), false), Cause::NotYet),
+            (of(Kind::Exit, Some(1), false), Cause::Exit),
+            (of(Kind::Oom, None, false), Cause::OutOfMemory),
+            (of(Kind::Panic, None, false), Cause::Panic),
+            (of(Kind::Watchdog, None, false), Cause::Stuck),
             (Cause::judge(None, false), Cause::Unknown),
         ];
         for (judged, cause) in cases {

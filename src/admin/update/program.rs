@@ -34,6 +34,8 @@ const INSTALL_FAILURE: &str = "/run/ringfort-update/failure";
 /// The first release whose launcher lets a newer one take over.
 const FIRST_TO_TAKE_OVER: &str = "0.6.0";
 
+const UPDATING: &str = "updating the installed program";
+
 const TICK: Duration = Duration::from_secs(1);
 /// The launcher checks for a settled release every second.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,19 +60,34 @@ fn can_take_over(launcher: &str) -> bool {
 
 #[derive(Debug, Clone)]
 enum Outdated {
-    Launcher { release: String },
-    Installed { path: PathBuf, release: String, failure: Option<String> },
+    Launcher {
+        release: String,
+    },
+    Installed {
+        path: PathBuf,
+        release: String,
+        failure: Option<String>,
+    },
+    /// An error has ended the attempt.
+    Unknown(String),
 }
 
 pub struct InstalledProgram {
     control: Arc<Control>,
     data: PathBuf,
+    /// It is determined once, because a finding must not wait for the disk.
+    step_by_hand: String,
     outdated: Mutex<Option<Outdated>>,
 }
 
 impl InstalledProgram {
     pub(super) fn new(runtime: &Runtime) -> Self {
-        Self { control: runtime.control.clone(), data: runtime.disk.dir().to_owned(), outdated: Mutex::default() }
+        Self {
+            control: runtime.control.clone(),
+            data: runtime.disk.dir().to_owned(),
+            step_by_hand: format!("{}. No data changes.", step_by_hand()),
+            outdated: Mutex::default(),
+        }
     }
 
     /// Returns when the launcher and the installed program are of this release.
@@ -83,14 +100,10 @@ impl InstalledProgram {
         }
 
         loop {
-            match self.try_update().await {
-                Ok(outdated) => {
-                    self.outdated.lock().clone_from(&outdated);
-                    if outdated.is_none() {
-                        return;
-                    }
-                }
-                Err(error) => tracing::warn!(%error, "the installed program cannot be updated yet"),
+            let outdated = self.try_update().await.unwrap_or_else(|error| Some(Outdated::Unknown(error.to_string())));
+            self.outdated.lock().clone_from(&outdated);
+            if outdated.is_none() {
+                return;
             }
             sleep(RETRY_AFTER).await;
         }
@@ -163,9 +176,11 @@ impl InstalledProgram {
     }
 
     pub(super) fn finding(&self, me: Subject) -> Option<Finding> {
-        let own = release::own();
-        let by_hand = format!("{}. No data changes.", step_by_hand());
-        let (cause, to_do) = match self.outdated.lock().clone()? {
+        let outdated = self.outdated.lock().clone()?;
+        let (own, by_hand) = (release::own(), &self.step_by_hand);
+        let retry = format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}");
+
+        let (cause, to_do) = match outdated {
             Outdated::Launcher { release } => (
                 format!(
                     "It runs release {own}, but its launcher and its commands are still those of {release}. A later \
@@ -179,14 +194,15 @@ impl InstalledProgram {
                     path.display(),
                     failure.as_deref().unwrap_or("the unit ringfort-update.path has not installed the release"),
                 ),
-                format!("Fix the cause; the machine tries again every five minutes. Or {by_hand}"),
+                retry,
             ),
+            Outdated::Unknown(error) => {
+                (format!("It runs release {own}, but its commands may be those of an older one: {error}."), retry)
+            }
         };
         Some(Finding::new(Code::ProgramOutdated, me, cause, to_do))
     }
 }
-
-const UPDATING: &str = "updating the installed program";
 
 fn io_error(source: io::Error) -> NodeError {
     NodeError::Io { doing: UPDATING, source }

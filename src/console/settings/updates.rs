@@ -49,25 +49,25 @@ pub struct Live {
 }
 
 /// What a live view of it shows; with its buttons where whoever looks may press them.
-#[must_use]
-pub fn live(node: &Node, may_update: bool) -> Live {
-    Live { view: node.updates.view(), steps_by_hand: steps_by_hand(node), may_update }
+pub async fn live(node: &Node, may_update: bool) -> Live {
+    Live { view: node.updates.view(), steps_by_hand: steps_by_hand(node).await, may_update }
 }
 
 /// What an operator must do so that the update reaches an installed program.
-fn steps_by_hand(node: &Node) -> Vec<String> {
-    let outdated = node.alarms.list().into_iter().filter(|alarm| alarm.code == Code::ProgramOutdated);
-    outdated.map(|alarm| show::sentence(&alarm.text)).collect()
+async fn steps_by_hand(node: &Node) -> Vec<String> {
+    let mut alarms = node.alarms.list();
+    alarms.retain(|alarm| alarm.code == Code::ProgramOutdated);
+    node.alarms.with_causes(alarms).await.iter().map(|alarm| show::sentence(&alarm.text)).collect()
 }
 
-fn draw(node: &Node, visit: &Visit) -> Updates {
+async fn draw(node: &Node, visit: &Visit) -> Updates {
     let mut page = Page::new(node, visit, Section::Settings, "Updates");
     "/live?view=updates".clone_into(&mut page.live);
     let may_update = visit.caller.may(Need::Admin);
     Updates {
         page,
         view: node.updates.view(),
-        steps_by_hand: steps_by_hand(node),
+        steps_by_hand: steps_by_hand(node).await,
         may_update,
         done: "",
         wrong: String::new(),
@@ -76,7 +76,7 @@ fn draw(node: &Node, visit: &Visit) -> Updates {
 
 pub async fn show(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let done = page::done(&uri, DONE)?;
-    std::future::ready(page::render(&Updates { done, ..draw(&node, &visit) })).await
+    page::render(&Updates { done, ..draw(&node, &visit).await })
 }
 
 /// `POST /settings/updates`: the release waits until somebody has seen what will happen.
@@ -84,7 +84,8 @@ pub async fn upload(State(node): State<Node>, visit: Visit, request: Request) ->
     let (parts, body) = request.into_parts();
     let mut upload = Upload::begin(&parts.headers, body::stream(body, IMPORT_STALL_TIMEOUT))?;
     upload.fields().await?;
-    answer(&node, &visit, node.updates.offer_release(&visit.caller, upload.file(), true).await.map(|_view| PATH))
+    let offered = node.updates.offer_release(&visit.caller, upload.file(), true).await;
+    answer(&node, &visit, offered.map(|_view| PATH)).await
 }
 
 pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
@@ -93,19 +94,21 @@ pub async fn order(State(node): State<Node>, visit: Visit, request: Request) -> 
     let name = form.text("order");
     if name == "fetch" {
         let found = node.updates.fetch_release(&visit.caller, Channel::Stable, true).await;
-        return answer(&node, &visit, found.map(|found| found.map_or("/settings/updates?done=newest", |_view| PATH)));
+        return answer(&node, &visit, found.map(|found| found.map_or("/settings/updates?done=newest", |_view| PATH)))
+            .await;
     }
     let wrong = || Problem::bad_request("bad_parameter", "`order` is not a word of this page; nothing was changed");
     let ordered = node.hub.order_update(&visit.caller, Order::named(name).ok_or_else(wrong)?).await;
     answer(&node, &visit, ordered.map(|_view| if name == "raise" { "/settings/updates?done=raised" } else { PATH }))
+        .await
 }
 
-fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {
+async fn answer(node: &Node, visit: &Visit, done: Result<&'static str, NodeError>) -> Answer {
     match done {
         Ok(url) => Ok(page::see_other(url)),
         Err(error) => {
             let wrong = show::sentence(&error.to_string());
-            page::render_refused(&Problem::from(error), &Updates { wrong, ..draw(node, visit) })
+            page::render_refused(&Problem::from(error), &Updates { wrong, ..draw(node, visit).await })
         }
     }
 }

@@ -19,6 +19,7 @@ use ringfort_admin::update::machine::PREFLIGHT;
 use ringfort_base::{program, release};
 use ringfort_cli::output;
 use ringfort_cli::place::RunArguments;
+use ringfort_diagnostics::rescue::RESCUE;
 use ringfort_runtime::program::WORKER_OF;
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::{data_dir, slots};
@@ -60,7 +61,7 @@ impl LauncherState {
 /// It runs before the command line and the configuration are parsed, because both may be valid only for that release.
 pub fn delegate(arguments: &[OsString]) {
     // A process of the service runs the release that its parent has chosen.
-    if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT].iter().any(|name| std::env::var_os(name).is_some()) {
+    if [WORKER_OF, LAUNCHER_PID_ENV, PREFLIGHT, RESCUE].iter().any(|name| std::env::var_os(name).is_some()) {
         return;
     }
 

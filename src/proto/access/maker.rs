@@ -118,9 +118,8 @@ mod tests {
     }
 
     #[test]
-    fn an_invite_of_an_older_release_needs_a_maker_that_existed_before_it() {
+    fn an_invite_without_a_stamp_is_revoked() {
         let text = "makes an invite for one node, good until 1970-01-01T00:00:00.100Z";
-        assert!(!is_revoked(&state(text, 7, 5), &INVITE, 20));
-        assert!(is_revoked(&state(text, 8, 15), &INVITE, 20));
+        assert!(is_revoked(&state(text, 7, 5), &INVITE, 20));
     }
 }

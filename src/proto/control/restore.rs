@@ -275,7 +275,7 @@ mod tests {
         let attempt = Some(Attempt { node: NodeId(2), number: 7 });
         let first = Unfinished { marker: whole.clone(), attempt, closed: names(&["a", "b"]), opened_from: None };
         create(&mut state, &whole);
-        state.apply(first.clone().replacing(&first)).unwrap();
+        state.apply(first.clone().replacing(&state.unfinished_restore(&whole).unwrap())).unwrap();
         assert_eq!(state.buckets["ringfort.unfinished-restore.all"].columns, ["2/7", "a", "b"], "the stored form");
         create(&mut state, "a");
         create(&mut state, "later");

@@ -102,7 +102,6 @@ mod tests {
         let long = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
         assert_eq!(state, empty());
-        assert!(matches!(set(&mut State::default(), &[("a", Some("1"))]), Err(Refused::Level(_))));
     }
 
     #[test]

@@ -256,9 +256,10 @@ mod tests {
         let mut state = State::default();
         let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 0, context_secret: [0; 32] };
         let bucket = Command::PutBucket { name: "b".to_owned(), definition: bucket::Definition::default() };
-        for command in [Command::Begin(birth), Command::RaiseLevel(Level::OLDEST.format().unwrap()), bucket] {
+        for command in [Command::Begin(birth), bucket] {
             state.apply(command).unwrap();
         }
+        state.sections.format = Level::OLDEST.format();
         state
     }
 

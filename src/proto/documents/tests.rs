@@ -108,7 +108,6 @@ fn documents_have_these_bytes() {
     let mut state = State::default();
     let command = put("one", Some(7), Some(0), 5);
     let head = postcard::to_stdvec(&state).unwrap();
-    assert!(matches!(state.apply(Command::Document(command.clone())), Err(Refused::Level(_))));
     state.sections.documents.apply(command.clone(), 0).unwrap();
     let bytes = postcard::to_stdvec(&state).unwrap();
     let stored =

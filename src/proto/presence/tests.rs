@@ -140,7 +140,6 @@ fn the_rows_of_a_bucket_come_once_are_limited_and_go_with_it() {
     for number in 0..=BUCKETS_MAX {
         state.apply(Command::PutBucket { name: format!("b{number}"), definition: Definition::default() }).unwrap();
     }
-    assert!(state.apply(start(0)).is_err(), "below the level");
     state.sections.format = Level::OLDEST.format();
     assert!(state.apply(start(99)).is_err());
     (0..BUCKETS_MAX).for_each(|number| assert_eq!(state.apply(start(number)), Ok(Applied::Made)));

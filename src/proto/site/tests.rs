@@ -39,8 +39,7 @@ fn begun() -> State {
     let mut state = State::default();
     let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
-    assert!(state.apply(link(2, terms(&["a"], Direction::Both), Kind::Lww)).is_err(), "it needs the level");
-    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
+    state.sections.format = Level::OLDEST.format();
     state
 }
 

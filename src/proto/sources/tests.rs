@@ -37,8 +37,7 @@ fn with_source() -> State {
     let mut state = State::default();
     let birth = ClusterIdentity { cluster: ClusterId(1), node: NodeId(1), at_ms: 1, context_secret: [0; 32] };
     state.apply(Command::Begin(birth)).unwrap();
-    assert!(matches!(apply(&mut state, put("s", json!({}))), Err(Refused::Level(_))));
-    state.apply(Command::RaiseLevel(Level::OLDEST.format().unwrap())).unwrap();
+    state.sections.format = Level::OLDEST.format();
     assert_eq!(apply(&mut state, put("s", json!({ "secret": "word" }))), Ok(Applied::Made));
     state.apply(Command::Task(TaskCommand::Lead(LEADER))).unwrap();
     state

@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use ringfort_proto::diagnostics::facts::AlarmFacts;
+
 use super::Findings;
 
 fn of_alarms(alarms: &[Value]) -> Findings {
@@ -35,7 +37,10 @@ fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
 
 #[test]
 fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() {
-    let full = |node, free| json!({ "code": "disk_full", "node": node, "cause": format!("Node {node} (n{node}): {free} MiB") });
+    let full = |node, free| {
+        let facts = AlarmFacts { machine: Some(format!("n{node}")), ..AlarmFacts::from_cause("MiB") };
+        json!({ "code": "disk_full", "node": node, "cause": format!("Node {node} (n{node}): {free} MiB"), "facts": facts })
+    };
     let found = of_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
     assert_eq!((found.now.len(), found.now[0].cause.as_str()), (1, "n1, n2, n3: 9 MiB"));
     assert_eq!(found.now[0].evidence, ["n3: 7 MiB"]);

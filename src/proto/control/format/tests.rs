@@ -103,8 +103,8 @@ fn a_broken_end_of_the_state_is_an_error_and_never_an_unused_part() {
     assert_eq!((head.len()..=bytes.len()).filter(|end| reads(&bytes[..*end])).count(), 4);
     assert!(!reads(&[&bytes[..], &[0]].concat()));
     let mut unknown = bytes.clone();
-    let tag = unknown.len() - 9;
-    assert_eq!(std::mem::replace(&mut unknown[tag], 99), 1);
+    let tag = unknown.len() - 3;
+    assert_eq!(std::mem::replace(&mut unknown[tag], 99), 13);
     assert!(!reads(&unknown));
 }
 
