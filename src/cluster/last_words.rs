@@ -180,8 +180,8 @@ fn down_in_words(reason: Reason, heard: Option<&str>) -> String {
     let words = reason.in_words();
     let Some(at) = heard else { return words.to_owned() };
     match reason {
-        // The node announced its stop, so it did not vanish.
-        Reason::Restarts | Reason::RestartedNot | Reason::Stops | Reason::Stopped => {
+        // The node announced its stop or is refused, so it did not vanish.
+        Reason::Restarts | Reason::RestartedNot | Reason::Stops | Reason::Stopped | Reason::Unsupported => {
             format!("{words}; the last news of it came at {at}")
         }
         Reason::Answers | Reason::OneProbe | Reason::NoAnswer | Reason::NeverHeard => {

@@ -74,7 +74,9 @@ impl Node {
     pub async fn answer(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let (mark, bytes) = HistoryMark::split(bytes);
         let (partition, floor, response) = match RequestFrame::decode(bytes) {
-            Ok(question) if !self.shares_history(mark, &question).await => (None, 0, refusal(&question.request)),
+            Ok(question) if self.cluster.is_unsupported(from) || !self.shares_history(mark, &question).await => {
+                (None, 0, refusal(&question.request))
+            }
             Ok(question) => {
                 self.cluster.hear_stamp(question.stamp);
                 // Take the floor before anything is read, so that the answer's data is at least as new.
@@ -216,6 +218,10 @@ impl Node {
 
     /// Handles a one-way message of another node.
     pub fn hear(&self, from: NodeId, bytes: &[u8]) {
+        if self.cluster.is_unsupported(from) {
+            return;
+        }
+
         match Notice::decode(bytes) {
             Ok(Notice::Ended { job, ended }) => self.cluster.forward_ended(job, from, ended),
             Ok(Notice::IAmHere { addresses }) => self.membership.hear_where(from, addresses),

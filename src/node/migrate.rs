@@ -12,20 +12,21 @@ use ringfort_control::consensus::Consensus as _;
 use ringfort_diagnostics::supervisor::service;
 use ringfort_proto::control::{Applied, Command};
 use ringfort_proto::migrate;
-use ringfort_proto::migrate::raise::{self, RaiseStep};
+use ringfort_proto::migrate::raise::{self, Liveness, RaiseStep};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 
 const TICK: Duration = Duration::from_millis(100);
-/// The others go on without a member that has been down for this long.
-const ABSENT_AFTER: Duration = Duration::from_secs(15);
+/// The others go on without a member that has been down, or up without announcing itself, for this long.
+const SETTLED_AFTER: Duration = Duration::from_secs(15);
 /// How often the log says what this node waits for.
 const REMINDER_EVERY: Duration = Duration::from_secs(20);
+const FIRST_REMINDER_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 #[error(
     "machine {name} runs release {release}, and {own} runs only beside {OLDEST_PEER} or newer; this machine does not \
-     serve; stop all machines and start them with {own}, or install {OLDEST_PEER} here and update through that release",
+     serve; stop all machines and start them with {own}, or start the previous program here again",
     own = release::own()
 )]
 pub struct OlderPeer {
@@ -36,27 +37,32 @@ pub struct OlderPeer {
 /// Returns when the cluster has a format level at which this node serves. Needs the tasks of
 /// [`keep_membership`](crate::background::keep_membership), gossip and this node's announcement.
 pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
-    let mut last_up = BTreeMap::<NodeId, Instant>::new();
-    let began = time::mono();
-    let mut reminded = began;
+    // Whether each member is up, and since when.
+    let mut seen = BTreeMap::<NodeId, (bool, Instant)>::new();
+    let mut remind_at = time::mono() + FIRST_REMINDER_AFTER;
 
     while migrate::is_pending(&node.control.state()) {
         refuse_older_peers(node)?;
-        last_up.extend(node.cluster.reached().into_iter().map(|peer| (peer, time::mono())));
-        let is_absent = |peer| last_up.get(&peer).unwrap_or(&began).elapsed() >= ABSENT_AFTER;
+        for peer in node.control.state().members.keys() {
+            let is_up = node.cluster.is_up(*peer);
+            if seen.get(peer).is_none_or(|(was_up, _)| *was_up != is_up) {
+                seen.insert(*peer, (is_up, time::mono()));
+            }
+        }
+        let liveness = |peer| match seen.get(&peer).filter(|(_, since)| since.elapsed() >= SETTLED_AFTER) {
+            Some((true, _)) => Liveness::Up,
+            Some((false, _)) => Liveness::Absent,
+            None => Liveness::Unsettled,
+        };
 
-        let obstacle = take_step(node, is_absent).await.unwrap_or_else(|error| Some(error.to_string()));
+        let obstacle = take_step(node, liveness).await.unwrap_or_else(|error| Some(error.to_string()));
         if let Some(obstacle) = obstacle
-            && reminded.elapsed() >= REMINDER_EVERY
+            && time::mono() >= remind_at
         {
             // Otherwise `systemctl start` would block until the operator has started the next machine.
             service::is_ready();
-            reminded = time::mono();
-            tracing::warn!(
-                obstacle,
-                "this data is of an earlier release, and is served once most machines of the cluster run this one; start \
-                 them, or run `ringfort recover control` if they are gone"
-            );
+            remind_at = time::mono() + REMINDER_EVERY;
+            tracing::warn!(obstacle, "this data is of an earlier release, and is not served yet");
         }
         tokio::time::sleep(TICK).await;
     }
@@ -66,11 +72,9 @@ pub async fn raise_level(node: &Node) -> Result<(), OlderPeer> {
 /// Judges by a peer's own report, because the control state on this node may be outdated.
 fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
     let state = node.control.state();
-    for (peer, status) in node.cluster.peer_status().iter().filter(|(peer, _)| node.cluster.is_up(**peer)) {
+    for (peer, status) in node.cluster.peer_status().iter() {
         if let Some((news, member)) = status.news.as_ref().zip(state.member(*peer))
-            // A peer's first report names no release.
-            && release::is_one(&news.release)
-            && !release::is_supported(&news.release)
+            && news.is_unsupported()
         {
             return Err(OlderPeer { name: member.name.clone(), release: news.release.clone() });
         }
@@ -79,12 +83,23 @@ fn refuse_older_peers(node: &Node) -> Result<(), OlderPeer> {
 }
 
 /// Returns what this node waits for.
-async fn take_step(node: &Node, is_absent: impl Fn(NodeId) -> bool) -> Result<Option<String>, NodeError> {
+async fn take_step(node: &Node, liveness: impl Fn(NodeId) -> Liveness) -> Result<Option<String>, NodeError> {
     let control = &node.control;
-    control.group.catch_up().await?;
-    let command = match raise::next_step(&control.state(), is_absent) {
+    if let Err(error) = control.group.catch_up().await {
+        tracing::debug!(%error, "the control group cannot be reached");
+        let obstacle = "most machines of the cluster must run this release; start them, or if they are gone, stop this \
+                        one and run `ringfort recover control`";
+        return Ok(Some(obstacle.to_owned()));
+    }
+
+    let command = match raise::next_step(&control.state(), liveness) {
         RaiseStep::Done => return Ok(None),
         RaiseStep::WaitFor(peer) => return Ok(Some(format!("node {peer} has not announced a newer release"))),
+        RaiseStep::WayBackOpen(peer) => {
+            return Ok(Some(format!(
+                "the last update is open on node {peer}; run `ringfort update finish` there, or start it with this release"
+            )));
+        }
         RaiseStep::Propose(command) => command,
     };
 

@@ -23,7 +23,7 @@ use ringfort_base::id::BucketId;
 use ringfort_base::release;
 
 /// Release 0.3.0 has added it. Before that a cluster had none, which counts as level 0.
-const LEVEL_ONE: Level = Level(1);
+pub(crate) const LEVEL_ONE: Level = Level(1);
 /// Release 0.4.0 has added it.
 const LEVEL_TWO: Level = Level(2);
 /// The first release with updates and tasks.

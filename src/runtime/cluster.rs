@@ -320,6 +320,15 @@ impl Cluster {
         Arc::clone(&self.peer_status.borrow())
     }
 
+    /// Whether a peer runs a release that cannot follow the control state, and so judges by old tokens and buckets.
+    #[must_use]
+    pub fn is_unsupported(&self, node: NodeId) -> bool {
+        self.peer_status
+            .borrow()
+            .get(&node)
+            .is_some_and(|peer| peer.reason == ringfort_proto::cluster::member::view::Reason::Unsupported)
+    }
+
     /// Records a hint: an owner missed a write, and gets the key when it returns.
     pub fn missed(&self, node: NodeId, key: &IndexKey) {
         // The task of `Handoff` saves it.

@@ -3,6 +3,7 @@
 use crate::alarms::{gossiped, mib};
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{HEARD_LATELY, UNHEARD_DOUBT};
+use ringfort_base::release;
 use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{Kind, Trouble};
 use ringfort_observe::alarm::{Finding, Subject};
@@ -26,6 +27,16 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
     let subject = Subject::Node(node);
     let name = &member.name;
     let mut found = Vec::new();
+
+    if let Some(news) = peer.news.as_ref().filter(|_| peer.reason == Reason::Unsupported) {
+        let cause = format!(
+            "Node {node} ({name}) runs release {}, which is too old for this cluster. The other machines refuse its \
+             requests, and it learns of no change to tokens or buckets.",
+            news.release
+        );
+        let to_do = format!("Stop it, and start it with release {}. Its data stays.", release::own());
+        return vec![Finding::new(Code::MemberDown, subject, cause, to_do)];
+    }
 
     let fails_at_startup = peer.status == Status::Leaving && exit_reason.is_some();
     // A different node at the member's address is reported regardless of how the member went down.

@@ -209,8 +209,9 @@ impl Membership {
             }
         }
         let mut taken = Ok(());
-        // A node that has said goodbye must not rejoin the protocol.
-        if !packet.is_empty() && self.record.goodbye.is_none() {
+        // A node that has said goodbye must not rejoin the protocol. An unsupported one must see this node as down.
+        let is_unsupported = self.news_of(from).is_some_and(News::is_unsupported);
+        if !packet.is_empty() && self.record.goodbye.is_none() && !is_unsupported {
             taken = self.swim.handle_data(packet, &mut self.out).map_err(|_error| Ignored::Refused);
         }
         self.end_turn(now_ms);

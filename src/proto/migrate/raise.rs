@@ -2,8 +2,8 @@
 //! and repeating one changes nothing. They are commands that release 0.5.0 applies in the same way, because a peer may run it.
 
 use crate::control::format::Level;
-use crate::control::members::{Announcement, Change};
-use crate::control::update::{Progress, UpdateCommand};
+use crate::control::members::{Announcement, Change, Member};
+use crate::control::update::{Progress, Rollout, UpdateCommand};
 use crate::control::{Command, State};
 use ringfort_base::id::NodeId;
 use ringfort_base::release::{self, OLDEST_PEER};
@@ -13,43 +13,68 @@ pub enum RaiseStep {
     Done,
     /// This member has yet to announce a newer release.
     WaitFor(NodeId),
+    /// This member serves with an older release than this one, and an operator may still roll it back.
+    WayBackOpen(NodeId),
     Propose(Command),
 }
 
-/// `state` must be current, or this could finish a later update. `is_absent` says whether a member has stayed down for
-/// so long that the others go on without it.
-#[must_use]
-pub fn next_step(state: &State, is_absent: impl Fn(NodeId) -> bool) -> RaiseStep {
-    let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else { return RaiseStep::Done };
-    let members = || state.members.keys().filter_map(|node| Some((*node, state.member(*node)?)));
+/// How a member has appeared to this node for some time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Liveness {
+    /// It has just come up or gone down, or this node has just started.
+    Unsettled,
+    Up,
+    Absent,
+}
 
-    let older: Vec<_> = members().filter(|(_, member)| !release::is_supported(&member.release)).collect();
-    if let Some((node, _)) = older.iter().find(|(node, _)| !is_absent(*node)) {
+/// `state` must be current, or this could finish a later update. No member that is up may run an unsupported release.
+#[must_use]
+pub fn next_step(state: &State, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
+    let Some(format) = Level::OLDEST.format().filter(|_| super::is_pending(state)) else { return RaiseStep::Done };
+
+    let older: Vec<_> = members(state).filter(|(_, member)| !release::is_supported(&member.release)).collect();
+    if let Some((node, _)) = older.iter().find(|(node, _)| liveness(*node) == Liveness::Unsettled) {
         return RaiseStep::WaitFor(*node);
     }
 
-    // A machine that is gone for good must not lock the others out of their data. If it returns with its old program,
-    // that stops at the entry that raises the level.
+    // A machine that is gone for good, or cannot announce itself, must not lock the others out of their data. If it
+    // returns with its old program, the others refuse it.
     if let Some((node, member)) = older.first() {
         let (addresses, url) = (member.addresses.clone(), member.url.clone());
         let announcement = Announcement { addresses, url, release: OLDEST_PEER.to_owned(), name: None };
         return RaiseStep::Propose(Command::Cluster(Change::Announce { node: *node, announcement }));
     }
 
-    // The installation by hand has overtaken an update that was still open.
-    if let Some(rollout) = &state.update.rollout
-        && !state.update.open_releases().all(release::is_supported)
-    {
-        let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
-        let command = match members().find(|(node, _)| !is_updated(*node)) {
-            Some((node, _)) => {
-                let progress = Progress::Updated { away_ms: 0, failed: 0 };
-                UpdateCommand::Report { node, of_ms: rollout.begun_ms, progress }
-            }
-            None => UpdateCommand::Finish,
-        };
-        return RaiseStep::Propose(Command::Update(command));
+    match &state.update.rollout {
+        Some(rollout) if !state.update.open_releases().all(release::is_supported) => close(state, rollout, liveness),
+        Some(_) | None => RaiseStep::Propose(Command::RaiseLevel(format)),
+    }
+}
+
+/// Ends an update that was still open when this release was installed by hand.
+fn close(state: &State, rollout: &Rollout, liveness: impl Fn(NodeId) -> Liveness) -> RaiseStep {
+    let propose = |command| RaiseStep::Propose(Command::Update(command));
+    let still_serves = |(node, member): &(NodeId, &Member)| {
+        release::is_newer(release::own(), &member.release) && liveness(*node) != Liveness::Absent
+    };
+    let serving = members(state).find(still_serves).map(|(node, _)| node);
+
+    // Finishing it would install that release, which has never run here, without a way back.
+    if !rollout.is_back && release::is_newer(&rollout.release, release::own()) {
+        let roll_back = UpdateCommand::RollBack { at_ms: rollout.begun_ms + 1 };
+        return serving.map_or_else(|| propose(roll_back), RaiseStep::WayBackOpen);
     }
 
-    RaiseStep::Propose(Command::RaiseLevel(format))
+    // A serving member reports for itself. `update finish` there needs the reports of the others.
+    let is_updated = |node| matches!(rollout.machines.get(&node), Some(Progress::Updated { .. }));
+    if let Some((node, _)) = members(state).find(|member| !is_updated(member.0) && !still_serves(member)) {
+        let progress = Progress::Updated { away_ms: 0, failed: 0 };
+        return propose(UpdateCommand::Report { node, of_ms: rollout.begun_ms, progress });
+    }
+
+    serving.map_or_else(|| propose(UpdateCommand::Finish), RaiseStep::WayBackOpen)
+}
+
+fn members(state: &State) -> impl Iterator<Item = (NodeId, &Member)> {
+    state.members.keys().filter_map(|node| Some((*node, state.member(*node)?)))
 }

@@ -1,6 +1,6 @@
 //! The bytes and the rules of earlier releases, and the way from them to the oldest level that serves.
 
-use super::raise::{RaiseStep, next_step};
+use super::raise::{Liveness, RaiseStep, next_step};
 use crate::access::fleet::{Definition, Pattern, VOLUME_DEFAULT};
 use crate::control::fleets::FleetCommand;
 use crate::control::format::{Format, Level};
@@ -13,6 +13,7 @@ use crate::control::{Applied, Command, State};
 use crate::kv::index;
 use ringfort_base::codec;
 use ringfort_base::id::{BucketId, NodeId};
+use ringfort_base::release;
 
 const FILE: ReleaseFile = ReleaseFile { bytes: 9, sha256: [1; 32] };
 
@@ -40,7 +41,7 @@ fn offer(release: &str) -> Command {
 /// Applies each proposal, until there is none.
 fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
     for _ in 0..10 {
-        match next_step(state, |node| absent.contains(&node.0)) {
+        match next_step(state, |node| if absent.contains(&node.0) { Liveness::Absent } else { Liveness::Unsettled }) {
             RaiseStep::Propose(command) => assert_eq!(state.apply(command), Ok(Applied::Changed)),
             ended => return ended,
         }
@@ -63,10 +64,44 @@ fn the_level_rises_once_each_member_is_newer_or_absent_however_the_last_update_s
         assert_eq!(state, before);
 
         let mut without_it = state.clone();
-        announce(&mut state, &[3], "0.5.0");
+        announce(&mut state, &[3], "0.6.0");
         assert_eq!([migrate(&mut state, &[]), migrate(&mut without_it, &[3])], [RaiseStep::Done, RaiseStep::Done]);
         assert_eq!([state.level(), without_it.level()], [Level::OLDEST; 2]);
     }
+}
+
+#[test]
+fn an_update_beyond_this_release_is_rolled_back_and_not_installed() {
+    let mut state = three_machines("0.4.0");
+    state.apply(offer("99.0.0")).unwrap();
+    announce(&mut state, &[1, 2, 3], release::own());
+
+    assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
+    assert_eq!(state.update.rollout.map(|it| (it.release, it.stage)), Some(("0.4.0".to_owned(), Stage::Finished)));
+}
+
+#[test]
+fn the_way_back_of_serving_members_stays_open_until_an_operator_closes_it() {
+    let mut state = three_machines("0.4.0");
+    state.apply(offer("0.5.0")).unwrap();
+    announce(&mut state, &[1, 2], "0.5.0");
+    announce(&mut state, &[3], release::own());
+    for node in [NodeId(1), NodeId(2)] {
+        let progress = Progress::Updated { away_ms: 0, failed: 0 };
+        state.apply(Command::Update(UpdateCommand::Report { node, of_ms: 5, progress })).unwrap();
+    }
+
+    assert_eq!(migrate(&mut state, &[]), RaiseStep::WayBackOpen(NodeId(1)));
+    state.apply(Command::Update(UpdateCommand::Finish)).unwrap();
+    assert_eq!(migrate(&mut state, &[]), RaiseStep::Done);
+}
+
+#[test]
+fn a_member_that_is_up_and_never_announces_itself_is_not_awaited_for_ever() {
+    let mut state = three_machines("0.4.0");
+    announce(&mut state, &[1, 2], release::own());
+
+    assert!(matches!(next_step(&state, |_| Liveness::Up), RaiseStep::Propose(_)));
 }
 
 #[test]

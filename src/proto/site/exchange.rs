@@ -35,7 +35,7 @@ pub const KEYS_MAX: usize = 500;
 /// Differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
 /// The format level that a site must read in order to merge the objects that are sent. Their form has not changed since.
-pub const LEVEL: Level = Level(1);
+pub const LEVEL: Level = crate::migrate::LEVEL_ONE;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
 

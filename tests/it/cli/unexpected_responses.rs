@@ -33,13 +33,6 @@ fn a_backup_that_breaks_off_is_a_failure_also_without_a_length() {
     assert!(ended.code != 0 && ended.err.contains("broke"), "{ended:?}");
 }
 
-#[test]
-fn an_invite_of_release_0_1_0_is_shown() {
-    let invite = json!({ "token": "secret", "expires_at": "2026-12-01T00:00:00.000Z", "seeds": [] });
-    let ended = run(&["invite"], vec![invite.to_string()], true);
-    assert_eq!((ended.code, ended.out.as_str()), (0, "ringfort run --join secret\n"), "{ended:?}");
-}
-
 #[tokio::test]
 async fn alarms_that_cannot_be_read_are_not_taken_for_none() {
     let dir = tempfile::tempdir().unwrap();

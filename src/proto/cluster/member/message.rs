@@ -14,6 +14,7 @@ use crate::cluster::member::identity::Id;
 use crate::diagnostics::alarm_code::CodeSet;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{RELEASE_BYTES_MAX, SWIM_PACKET_BYTES};
+use ringfort_base::release;
 
 /// A SWIM packet plus the sender's report.
 pub(crate) const MEMBER_MESSAGE_BYTES_MAX: usize = 1536;
@@ -56,6 +57,14 @@ pub struct News {
     pub wall_ms: u64,
     /// The alarms that the node raises about itself.
     pub alarms: CodeSet,
+}
+
+impl News {
+    /// Whether the sender is too old to be a peer. A node's first report names no release.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        release::is_one(&self.release) && !release::is_supported(&self.release)
+    }
 }
 
 /// Digests of a node's state, by which the others check that all nodes agree.

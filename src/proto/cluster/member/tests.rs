@@ -167,6 +167,22 @@ impl World {
     }
 }
 
+#[test]
+fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
+    let mut world = World::new(3, 1);
+    world.until(10_000, World::all_up);
+
+    let runs = |release: &str| News { release: release.to_owned(), ..News::default() };
+    world.on(NodeId(3), |member, now| member.tell(runs("0.4.0"), now));
+    world.run(60_000);
+    assert!(world.all_see(3, Status::Down));
+    assert_eq!([world.status(1, 3), world.status(1, 2)], [Some(Status::Down), Some(Status::Up)]);
+
+    world.start(NodeId(3));
+    world.on(NodeId(3), |member, now| member.tell(runs("0.6.0"), now));
+    world.until(30_000, World::all_up);
+}
+
 fn percentile(samples: &mut [u64], percent: usize) -> u64 {
     samples.sort_unstable();
     samples[(samples.len() * percent / 100).min(samples.len() - 1)]

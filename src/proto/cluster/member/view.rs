@@ -44,6 +44,8 @@ pub enum Reason {
     Stops,
     /// It announced a stop, and stopped.
     Stopped,
+    /// It reports a release that cannot follow this cluster's control state.
+    Unsupported,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -108,6 +110,7 @@ impl Reason {
             Self::RestartedNot => "said that it restarts and has not come back",
             Self::Stops => "said that it stops",
             Self::Stopped => "said that it stops, and did",
+            Self::Unsupported => "runs a release that is too old for this cluster",
         }
     }
 }
@@ -178,6 +181,10 @@ impl PeerStatuses<'_> {
     }
 
     fn judge(&self) -> (Status, Reason) {
+        if self.record.is_some_and(|(record, _)| record.news.is_unsupported()) {
+            return (Status::Down, Reason::Unsupported);
+        }
+
         // A goodbye from an earlier run does not apply to this one.
         let valid = |record: &Record| self.heard.is_none_or(|(id, _)| id.start <= record.start);
         let goodbye =
