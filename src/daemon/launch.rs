@@ -167,6 +167,10 @@ impl Launcher {
     /// fails.
     fn hand_over(&mut self, release: String, running: Option<(&Child, &StderrTail)>) {
         let execute = || -> io::Result<io::Error> {
+            if running.is_none() {
+                takeover::probe(&self.data, &release)?;
+            }
+
             let pipe = running.map(|(_, output)| output.inheritable()).transpose()?.flatten();
             let state = LauncherState {
                 pid: std::process::id(),

@@ -110,12 +110,6 @@ impl InstalledProgram {
     }
 
     async fn try_update(&self) -> Result<Option<Outdated>, NodeError> {
-        // A machine that joins after an update has finished still tests the release.
-        let is_on_probation = |data: &Path| Ok(Slots::read(data).trial.is_some_and(|it| it.release == release::own()));
-        while self.with_data(is_on_probation).await? {
-            sleep(TICK).await;
-        }
-
         let launcher = self.settle().await?;
         if release::is_newer(release::own(), &launcher) {
             return Ok(Some(Outdated::Launcher { release: launcher }));
@@ -131,6 +125,12 @@ impl InstalledProgram {
     /// Lets this release's launcher take over, and returns the launcher's release afterwards. Call it only when the way
     /// back from this release is closed.
     pub(super) async fn settle(&self) -> Result<String, NodeError> {
+        // A machine that joins after an update has finished still tests the release.
+        let is_on_probation = |data: &Path| Ok(Slots::read(data).trial.is_some_and(|it| it.release == release::own()));
+        while self.with_data(is_on_probation).await? {
+            sleep(TICK).await;
+        }
+
         let own = release::own();
         let in_slot = move |data: &Path| slots::program(data, own).exists();
         self.with_data(move |data| if in_slot(data) { launcher::settle(data, own) } else { Ok(()) }).await?;

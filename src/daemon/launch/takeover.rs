@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +21,7 @@ use ringfort_cli::output;
 use ringfort_cli::place::RunArguments;
 use ringfort_diagnostics::rescue::RESCUE;
 use ringfort_runtime::program::WORKER_OF;
+use ringfort_store::data_dir::DataDirError;
 use ringfort_store::slots::launcher::{self, Takeover};
 use ringfort_store::{data_dir, slots};
 
@@ -76,9 +77,12 @@ pub fn delegate(arguments: &[OsString]) {
         return;
     }
 
-    let (release, error) = if arguments.first().is_some_and(|command| command == "run") {
+    // A second `run` must leave the record of the running service alone.
+    let is_running = || matches!(data_dir::lock(&data), Err(DataDirError::InUse { .. }));
+    let wants_to_run = arguments.first().is_some_and(|command| command == "run");
+    let (release, error) = if wants_to_run && newer_launcher(&data).is_some() && !is_running() {
         let Some(release) = newer_launcher(&data).filter(|_| data_dir::claim(&data).is_ok()) else { return };
-        let error = become_launcher(&data, &release, arguments, &[]);
+        let error = probe(&data, &release).err().unwrap_or_else(|| become_launcher(&data, &release, arguments, &[]));
         (release, error)
     } else {
         let Some(release) = newer_commands(&data) else { return };
@@ -100,6 +104,20 @@ fn newer_commands(data: &Path) -> Option<String> {
         && program::own().is_ok_and(|own| own == takeover.installed)
         && takeover.is_intact(data);
     is_replaced.then_some(takeover.release)
+}
+
+/// Fails if a slot's program is damaged. As the launcher it would crash without a report, and take the commands with it.
+pub fn probe(data: &Path, release: &str) -> io::Result<()> {
+    let program = slots::program(data, release);
+    let mut command = Command::new(&program);
+    command.arg("version").arg("--help").stdin(Stdio::null());
+
+    let status = command.output()?.status;
+    if status.success() {
+        return Ok(());
+    }
+    let program = program.display();
+    Err(io::Error::other(format!("{program} ends with {status}; install release {release} by hand")))
 }
 
 /// Replaces this process by the launcher of `release`. Returns only if that fails.
@@ -134,7 +152,8 @@ pub fn remove_stale_record(data: &Path) {
 
 /// This program, unless it runs from a slot itself.
 fn installed_program(data: &Path, earlier: Option<&Takeover>) -> io::Result<PathBuf> {
-    let own = program::own()?;
+    // The slot of a running launcher is removed when a later update finishes.
+    let own = program::replaced().map_or_else(program::own, |path| Ok(path.into()))?;
     match earlier {
         Some(earlier) if own.starts_with(data.join("slots").canonicalize()?) => Ok(earlier.installed.clone()),
         Some(_) | None => Ok(own),

@@ -68,6 +68,26 @@ async fn the_launcher_and_the_commands_follow_when_the_way_back_closes() {
     assert_eq!(support::ringfort_in(dir.path(), &["brand-new", "--data=data"]).code, 0);
 }
 
+async fn update_and_finish(node: &Node, name: &str) {
+    update(node, name).await;
+    call(&node.owner(), "POST", "/v1/update/finish", &[], "").await;
+    until("the new command", async || run(node, &["brand-new"]).out.contains(name)).await;
+}
+
+#[tokio::test]
+async fn a_damaged_slot_is_named_and_takes_no_command_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = machine(dir.path()).await;
+    update_and_finish(&node, "9.0.0").await;
+    node.stop();
+
+    fs::write(node.data.join("slots/9.0.0/ringfort"), "#!/bin/sh\nkill -SEGV $$\n").unwrap();
+    let mut damaged = Node::spawn_saying(&node.data, &[], &[], &["--listen", "http://127.0.0.1:0"]);
+    until("the cause", async || damaged.log().contains("install release 9.0.0 by hand")).await;
+    damaged.kill();
+    assert_eq!(run(&node, &["version", "--json"]).json()["release"], OWN);
+}
+
 #[tokio::test]
 async fn a_launcher_that_cannot_be_replaced_is_named_and_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
@@ -129,6 +149,26 @@ impl Installation {
         assert_eq!(size(&self.path("bin/ringfort")), size(Path::new(BINARY)));
         assert!(!self.path("ran").exists());
     }
+}
+
+/// A launcher's own file is gone when it hands over, if that was the slot of the release before.
+#[tokio::test]
+async fn the_commands_follow_although_the_file_of_the_launcher_is_gone() {
+    let installation = Installation::new();
+    let [program, moved, keys] = ["bin/ringfort", "bin/moved", "keys/vendor.pub"].map(|name| installation.path(name));
+    let in_front = ["sh", "-c", r#"shift; exec "$0" "$@""#, program.to_str().unwrap()];
+    let environment = [("RINGFORT_UPDATE_KEYS", keys.to_str().unwrap()), ("RINGFORT_TEST_PROBATION", "1")];
+    let node = Node::start_with(&installation.path("data"), &in_front, &environment).await;
+    update(&node, "9.0.0").await;
+
+    fs::hard_link(&program, &moved).unwrap();
+    fs::remove_file(&program).unwrap();
+    fs::hard_link(&moved, &program).unwrap();
+    call(&node.owner(), "POST", "/v1/update/finish", &[], "").await;
+    until("the new launcher", async || node.log().contains("has taken over")).await;
+
+    let ended = Command::new(program).args(["brand-new", "--data"]).arg(&node.data).output().unwrap();
+    assert_eq!(ended.stdout, b"of 9.0.0\n", "{ended:?}");
 }
 
 #[test]
