@@ -135,6 +135,16 @@ impl Updates {
 
     /// Downloads the vendor's newest release and offers it. Returns `None` if this machine already runs it.
     pub async fn fetch_release(
+        self: &Arc<Self>,
+        caller: &Caller,
+        channel: Channel,
+        waits: bool,
+    ) -> Result<Option<UpdateView>, NodeError> {
+        let (updates, caller) = (Arc::clone(self), caller.clone());
+        worker::complete(RECEIVING, async move { updates.fetch_and_offer(&caller, channel, waits).await }).await
+    }
+
+    async fn fetch_and_offer(
         &self,
         caller: &Caller,
         channel: Channel,
@@ -144,7 +154,7 @@ impl Updates {
         let missing =
             || NodeError::Unsuitable("`update_url` names no vendor on this machine; nothing was changed".to_owned());
         let vendor = self.configuration.now().vendor.clone().ok_or_else(missing)?;
-        let download = move |data: &Path| vendor.fetch_newest_release(release::own(), channel, data);
+        let download = move |data: &Path| vendor.fetch_newest_release(release::own(), channel, Some(data));
 
         let Some(preview) = self.download(Box::new(download), None).await? else { return Ok(None) };
         if waits {

@@ -117,8 +117,7 @@ async fn download(url: String, channel: Channel) -> Result<Vec<u8>, Failure> {
     let vendor = Vendor { url, proxy, authorities, ignored: None };
     let fetched = worker::block("downloading the release", move || {
         let failed = |source| NodeError::Io { doing: "storing the release", source };
-        let dir = tempfile::tempdir().map_err(failed)?;
-        let fetched = vendor.fetch_newest_release("", channel, dir.path()).map_err(NodeError::Unsuitable)?;
+        let fetched = vendor.fetch_newest_release("", channel, None).map_err(NodeError::Unsuitable)?;
 
         let Some(mut file) = fetched else { return Ok(None) };
         let mut bytes = Vec::new();

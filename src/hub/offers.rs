@@ -3,6 +3,7 @@
 
 use std::io::Read;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use schemars::JsonSchema;
@@ -53,7 +54,7 @@ pub struct TakenOffer {
 impl Hub {
     /// Takes the vendor's current offer. With `sha256` or `version`, it refuses any other than the admin has seen.
     pub async fn take_offer(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         kind: OfferKind,
         step: Step,
@@ -67,7 +68,18 @@ impl Hub {
             return Err(Reason::Conflict.because("the vendor has changed its offer; look at it again").into());
         }
 
-        let taken = match kind {
+        let (hub, caller) = (Arc::clone(self), caller.clone());
+        worker::complete("taking an offer", async move { hub.take(&caller, offer, step, digest).await }).await
+    }
+
+    async fn take(
+        &self,
+        caller: &Caller,
+        offer: Offer,
+        step: Step,
+        digest: Option<String>,
+    ) -> Result<TakenOffer, NodeError> {
+        let taken = match offer.id.kind {
             OfferKind::Release => {
                 let update = self.take_release(caller, &offer, step).await;
                 update.map(|update| TakenOffer { plan: None, update: Some(update), sha256: digest })
@@ -117,9 +129,12 @@ impl Hub {
         self.control.state().check_not_copy()?;
         let withdrawn = format!("the list at `update_url` no longer has release {version}, so cancel the update");
 
-        let list = self.configuration.now().vendor.clone();
+        let Some(list) = self.configuration.now().vendor.clone() else {
+            let why = "`update_url` is not set on this machine; begin the update where it was checked, or cancel it";
+            return Err(Reason::Conflict.because(why).into());
+        };
         let is_listed = worker::block("reading the list of releases", move || {
-            list.map_or(Ok(false), |list| list.lists(&version)).map_err(|why| {
+            list.lists(&version).map_err(|why| {
                 NodeError::Unsuitable(format!("{why}; nothing was changed; an uploaded file needs no list"))
             })
         });
@@ -233,7 +248,10 @@ impl Hub {
                 let origin = offer.file.as_ref().map_or(Origin::List, |file| Origin::Hub(file.sha256));
                 self.updates.await_confirmation(caller, preview, origin).await
             }
-            Step::Install => self.updates.begin(caller, preview).await,
+            Step::Install => {
+                self.confirm_after_download(offer).await?;
+                self.updates.begin(caller, preview).await
+            }
         }
     }
 
@@ -241,8 +259,16 @@ impl Hub {
         let review = self.download_package(offer).await?;
         match step {
             Step::Check => Ok(review.plan),
-            Step::Install => self.deploy(caller, review).await,
+            Step::Install => {
+                self.confirm_after_download(offer).await?;
+                self.deploy(caller, review).await
+            }
         }
+    }
+
+    async fn confirm_after_download(&self, offer: &Offer) -> Result<(), NodeError> {
+        let current = self.current_offer(offer.id.kind).await?;
+        if current.is_some_and(|it| it.id == offer.id && it.file == offer.file) { Ok(()) } else { Err(withdrawn()) }
     }
 
     async fn deploy(&self, caller: &Caller, Review { plan, package, .. }: Review) -> Result<Plan, NodeError> {
@@ -258,7 +284,7 @@ impl Hub {
                 client.download(OfferKind::Release, &file, RELEASE_FILE_BYTES_MAX, data).map(Some)
             }),
             (None, None, Some(list)) => {
-                Box::new(move |data: &Path| list.fetch_newest_release(release::own(), Channel::Stable, data))
+                Box::new(move |data: &Path| list.fetch_newest_release(release::own(), Channel::Stable, Some(data)))
             }
             _ => return Err(withdrawn()),
         };

@@ -12,6 +12,7 @@ use http::Method;
 use http::response::Parts;
 use self_update::Release;
 use self_update::backends::manifest::parse_manifest;
+use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
@@ -73,8 +74,13 @@ impl Vendor {
     }
 
     /// Downloads the newest release above `current`. `None` if there is none. A failed download leaves its beginning in the
-    /// data directory, for the next call. Blocks.
-    pub fn fetch_newest_release(&self, current: &str, channel: Channel, data: &Path) -> Result<Option<File>, String> {
+    /// data directory, if there is one, for the next call. Blocks.
+    pub fn fetch_newest_release(
+        &self,
+        current: &str,
+        channel: Channel,
+        data: Option<&Path>,
+    ) -> Result<Option<File>, String> {
         // Redact the whole message, because errors from libraries quote URLs too.
         let failed = |url: &str, why: &str| self.explain_failure(&format!("{url} failed: {why}; nothing was changed"));
         let Some((version, url)) = self.newest(current, channel).map_err(|why| failed(&self.url, &why))? else {
@@ -83,15 +89,24 @@ impl Vendor {
 
         // The query of a presigned URL differs each time.
         let identity = format!("{version} {}", url.split('?').next().unwrap_or_default());
-        let mut partial = Partial::open(data, OfferKind::Release, identity.as_bytes())?;
+        let mut partial = match data {
+            Some(data) => Partial::open(data, OfferKind::Release, identity.as_bytes())?,
+            None => Partial::in_memory()?,
+        };
         let (redirects, bytes_max) = (Redirects::Follow, RELEASE_FILE_BYTES_MAX);
         let download = Download { server: self, url: &url, redirects, bytes_max, silence_max: SILENCE_MAX };
 
         match download.run(&mut partial.file) {
-            Ok(()) => partial.finish().map(Some),
-            Err(DownloadError::Refused(head)) => Err(failed(&url, &format!("it answers {}", head.status))),
-            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => Err(failed(&url, &why)),
+            Ok(()) => {}
+            Err(DownloadError::Refused(head)) => return Err(failed(&url, &format!("it answers {}", head.status))),
+            Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => return Err(failed(&url, &why)),
         }
+        let file = partial.finish()?;
+
+        if !self.lists(&version)? {
+            return Err(format!("the vendor has withdrawn release {version} during its download; nothing was changed"));
+        }
+        Ok(Some(file))
     }
 
     /// Whether the list has this release. Blocks.
@@ -156,10 +171,12 @@ impl Vendor {
                 .map_err(|error| format!("its list cannot be unpacked: {error}"))?;
         }
         let list = String::from_utf8_lossy(&list);
+        let plain = without_version_prefixes(&list);
 
         // File names are relative to the list's URL after redirects. The query is cut off because it may contain
         // slashes.
-        let releases = parse_manifest(&list, final_url.split('?').next().unwrap_or_default());
+        let releases =
+            parse_manifest(plain.as_deref().unwrap_or(&list), final_url.split('?').next().unwrap_or_default());
         // Drop the parser's error. It quotes the response, which would let an admin read from any server on the site's
         // network.
         releases.map_err(|_parse_error| {
@@ -277,6 +294,17 @@ impl Vendor {
             .map_err(|error| format!("the proxy {error}"))?;
         block_on(within(RESPONSE_TIMEOUT, deadline), endpoint.connect_via_proxy(stream, &proxy, authorities))
     }
+}
+
+/// Rewrites `v1.0.0` as `1.0.0`, because the parser skips such an entry. `None` if this is no list.
+fn without_version_prefixes(list: &str) -> Option<String> {
+    let mut list: Value = serde_json::from_str(list).ok()?;
+    for version in list.get_mut("releases")?.as_array_mut()?.iter_mut().filter_map(|it| it.get_mut("version")) {
+        if let Some(plain) = version.as_str().and_then(|text| text.strip_prefix(['v', 'V'])) {
+            *version = plain.into();
+        }
+    }
+    Some(list.to_string())
 }
 
 /// The URL of a release's file for this kind of processor.

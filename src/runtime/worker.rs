@@ -44,6 +44,14 @@ pub fn spawn<T: Send + 'static>(name: &'static str, task: impl Future<Output = T
     start(name, tasks::once(name, task))
 }
 
+/// Runs a task to its end, even if its client disconnects, as a proxy does during a long download.
+pub async fn complete<T: Send + 'static>(
+    doing: &'static str,
+    task: impl Future<Output = Result<T, NodeError>> + Send + 'static,
+) -> Result<T, NodeError> {
+    spawn(doing, task).await.map_err(|panic| NodeError::Io { doing, source: panic.into() })?
+}
+
 /// Like [`spawn`], for a task that clients wait for and whose polls are short. See [`tasks::request_queue`].
 pub fn spawn_for_request(name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     tasks::request_queue::spawn(NAME.scope(name, tasks::once(name, task)));

@@ -439,15 +439,15 @@ async function readChannels(ctx) {
   for (const [channel, listed] of Object.entries(channels)) {
     for (const [index, value] of (Array.isArray(listed) ? listed : [null]).entries()) {
       const entry = readEntry(value);
-      if (entry) entries.push({ ...entry, channel });
-      else
+      if (!entry)
         problems.push(
           `Entry ${index + 1} of ${channel} is not { "release" } or { "app", "version" }, with "from" and "notes".`,
         );
 
-      for (const version of [entry?.version, entry?.from])
-        if (version && Number.isNaN(compare(version, version)))
-          problems.push(`The version ${version} in ${channel} has no order, so it is no update. Use one such as 1.2.0.`);
+      const unordered = [entry?.version, entry?.from].filter((it) => it && Number.isNaN(compare(it, it)));
+      for (const version of unordered)
+        problems.push(`The version ${version} in ${channel} has no order, so it is no update. Use one such as 1.2.0.`);
+      if (entry && unordered.length === 0) entries.push({ ...entry, channel });
     }
   }
   return { names: Object.keys(channels), entries, problems };
