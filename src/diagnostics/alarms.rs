@@ -217,6 +217,8 @@ impl Alarms {
         let mut all = AllAlarms { alarms: Vec::new(), unanswered: BTreeMap::new() };
         for response in self.cluster.diagnose_all(&DiagnosisRequest::Alarms, async { self.alarms_response() }).await {
             let alarms = match response.found {
+                // It takes the machines that refuse it for down.
+                Ok(_) if self.cluster.is_unsupported(response.node) => continue,
                 Ok(DiagnosisResponse::Alarms(alarms)) => alarms,
                 Ok(_) => {
                     all.unanswered.insert(response.node, "its answer is not understood".to_owned());
