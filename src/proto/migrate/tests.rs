@@ -43,7 +43,7 @@ fn migrate(state: &mut State, absent: &[u64]) -> RaiseStep {
     for _ in 0..10 {
         match next_step(state, |node| if absent.contains(&node.0) { Liveness::Absent } else { Liveness::Unsettled }) {
             RaiseStep::Propose(command) => assert_eq!(state.apply(command), Ok(Applied::Changed)),
-            ended => return ended,
+            ended @ (RaiseStep::Done | RaiseStep::WaitFor(_) | RaiseStep::WayBackOpen(_)) => return ended,
         }
     }
     panic!("the migration does not end");
