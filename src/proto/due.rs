@@ -39,14 +39,28 @@ pub fn should_handle(due_ms: u64, now_ms: u64, is_first_owner: bool) -> bool {
 pub struct Cursor {
     from_ms: u64,
     swept_ms: u64,
+    searched_ms: Option<u64>,
+    /// The times before and after the clock last jumped forward.
+    jump_ms: Option<(u64, u64)>,
 }
 
 impl Cursor {
     /// Returns the time range for the next search, and moves the cursor forward.
     pub fn advance(&mut self, now_ms: u64) -> RangeInclusive<u64> {
         if now_ms.abs_diff(self.swept_ms) >= SWEEP_EVERY_MS {
-            *self = Self { from_ms: 0, swept_ms: now_ms };
+            (self.from_ms, self.swept_ms) = (0, now_ms);
         }
+
+        // A row that was written just before a jump is long overdue when it reaches the index.
+        if let Some(before_ms) =
+            self.searched_ms.replace(now_ms).filter(|before_ms| now_ms >= before_ms + SWEEP_EVERY_MS)
+        {
+            self.jump_ms = Some((before_ms, now_ms));
+        }
+        if let Some((before_ms, _)) = self.jump_ms.filter(|(_, after_ms)| now_ms.abs_diff(*after_ms) < LOOK_BACK_MS) {
+            self.rewind_to(before_ms.saturating_sub(LOOK_BACK_MS));
+        }
+
         let recent_ms = now_ms.saturating_sub(LOOK_BACK_MS);
         std::mem::replace(&mut self.from_ms, recent_ms).min(recent_ms)..=now_ms
     }
@@ -66,5 +80,12 @@ mod tests {
         assert_eq!(starts, [0, 95, 96, 105, 0, 0, 0, 156]);
         cursor.rewind_to(7);
         assert_eq!(cursor.advance(163_000), 7..=163_000);
+    }
+
+    #[test]
+    fn a_row_from_before_a_jump_of_the_clock_may_reach_the_index_after_it() {
+        let mut cursor = super::Cursor::default();
+        let starts = [100, 9_000, 9_001, 9_004, 9_005].map(|now| cursor.advance(now * 1000).start() / 1000);
+        assert_eq!(starts, [0, 0, 95, 95, 8_999]);
     }
 }
