@@ -246,8 +246,14 @@ impl Durability {
     pub async fn run(self: Arc<Self>) {
         let mut woken = self.woken.subscribe();
         let mut noted = time::mono();
-        let mut checker =
-            Checker { durability: self.clone(), contact_since: time::mono(), lost_said: None, floor_asked: None };
+        let mut checker = Checker {
+            durability: self.clone(),
+            contact_since: time::mono(),
+            lost_said: None,
+            floor_asked: None,
+            newer_voters: None,
+            voters_asked: Some(time::mono()),
+        };
         loop {
             let step = checker.look().await;
             if let Err(error) = &step {
@@ -312,6 +318,10 @@ struct Checker {
     contact_since: Instant,
     lost_said: Option<Instant>,
     floor_asked: Option<Instant>,
+    /// The other voters, as a peer with a newer log named them. The control journal takes no entry during its check,
+    /// so it cannot learn that a recovery has replaced its voters.
+    newer_voters: Option<BTreeSet<NodeId>>,
+    voters_asked: Option<Instant>,
 }
 
 impl Checker {
@@ -370,6 +380,7 @@ impl Checker {
         let mut all: BTreeSet<NodeId> =
             state.members.keys().copied().filter(|id| state.member(*id).is_some()).collect();
         all.extend(self.durability.control.group.voters());
+        all.extend(self.newer_voters.iter().flatten());
         all.remove(&me);
         all
     }
@@ -417,10 +428,11 @@ impl Checker {
         Ok(())
     }
 
-    async fn judge_control(&self) -> Result<(), NodeError> {
+    async fn judge_control(&mut self) -> Result<(), NodeError> {
         let me = self.durability.cluster.who.node;
         let group = &self.durability.control.group;
-        let others: BTreeSet<NodeId> = group.voters().into_iter().filter(|node| *node != me).collect();
+        let known_voters = || group.voters().into_iter().filter(|node| *node != me).collect();
+        let others: BTreeSet<NodeId> = self.newer_voters.clone().unwrap_or_else(known_voters);
         let verdict = self
             .durability
             .doubts
@@ -429,7 +441,12 @@ impl Checker {
             .as_ref()
             .map(|doubt| doubt.verdict(&others, SteadyTime::now().as_millis()));
         match verdict {
-            None | Some(Verdict::Wait) => {}
+            None => self.newer_voters = None,
+            Some(Verdict::Wait) => {
+                if is_due(&mut self.voters_asked, DOUBT_TIMEOUT + DOUBT_ASK) {
+                    self.newer_voters = group.newer_voters(DOUBT_ASK).await;
+                }
+            }
             Some(Verdict::Whole) => {
                 self.durability.end_doubt(|known| &mut known.control).await?;
                 let mut doubts = self.durability.doubts.lock();

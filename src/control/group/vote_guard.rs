@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::group::{Group, Inner};
-use crate::lane::LaneError;
 use crate::message::Status;
 use crate::types::{Ballot, Members};
 use ringfort_base::id::NodeId;
@@ -35,25 +34,38 @@ impl Group {
         self.0.set_vote_guard(vote_guard);
     }
 
-    /// One more than the highest term of all other voters, or `None` unless all of them respond. The voter set also
-    /// comes from them, because this node's may be outdated.
+    /// One more than the highest term of all other voters, or `None` unless all of them respond.
     pub async fn floor(&self, within: Duration) -> Option<u64> {
-        let mut told: BTreeMap<NodeId, Status> = BTreeMap::new();
+        let (voters, statuses) = self.survey(within).await;
+        if !voters.iter().all(|node| statuses.contains_key(node)) {
+            return None;
+        }
+        statuses.values().map(|status| status.term + 1).max()
+    }
+
+    /// The other voters according to a peer whose log is newer than this node's, if one responds.
+    pub async fn newer_voters(&self, within: Duration) -> Option<BTreeSet<NodeId>> {
+        let (voters, statuses) = self.survey(within).await;
+        statuses.values().any(|status| status.last > self.0.last()).then_some(voters)
+    }
+
+    /// Asks the other voters for their status. Returns those that the newest response names, and all responses.
+    ///
+    /// This node's own list may be outdated, and it must not wait for a voter that was replaced.
+    async fn survey(&self, within: Duration) -> (BTreeSet<NodeId>, BTreeMap<NodeId, Status>) {
+        let mut statuses: BTreeMap<NodeId, Status> = BTreeMap::new();
         let mut voters = self.others(&self.0.members());
         loop {
-            let more = voters.iter().copied().filter(|node| !told.contains_key(node));
-            let ask = async |node| (node, self.status_of(node, within).await);
-            let answers: Vec<(NodeId, Result<Status, LaneError>)> = join_all(more.map(ask)).await;
-            let heard: Vec<_> = answers.into_iter().filter_map(|(node, said)| Some((node, said.ok()?))).collect();
-            if heard.is_empty() {
-                return None;
+            let missing = voters.iter().copied().filter(|node| !statuses.contains_key(node));
+            let ask = async |node| Some((node, self.status_of(node, within).await.ok()?));
+            let responses: Vec<(NodeId, Status)> = join_all(missing.map(ask)).await.into_iter().flatten().collect();
+            if responses.is_empty() {
+                return (voters, statuses);
             }
-            told.extend(heard);
-            // Take the voters from the newest log, so as not to wait for one that was replaced.
-            let newest = told.values().max_by_key(|status| status.last)?;
-            voters = self.others(&newest.members);
-            if voters.iter().all(|node| told.contains_key(node)) {
-                return told.values().map(|status| status.term + 1).max();
+
+            statuses.extend(responses);
+            if let Some(newest) = statuses.values().max_by_key(|status| status.last) {
+                voters = self.others(&newest.members);
             }
         }
     }

@@ -8,7 +8,7 @@ use ringfort::store::data_dir::DataDir;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{Cluster, kill};
 use crate::support::register::{self, Gate};
 use crate::support::{self, Ask, Ended, call, client, eventually};
 
@@ -199,4 +199,37 @@ async fn document_versions_jump_after_a_recovery() {
     lose_two_of_three(&mut cluster, &kept).await;
     let next = call(&cluster.client(2), "PUT", TARIFF, &[], "31").await;
     assert!(next.json()["version"].as_u64() > Some(1_000_000), "{next:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_without_a_vote_that_was_restarted_follows_the_recovery() {
+    let mut cluster = Cluster::start(4).await;
+    let control = async |cluster: &Cluster, node| {
+        let status = cluster.owner(node).ask(Method::GET, "/v1/status").await.ok()?;
+        Some(status["control"].clone())
+    };
+    let voters: Vec<usize> = eventually("three voters", async || {
+        let ids: Vec<usize> = serde_json::from_value(control(&cluster, 0).await?["voters"].clone()).unwrap();
+        (ids.len() == 3).then(|| ids.iter().map(|id| id - 1).collect())
+    })
+    .await;
+    let (survivor, learner) = (voters[0], (0..4).find(|node| !voters.contains(node)).unwrap());
+    cluster.bucket("before", json!({})).await;
+    cluster.has_one_history(&[0, 1, 2, 3]).await;
+
+    for node in 0..4 {
+        kill(&cluster, node).await;
+    }
+    cluster.start_again(learner);
+    eventually("the start of the learner", async || control(&cluster, learner).await).await;
+    let recovered = recover(&cluster.data(survivor), &["--accept-loss"]);
+    assert_eq!(recovered.code, 0, "{recovered:?}");
+    cluster.start_again(survivor);
+
+    eventually("the new generation", async || (control(&cluster, learner).await?["generation"] == 1).then_some(()))
+        .await;
+    eventually("a change through the learner", async || {
+        (call(&cluster.owner(learner), "PUT", "/v1/buckets/after", &[], "{}").await.status == 201).then_some(())
+    })
+    .await;
 }
