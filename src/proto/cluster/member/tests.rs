@@ -173,7 +173,7 @@ fn an_unsupported_release_is_shut_out_until_it_restarts_with_a_newer_one() {
     world.until(10_000, World::all_up);
 
     let runs = |release: &str| News { release: release.to_owned(), ..News::default() };
-    world.on(NodeId(3), |member, now| member.tell(runs("0.4.0"), now));
+    world.on(NodeId(3), |member, now| member.tell(runs("0.0.1"), now));
     world.run(60_000);
     assert!(world.all_see(3, Status::Down));
     assert_eq!([world.status(1, 3), world.status(1, 2)], [Some(Status::Down), Some(Status::Up)]);
