@@ -23,6 +23,7 @@ use ringfort_proto::presence::roster::{self, Roster};
 use ringfort_proto::presence::{self, Intent, Row};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
+use ringfort_store::gaps::Gap;
 use ringfort_store::partition::skip_damaged;
 
 const TICK: Duration = Duration::from_millis(250);
@@ -66,6 +67,8 @@ impl Presence {
         // If presence has only just begun, watchers have missed only the current rows.
         let mut is_new = tracked.rows >= self.first_new && tracked.roster.lock().is_none();
         loop {
+            // The try itself may find a gap. It then ends before it has seen the intact rows, and the next one is due.
+            let gaps = self.store.gaps().all();
             let error = match self.watches.follow(tracked.rows) {
                 Ok(changes) => self.take_changes(tracked, changes, &mut is_new).await,
                 Err(error) => error,
@@ -76,14 +79,13 @@ impl Presence {
             sleep(RETRY).await;
 
             if matches!(error, NodeError::Corrupt { .. }) {
-                let _unchanged = timeout(DAMAGE_RETRY, self.gaps_change()).await;
+                let _unchanged = timeout(DAMAGE_RETRY, self.gaps_change(&gaps)).await;
             }
         }
     }
 
     /// Returns at once if this node has no gap: the damage is then a peer's, or already repaired.
-    async fn gaps_change(&self) {
-        let known = self.store.gaps().all();
+    async fn gaps_change(&self, known: &[Gap]) {
         while !known.is_empty() && self.store.gaps().all() == known {
             sleep(RETRY).await;
         }
