@@ -16,8 +16,9 @@ use crate::wire::{self, ToEngine};
 use crate::{link, natives};
 
 /// The JavaScript modules that are loaded before the app. Each module is listed after the modules that it imports.
-pub const PRELUDE: [(&str, &str); 30] = [
+pub const PRELUDE: [(&str, &str); 31] = [
     ("native.js", include_str!("prelude/native.js")),
+    ("builtins.js", include_str!("prelude/builtins.js")),
     ("missing.js", include_str!("prelude/missing.js")),
     ("text.js", include_str!("prelude/text.js")),
     ("timers.js", include_str!("prelude/timers.js")),

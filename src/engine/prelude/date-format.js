@@ -54,9 +54,8 @@ export function withDefaults(options, needed, defaults) {
 /** @type {(locale: Locale, options: Options) => unknown} */
 function hourCycleOf(locale, { hour12, hourCycle = locale.hourCycle }) {
   if (hour12 === undefined) return hourCycle;
-  // As in Node 20, the locale decides whether hours count from 0.
-  if (locale.hourCycle === "h23") return hour12 ? "h11" : "h23";
-  return hour12 ? "h12" : "h24";
+  // ECMA-402 since 2024, for all locales that the runtime has. Node 20 differs.
+  return hour12 ? "h12" : "h23";
 }
 
 /** @type {(locale: Locale, options: Options) => string} */

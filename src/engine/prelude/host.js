@@ -5,6 +5,7 @@ import { structuredClone } from "./clone.js";
 import { console } from "./console.js";
 import { Context, Device, RingfortError } from "./context.js";
 import { crypto } from "./crypto.js";
+import "./builtins.js";
 import { Date } from "./date.js";
 import { AbortController, AbortSignal, CustomEvent, Event, EventTarget } from "./events.js";
 import { checkExports, runExport } from "./exports.js";

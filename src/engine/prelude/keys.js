@@ -35,6 +35,19 @@ const keys = new WeakMap();
 export const unsupported = (what) => new DOMException(`Ringfort lacks ${what}`, "NotSupportedError");
 const invalidKey = () => new DOMException("the key does not fit its format or algorithm", "DataError");
 
+const PARAMETERS = [
+  "additionalData",
+  "hash",
+  "info",
+  "iterations",
+  "iv",
+  "length",
+  "namedCurve",
+  "salt",
+  "saltLength",
+  "tagLength",
+];
+
 /** @type {(given: unknown, supported: string[]) => Algorithm} */
 export function algorithmOf(given, supported) {
   const options = isObject(given) ? given : { name: given };
@@ -43,7 +56,9 @@ export function algorithmOf(given, supported) {
 
   const name = supported.find((known) => known.toUpperCase() === `${wanted}`.toUpperCase());
   if (!name) throw unsupported(`${wanted} for this operation; it has ${supported.join(", ")}`);
-  return { ...options, name };
+  // Web IDL reads each member, so an inherited one or a getter counts too.
+  const members = PARAMETERS.map((member) => [member, Reflect.get(options, member)]);
+  return { ...Object.fromEntries(members.filter(([, value]) => value !== undefined)), name };
 }
 
 /** @type {(given: unknown) => string} */

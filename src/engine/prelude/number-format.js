@@ -18,7 +18,7 @@ const DEFAULTS = {
   minimumSignificantDigits: undefined,
   maximumSignificantDigits: undefined,
 };
-const DECIMAL = /^-?(\d+)(?:\.(\d+))?(?:e([+-]?\d{1,3}))?$/;
+const DECIMAL = /^\s*[+-]?(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,3}))?\s*$/i;
 
 /** @type {(text: string, power: number) => string} The digits of |text| × 10^power, rounded in decimal: 1.005 is a tie. */
 function scaled(text, power) {
@@ -83,6 +83,8 @@ export class NumberFormat {
   /** @type {(value: unknown) => Part[]} */
   formatToParts(value) {
     const number = Number(value);
+    if (typeof value === "string" && /^\s*0[box][\da-f]+\s*$/i.test(value) && !Number.isNaN(number))
+      value = BigInt(value);
     const isExact = typeof value === "bigint" || (typeof value === "string" && DECIMAL.test(value));
     const special = Number.isNaN(number) ? { type: "nan", value: "NaN" } : { type: "infinity", value: "∞" };
     const digits = isExact || Number.isFinite(number) ? this.#digitsOf(`${isExact ? value : number}`) : [special];
