@@ -116,7 +116,7 @@ struct Link {
 /// `GET /sign-in/link/{code}`: signs in whoever opened it by hand. Anyone else gets a button first: scanners of mail
 /// and previews in chats follow links too, and another site must not choose who one is signed in as.
 pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request) -> Answer {
-    if is_opened_by_hand(&request, &visit) {
+    if is_opened_by_hand(&request) {
         return follow_link(&node, &visit, request.uri()).await;
     }
     let page = Page::new(&node, &visit, Section::Outside, "Sign in");
@@ -124,11 +124,11 @@ pub async fn open_link(State(node): State<Node>, visit: Visit, request: Request)
 }
 
 /// Browsers say where a navigation comes from; a program that says nothing must at least be on this machine.
-fn is_opened_by_hand(request: &Request, visit: &Visit) -> bool {
+fn is_opened_by_hand(request: &Request) -> bool {
     let site = request.headers().get("sec-fetch-site").map(HeaderValue::as_bytes);
     let by_hand = match site {
         Some(site) => site == b"none" || site == b"same-origin",
-        None => visit.caller.from.is_some_and(|from| from.to_canonical().is_loopback()),
+        None => ringfort_http::peer::is_local(request),
     };
     by_hand && request.method() == Method::GET
 }

@@ -197,9 +197,7 @@ async fn admit(node: &Node, request: &mut Request, route: &Route, waited: &mut D
         return Ok(SlotNeed::Required);
     }
 
-    let is_local_scrape = route.need == Need::Metrics
-        && peer.is_some_and(Peer::is_loopback)
-        && peer::client_ip(node, request).is_some_and(|ip| ip.to_canonical().is_loopback());
+    let is_local_scrape = route.need == Need::Metrics && peer::is_local(request);
     let need = if is_local_scrape { Need::Nothing } else { route.need };
     let caller = loop {
         let problem = match identify(node, request, peer, need) {

@@ -56,6 +56,16 @@ pub(crate) fn client_ip(node: &Node, request: &Request) -> Option<IpAddr> {
     Some(client_address(peer, request.headers(), &node.configuration.now().web.proxies))
 }
 
+/// Whether a program on this machine has sent the request itself. A proxy here passes on the requests of strangers.
+#[must_use]
+pub fn is_local(request: &Request) -> bool {
+    let is_forwarded = |name: &HeaderName| {
+        name.as_str().starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name.as_str())
+    };
+    request.extensions().get::<Peer>().is_some_and(|peer| peer.is_loopback())
+        && !request.headers().keys().any(is_forwarded)
+}
+
 /// Follows `X-Forwarded-For` from its end through the trusted proxies. The client itself may have written the rest.
 fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[IpAddr]) -> IpAddr {
     let lines = headers.get_all(FORWARDED_FOR).into_iter().rev();

@@ -24,7 +24,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::support::{
-    self, Ask, BINARY, Ended, Node, assert_speed, command, ended, eventually, process, ringfort_in, timing,
+    self, Ask, BINARY, Ended, Node, assert_speed, call, client, command, ended, eventually, process, ringfort_in,
+    timing,
 };
 
 /// A network of its own with one address more, and then the program behind it.
@@ -594,5 +595,17 @@ mod root {
             (members["members"][0]["addresses"] == json!(["10.9.8.6:7400", "10.9.8.7:7400"])).then_some(())
         })
         .await;
+    }
+}
+
+#[tokio::test]
+async fn a_forwarded_request_is_never_local() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(&dir.path().join("data")).await;
+    let stranger = client(&node.url().await, None);
+
+    assert_eq!(call(&stranger, "GET", "/metrics", &[], "").await.status, 200);
+    for header in [("x-forwarded-for", "127.0.0.1"), ("forwarded", "for=192.0.2.7"), ("via", "1.1 proxy")] {
+        assert_eq!(call(&stranger, "GET", "/metrics", &[header], "").await.status, 401, "{header:?}");
     }
 }
