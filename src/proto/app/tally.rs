@@ -96,11 +96,15 @@ impl Tally {
         if self.works_for_all_but_one() {
             return None;
         }
-        if deaths >= DEATHS_MAX {
+
+        // If the previous version broke a limit too, the fault may be old. Then only the rates count.
+        let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
+        let is_new_fault = before.deaths == 0 || before.works_for_all_but_one();
+        let mostly_dies = 2 * deaths >= calls && product(deaths, before.calls) >= 2 * product(before.deaths, calls);
+        if deaths >= DEATHS_MAX && (is_new_fault || mostly_dies) {
             return Some(format!("{deaths} of its processes died or broke a limit"));
         }
 
-        let product = |a: u64, b: u64| u128::from(a) * u128::from(b);
         let is_worse = before.failures < FAILURES_MAX
             || before.works_for_all_but_one()
             || product(failures, before.calls) > 2 * product(before.failures, calls)
@@ -108,5 +112,24 @@ impl Tally {
         let is_failing = failures >= FAILURES_MAX && failures * CALLS_PER_FAILURE > calls;
         // A handler that only passes on the failure of a method or a server is not among `failures`.
         (is_failing && is_worse).then(|| format!("{failures} of its {calls} calls failed in their own code"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Tally;
+
+    fn tally(calls: u64, deaths: u64) -> Tally {
+        let mut tally = Tally::default();
+        (0..calls).for_each(|call| tally.count_call(None, call < deaths));
+        (0..deaths).for_each(|_| tally.count_death(None));
+        tally
+    }
+
+    #[test]
+    fn a_limit_that_the_previous_version_broke_too_is_no_reason_for_a_rollback() {
+        assert!(tally(24, 6).failure_reason(&tally(1000, 0)).is_some());
+        assert_eq!(tally(24, 6).failure_reason(&tally(1000, 3)), None);
+        assert!(tally(6, 6).failure_reason(&tally(1000, 3)).is_some(), "it serves nobody");
     }
 }
