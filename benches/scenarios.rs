@@ -14,6 +14,7 @@ use ringfort::net::wire::{self, Kind};
 use ringfort::proto::kv::bucket::Kind as BucketKind;
 use ringfort::proto::kv::causal::{Actor, token};
 use ringfort::proto::kv::key::{IndexKey, Key};
+use ringfort::proto::kv::map::KeyedAdds;
 use ringfort::proto::kv::object::apply::{Outcome, apply};
 use ringfort::proto::kv::object::{Action, Basis, Condition, Memory, NewVersion, Object, Update, merge};
 use ringfort::proto::message::{Request, RequestFrame, Sealed, WireKey};
@@ -39,7 +40,17 @@ fn written(old: Option<&Object>, node: u64, counter: u64) -> Object {
     let update = Update { kind, action, basis: Basis::Current, condition, op, keyed: false, op_until_ms };
     let actor = Actor { node: NodeId(node), incarnation: Incarnation(9) };
     let memory = Memory { now_ms: counter, just_begun: false };
-    let version = NewVersion { actor, counter, now_ms: counter, behind_ms: 0, above: None, memory };
+    let version = NewVersion {
+        actor,
+        counter,
+        now_ms: counter,
+        stamp_ms: counter,
+        fixed: None,
+        keyed_adds: KeyedAdds::Noted,
+        behind_ms: 0,
+        above: None,
+        memory,
+    };
     match apply(old, &update, version) {
         Outcome::Applied { object, .. } => object,
         Outcome::Duplicate { .. } | Outcome::Refused(_) => unreachable!("a new write is applied"),

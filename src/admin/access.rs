@@ -111,6 +111,7 @@ impl Access {
                 session: None,
                 token: Some(*id),
                 device: None,
+                outer_token: None,
                 share: token.rights.is_for_devices().then(|| self.permits.shares.of(Owner::Token(*id))),
             }),
         }

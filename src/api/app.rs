@@ -53,10 +53,13 @@ pub(crate) fn routes() -> Routes {
                 .without_body(),
             Route::post("/v1/app/start", Need::Admin, "Start the app after a restore", start)
                 .described(|| {
-                    describe::mutation().with_responses(&[
-                        (200, "The app afterwards", Content::json::<AppStatus>()),
-                        (404, "There is no app", Content::Problem),
-                    ])
+                    describe::mutation()
+                        .with_responses(&[
+                            (200, "The app afterwards", Content::json::<AppStatus>()),
+                            (404, "There is no app", Content::Problem),
+                            (409, "Restored objects could overwrite values of the second site", Content::Problem),
+                        ])
+                        .with_parameters(START_PARAMETERS)
                 })
                 .without_body(),
             Route::get("/v1/app/logs", Need::Data, "The app's log, which may quote devices", logs).described(|| {
@@ -135,8 +138,20 @@ async fn roll_back(
     Ok(Json(node.deployments.roll_back(&caller, revision).await?))
 }
 
-async fn start(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<Json<AppStatus>, Problem> {
-    Ok(Json(node.deployments.start(&caller).await?))
+const START_PARAMETERS: &[Parameter] = &[parameter::query(
+    "accept_overwrite",
+    "Start although restored objects can overwrite values of the second site",
+    ParameterType::Flag,
+    "true",
+)];
+
+async fn start(
+    State(node): State<Node>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Json<AppStatus>, Problem> {
+    let accepts_overwrite = parameter::parse(&uri, START_PARAMETERS)?.flag("accept_overwrite")?;
+    Ok(Json(node.deployments.start(&caller, accepts_overwrite).await?))
 }
 
 async fn remove(State(node): State<Node>, Extension(caller): Extension<Caller>) -> Result<StatusCode, Problem> {

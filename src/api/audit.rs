@@ -30,7 +30,7 @@ pub(crate) fn routes() -> Routes {
 pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>, Problem> {
     let query = parameter::parse(&uri, LIST_PARAMETERS)?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all or access"))?;
+    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
     let after = query.number("after")?.unwrap_or(0);
     let limit = crate::kv::parse_limit(&query, AUDIT_PAGE_MAX)?;
     Ok(Json(node.access.audit(chain, after, limit)))
@@ -39,8 +39,8 @@ pub async fn list(State(node): State<Node>, uri: Uri) -> Result<Json<AuditPage>,
 const LIST_PARAMETERS: &[Parameter] = &[
     parameter::query(
         "chain",
-        "`access` selects changes to users, tokens and scopes, which have their own numbering and size limit",
-        ParameterType::OneOf(&["all", "access"]),
+        "`access` selects changes to users, tokens and scopes, and `sessions` sign-ins and what readers do. Each has its own numbering and size limit",
+        ParameterType::OneOf(&["all", "access", "sessions"]),
         "all",
     ),
     parameter::query("after", "Only entries after this number", ParameterType::AtLeast(0), "0"),

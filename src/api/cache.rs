@@ -33,6 +33,7 @@ use ringfort_runtime::error::NodeError;
 
 const TICKET: HeaderName = HeaderName::from_static("ringfort-ticket");
 const RESULT_PATH: &str = "/v1/cache/{bucket}/{*id}";
+const APP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The default wait for another caller's result. It outlasts the lease of a caller that died while holding the ticket.
 const WAIT_DEFAULT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
@@ -121,6 +122,11 @@ async fn read(
     let lookup = node.cache.look_up(&request).await?;
     let immediate = lookup_response(&lookup, &headers);
     let (Lookup::Computing(job), Some(wait)) = (lookup, wait) else { return Ok(immediate) };
+
+    // A nested request holds no request slot, and must end before its call does.
+    if caller.is_app() {
+        return Ok(lookup_response(&node.cache.wait(&request, job, wait.min(APP_WAIT_MAX)).await?, &headers));
+    }
 
     Ok(long_poll::answer(&node.clone(), &caller.clone(), immediate, async move {
         let lookup = tokio::select! {

@@ -45,15 +45,7 @@ pub(crate) fn scoped_idempotency_key(headers: &HeaderMap, caller: Option<&Caller
         return Err(Problem::bad_request("bad_idempotency_key", detail));
     }
 
-    let device = match (&caller.device, &caller.share) {
-        (Some(device), _) => format!("/{}", device.id),
-        // A visitor's address is no identity: a webhook is retried from another one.
-        (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
-        (None, Some(share)) if caller.is_app() => format!("/{}", share.number()),
-        (None, _) => String::new(),
-    };
-    // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
-    Ok(Some([&[caller.via as u8], caller.name.as_bytes(), device.as_bytes(), b"\0", key.as_bytes()].concat()))
+    Ok(Some([&caller.idempotency_scope(), &b"\0"[..], key.as_bytes()].concat()))
 }
 
 /// Converts text to a header value. The fallback should never apply, because `text` is validated or generated here.

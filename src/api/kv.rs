@@ -200,6 +200,7 @@ pub(crate) fn parse_write_options(
         context: text(headers, &CONTEXT)?.map(str::to_owned),
         if_absent: if_none_match.is_some(),
         if_match: etags,
+        if_older_than: None,
         idempotency: scoped_idempotency_key(headers, caller)?,
         ttl_ms: query.ttl_ms("ttl")?,
         w: query.number("w")?,

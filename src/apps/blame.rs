@@ -19,15 +19,15 @@ use ringfort_features::queues::nested::JobRun;
 pub(crate) enum Obstacle {
     /// Ringfort cannot serve the request now, or lacks a setting. This does not use up one of a job's tries.
     Refusal { status: u16, detail: String },
-    /// An external server was unreachable or too slow. If the job then fails, it uses up a try.
-    Server,
+    /// An external server has failed. An outage uses up no try either.
+    Server(ServerFailure),
 }
 
 /// One run of a queued job. The driver of the engine process records here what the queue worker needs to decide whether
 /// a failure or a timeout is the job's own fault.
 pub(crate) struct Attempt {
     pub(crate) run: Arc<JobRun>,
-    /// The detail text of the first nested request that Ringfort refused.
+    /// The detail text of the first nested request that Ringfort refused, or that met a server's outage.
     pub(crate) refusal: OnceLock<String>,
     /// Whether the job shared its process with another job, which may have hogged the CPU or held a lock.
     pub(crate) shared_process: AtomicBool,
@@ -43,12 +43,12 @@ impl Obstacle {
             detail: String,
         }
 
+        if let Some(failure) = response.extensions().get::<ServerFailure>() {
+            return Some(Self::Server(failure.clone()));
+        }
         let status = response.status().as_u16();
         if !matches!(status, 404 | 429 | 503 | 504 | 507) || response.headers().contains_key(FROM_SERVER_HEADER) {
             return None;
-        }
-        if response.extensions().get::<ServerFailure>().is_some() {
-            return Some(Self::Server);
         }
 
         // A 404 is an obstacle only if the whole bucket is missing. An app can access only the buckets in its manifest,

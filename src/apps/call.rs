@@ -145,6 +145,8 @@ pub(crate) enum Work {
         identity: String,
         role: Role,
         share: Option<Arc<Share>>,
+        /// The id of a calling token that has no share.
+        token: Option<u64>,
         _permits: (OwnedSemaphorePermit, Option<Part>),
     },
     Method {

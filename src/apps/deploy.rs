@@ -23,7 +23,7 @@ use ringfort_base::{codec, release};
 use ringfort_features::sinks::SinkService;
 use ringfort_features::sources::Sources;
 use ringfort_net::call::Endpoint;
-use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, Rollback, export_of};
+use ringfort_proto::app::{AppCommand, AppRequest, DeclaredBuckets, PackageId, Rollback, export_of};
 use ringfort_proto::control::rejection::Reason;
 use ringfort_proto::control::{Command, State};
 use ringfort_proto::diagnostics::diagnosis::Question;
@@ -168,6 +168,11 @@ impl Deployments {
                 .into());
         }
 
+        // A later step must not find that the level cannot rise.
+        if let Some(level) = steps.iter().map(|step| step.command.level()).max() {
+            self.control.require_level(caller, level).await?;
+        }
+
         Box::pin(self.stage(caller, &package)).await?;
         Box::pin(self.record_outputs(caller, &package)).await?;
         Box::pin(self.host.packages.declare_buckets(&package)).await?;
@@ -181,7 +186,7 @@ impl Deployments {
             paused: BTreeSet::new(),
         });
         for (done, command) in steps.into_iter().map(|step| step.command).chain([activate]).enumerate() {
-            let note = Box::pin(self.execute_command(caller, &package.manifest, command)).await;
+            let note = Box::pin(self.execute_command(caller, command)).await;
             plan.notes.extend(
                 note.map_err(|error| if done == 0 { error } else { NodeError::DeploymentStopped(Box::new(error)) })?,
             );
@@ -240,13 +245,29 @@ impl Deployments {
     }
 
     /// Starts an app that a restore has put on hold.
-    pub async fn start(&self, caller: &Caller) -> Result<AppStatus, NodeError> {
+    pub async fn start(&self, caller: &Caller, accepts_overwrite: bool) -> Result<AppStatus, NodeError> {
         self.control.group.catch_up().await?;
         self.control.state().current_app()?;
         if self.host.is_held() {
+            if let Some(bucket) = self.endangered_bucket().filter(|_| !accepts_overwrite) {
+                let why = format!(
+                    "the app's objects count on from the backup, so their puts can overwrite newer values of bucket \
+                     `{bucket}` on the second site; correct their counters with `ringfort kv put`, or make sure that \
+                     they use new keys, then add `--accept-overwrite`"
+                );
+                return Err(Reason::Conflict.because(why).into());
+            }
             self.control.submit(caller, Command::App(AppCommand::Hold(false))).await?;
         }
         Ok(self.host.status().await)
+    }
+
+    /// A linked bucket in which restored objects could overwrite the values of the second site.
+    #[must_use]
+    pub fn endangered_bucket(&self) -> Option<String> {
+        let state = self.control.state();
+        let terms = &state.site_link()?.terms;
+        terms.buckets.iter().find(|bucket| state.may_overwrite_other_site(terms, bucket)).cloned()
     }
 
     /// Before a version switch, records the buckets that stored objects may write to in only one of the two versions.
@@ -289,8 +310,14 @@ impl Deployments {
 
         let previous = self.active_package(&state).await;
         let known = previous.as_ref().ok().and_then(Option::as_deref);
+        let rolled_back = match state.sections.rolled_back_package {
+            // Without it, its values count as the site's own, and the plan names each.
+            Some(id) => self.stored_package(id).await.ok(),
+            None => None,
+        };
         let Setup { steps, mut notes, .. } =
-            Setup::plan(&package, &state, self.cluster.time_ms()).map_err(unsuitable_error)?;
+            Setup::plan(&package, rolled_back.as_deref().or(known), &state, self.cluster.time_ms())
+                .map_err(unsuitable_error)?;
         steps
             .iter()
             .try_for_each(|step| self.check_allowed_targets(manifest, &step.command))
@@ -299,6 +326,10 @@ impl Deployments {
 
         if package.source.is_none() && known.is_some_and(|known| known.source.is_some()) {
             notes.push("this package has no code, so the app stops answering devices".to_owned());
+        }
+        if manifest.leaves_staff_paths_open() {
+            notes
+                .push("its devices may call every path of the staff, because app.toml has no `web.devices`".to_owned());
         }
         notes.extend(notes_on_older_runtimes(&state));
         if manifest.web.is_some() && self.configuration.now().web.port.is_none() {
@@ -339,11 +370,16 @@ impl Deployments {
             return Ok(Some(running));
         }
 
-        let bytes = self.host.packages.read(current.package).await?;
+        self.stored_package(current.package).await.map(Some)
+    }
+
+    /// Opens a package for its manifest, whoever has signed it.
+    async fn stored_package(&self, id: PackageId) -> Result<Arc<Package>, NodeError> {
+        let bytes = self.host.packages.read(id).await?;
         let open = move || {
             Package::open(bytes, &TrustPolicy { keys: Vec::new(), allows_unsigned: true }).map_err(unsuitable_error)
         };
-        Ok(Some(Arc::new(worker::block("reading a package", open).await?)))
+        Ok(Arc::new(worker::block("reading a package", open).await?))
     }
 
     /// Checks that the command uses only the URLs and paths that the machine owner allows. This applies even to signed
@@ -358,7 +394,7 @@ impl Deployments {
             allowed.map(drop).map_err(|why| manifest.error_at(&path, why))
         };
 
-        if let Command::Source(SourceCommand::Put { name, put }) = command {
+        if let Command::Source(SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. }) = command {
             self.sources.check(name, &put.definition).map_err(|why| manifest.error_at(&["sources", name], why))
         } else if let Command::Task(TaskCommand::Put { name, definition, .. }) = command {
             check_url(["tasks", name, "call"], &definition.call)
@@ -379,18 +415,10 @@ impl Deployments {
     }
 
     /// Executes one command of a deployment. Returns a note for the admin if the command generated a sink secret.
-    async fn execute_command(
-        &self,
-        caller: &Caller,
-        manifest: &Manifest,
-        command: Command,
-    ) -> Result<Option<String>, NodeError> {
+    async fn execute_command(&self, caller: &Caller, command: Command) -> Result<Option<String>, NodeError> {
         self.control.recheck_access(caller)?;
-        if let Command::Sink(SinkCommand::Put { name, .. }) = &command
-            && let Some(declared) = manifest.sinks.get(name)
-        {
-            let defined =
-                self.sinks.put(caller, name, setup::merged_sink(&self.control.state(), name, declared)).await?;
+        if let Command::Sink(SinkCommand::Put { name, buckets, definition, .. }) = &command {
+            let defined = self.sinks.put(caller, name, definition.document(buckets.clone())).await?;
             return Ok(defined
                 .secret
                 .map(|secret| format!("sink `{name}` signs with the secret {secret}, which is shown only now")));

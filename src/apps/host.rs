@@ -126,6 +126,10 @@ impl RunningApp {
                 "the app admits the devices of the fleets in its app.toml, and tokens with the scope data for all data";
             return Err(NodeError::Forbidden(why.to_owned()).into());
         }
+        if caller.device.is_some() && manifest.web.as_ref().is_some_and(|web| !web.admits_devices(path)) {
+            let why = "a device may call only the paths in `web.devices` of the app's app.toml";
+            return Err(NodeError::Forbidden(why.to_owned()).into());
+        }
         Ok(manifest.body_bytes_max)
     }
 }
@@ -232,6 +236,7 @@ impl Host {
             identity,
             role,
             share: caller.share.clone(),
+            token: caller.token.filter(|_| caller.share.is_none()),
             _permits: (permits, device_permit),
         };
 

@@ -12,9 +12,12 @@ pub(crate) const FROM_SERVER_HEADER: HeaderName = HeaderName::from_static("ringf
 /// Marks a nested request for an external server. Its path has the form `server:NAME PATH`.
 pub(crate) const SERVER_PATH_PREFIX: &str = "server:";
 
-/// Marks an error response that the external server caused, rather than this site's configuration.
+/// Marks a failure that the external server caused, rather than this site's configuration.
 #[derive(Clone)]
-pub(crate) struct ServerFailure;
+pub(crate) struct ServerFailure {
+    /// Set if the server is down or overloaded, so that the same request may succeed later.
+    pub(crate) outage: Option<String>,
+}
 
 /// The most headers in a message from the app. More would be slow to parse, and devices could not read them.
 const HEADERS_MAX: usize = 128;

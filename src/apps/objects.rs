@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ringfort_features::queues::Queues;
+use ringfort_proto::app::once::OnceScope;
+use ringfort_proto::control::format::Level;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
@@ -33,6 +35,7 @@ use ringfort_proto::app::row::Row;
 use ringfort_proto::app::turn::{Refusal, Trigger};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::Stamp;
 use ringfort_proto::message::{Request, Response};
 use ringfort_proto::queue::id::{JobId, RunningJob};
 use ringfort_runtime::admission::share::is_number_of_visitor;
@@ -45,6 +48,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
 pub mod alarms;
+mod delivery;
 mod driver;
 mod queue;
 
@@ -90,6 +94,7 @@ pub struct Objects {
     visitor_permits: Semaphore,
     inputs: Semaphore,
     alarms: Mutex<alarms::Counts>,
+    last_put_stamp: Mutex<Stamp>,
 }
 
 /// An object's key, bucket and format, resolved against one version of the app.
@@ -129,6 +134,7 @@ impl Objects {
             visitor_permits: Semaphore::new(CALL_PERMITS / 2),
             inputs: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarms: Mutex::default(),
+            last_put_stamp: Mutex::new(Stamp(0)),
         }
     }
 
@@ -182,7 +188,8 @@ impl Objects {
         let _permits = pool.try_acquire_many(permits.try_into().unwrap_or(u32::MAX)).map_err(|_full| busy())?;
 
         let key = self.resolve_and_authorize(caller, &class, &id).await?.key;
-        let call = Arc::new(ObjectCall { class, id, trigger, sender });
+        let once_scope = self.once_scope(caller, &trigger, job.as_ref());
+        let call = Arc::new(ObjectCall { class, id, trigger, sender, once_scope });
         let mut answer = self.route(&key, &call).await;
 
         // The object's undelivered puts may be waiting for this very job to free space in its queue, so refusing the
@@ -195,6 +202,20 @@ impl Objects {
         Ok(answer?)
     }
 
+    /// `None` if the call's `once` key stands for any caller and argument.
+    fn once_scope(&self, caller: &Caller, trigger: &Trigger, job: Option<&RunningJob>) -> Option<OnceScope> {
+        let Trigger::Call { argument, once: Some(once), .. } = trigger else { return None };
+        // Another try of a job may come from another worker, and with another time in its argument.
+        let is_of_job = job.is_some_and(|job| !caller.is_app() || once.contains(&job.id.to_string()));
+        if is_of_job || self.control.state().level() < Level::FOUR {
+            return None;
+        }
+
+        let mut owner = caller.idempotency_scope();
+        owner.extend(caller.outer_token.into_iter().flat_map(|id| format!("#{id}").into_bytes()));
+        Some(OnceScope::new(&owner, argument.as_deref()))
+    }
+
     /// Like [`Self::call`], for a job of the app.
     pub async fn call_from_job(
         self: &Arc<Self>,
@@ -204,8 +225,12 @@ impl Objects {
         id: String,
         trigger: Trigger,
     ) -> Result<String, NodeError> {
+        // With another argument, any key but the job's own reaches the object, which refuses it.
         let once = match &trigger {
-            Trigger::Call { method, once: Some(once), .. } => Some([&class, &id, method, once].map(String::clone)),
+            Trigger::Call { method, once: Some(once), argument } => {
+                let argument = argument.as_ref().filter(|_| !once.contains(&run.job.id.to_string()));
+                Some([&class, &id, method, once].into_iter().chain(argument).cloned().collect())
+            }
             Trigger::Call { .. } | Trigger::Timer | Trigger::Wake => None,
         };
         let call = async {
@@ -251,7 +276,7 @@ impl Objects {
 
     async fn route(self: &Arc<Self>, key: &IndexKey, call: &Arc<ObjectCall>) -> ObjectResponse {
         let me = self.cluster.who.node;
-        let mut nodes = self.keys.strong().live_owners(key);
+        let mut nodes = self.keys.strong().responsive_owners(key);
         if !nodes.contains(&me) {
             nodes.push(me);
         }
@@ -283,7 +308,11 @@ impl Objects {
     }
 
     async fn forward(&self, owner: NodeId, call: &ObjectCall) -> ObjectResponse {
-        let request = Request::Call(self.host.current.borrow().revision, Box::new(call.clone()));
+        let revision = self.host.current.borrow().revision;
+        let request = match call.once_scope {
+            Some(scope) => Request::ScopedCall(revision, Box::new(call.clone()), scope),
+            None => Request::Call(revision, Box::new(call.clone())),
+        };
         let body = self.cluster.frame(request, CATCH_UP_TIMEOUT).encode();
         let mut answer = self.cluster.ask(owner, Lane::Requests, body, QUEUE_TIMEOUT + CALL_TIMEOUT);
         loop {

@@ -13,9 +13,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::call::Role;
+use crate::content_coding::{self, CodingError};
 use crate::dependencies::RecentErrors;
 use crate::manifest::Manifest;
 use crate::messages::{self, FROM_SERVER_HEADER, ServerFailure, problem_response};
+use crate::outages::Outages;
 use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
@@ -39,6 +41,8 @@ const ADDRESS_FIELD_BYTES_MAX: usize = 4096;
 /// can still catch the error.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(8);
 const JOB_TIMEOUT: Duration = Duration::from_secs(25);
+/// With these a server, or its proxy, says that it cannot take the request now.
+const OUTAGE_STATUSES: [u16; 4] = [429, 502, 503, 504];
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -65,6 +69,7 @@ pub struct Servers {
     control: Arc<Control>,
     configuration: Arc<Configuration>,
     errors: Mutex<RecentErrors>,
+    pub(crate) outages: Outages,
 }
 
 struct OutgoingRequest {
@@ -85,6 +90,7 @@ impl Servers {
             control: runtime.control.clone(),
             configuration: runtime.configuration.clone(),
             errors: Mutex::default(),
+            outages: Outages::default(),
         }
     }
 
@@ -162,20 +168,31 @@ impl Servers {
 
         let servers = Arc::clone(self);
         let time_limit = if role.runs_jobs() { JOB_TIMEOUT } else { HANDLER_TIMEOUT };
-        let failed = move |failure| {
-            let mut response = refuse(failure);
-            response.extensions_mut().insert(ServerFailure);
-            response
-        };
-
         Box::pin(async move {
             let began = time::mono();
             let server = outgoing.server.clone();
             let result = timeout(time_limit, servers.exchange(outgoing))
                 .await
                 .unwrap_or_else(|_late| Err(timed_out(time_limit)));
+
+            // A response that cannot be read would be the same at the next try.
+            let outage = match &result {
+                Ok(response) if OUTAGE_STATUSES.contains(&response.status().as_u16()) => {
+                    Some(format!("server `{server}`: it responded with the status {}", response.status().as_u16()))
+                }
+                Ok(_) => None,
+                Err((.., why)) => Some(format!("server `{server}`: {why}")),
+            };
+            servers.outages.record(&server, outage.as_deref(), role == Role::Workers);
+
+            let result = result.and_then(readable);
             servers.record_outcome(&server, &result, Some(began.elapsed()));
-            result.unwrap_or_else(failed)
+            let failure = (result.is_err() || outage.is_some()).then_some(ServerFailure { outage });
+            let mut response = result.unwrap_or_else(refuse);
+            if let Some(failure) = failure {
+                response.extensions_mut().insert(failure);
+            }
+            response
         })
     }
 
@@ -284,16 +301,25 @@ impl Servers {
         })?;
 
         let mut body = Vec::new();
-        while let Some(chunk) = upstream.next_chunk().await.map_err(incomplete_response)? {
+        while body.len() <= BODY_BYTES_MAX
+            && let Some(chunk) = upstream.next_chunk().await.map_err(incomplete_response)?
+        {
             body.extend_from_slice(&chunk);
-            if body.len() > BODY_BYTES_MAX {
-                return Err(incomplete_response("the server's response has more than 2 MiB".to_owned()));
-            }
         }
 
         let mut response = Response::from_parts(upstream.head.clone(), body.into());
         response.headers_mut().insert(FROM_SERVER_HEADER, HeaderValue::from_static("1"));
         Ok(response)
+    }
+}
+
+/// Checks the size of a response, and undoes its `Content-Encoding` as the Fetch standard does.
+fn readable(response: Response<Bytes>) -> Result<Response<Bytes>, FetchError> {
+    let (mut head, body) = response.into_parts();
+    match content_coding::decode(&mut head.headers, body, BODY_BYTES_MAX) {
+        Ok(body) => Ok(Response::from_parts(head, body)),
+        Err(CodingError::TooLarge) => Err(incomplete_response("the server's response has more than 2 MiB".to_owned())),
+        Err(error) => Err(incomplete_response(format!("the server's response cannot be read: {error}"))),
     }
 }
 

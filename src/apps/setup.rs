@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use crate::manifest::{self, Consistency};
 use crate::package::Package;
+use crate::site_values::SiteValues;
 use ringfort_base::units;
 use ringfort_features::documents::content;
 use ringfort_features::fleets::{keys, manage};
@@ -17,7 +18,7 @@ use ringfort_proto::control::schemas::SchemaCommand;
 use ringfort_proto::control::{Applied, Command, State, restore};
 use ringfort_proto::documents::{DocumentCommand, Draft};
 use ringfort_proto::kv::bucket::Definition;
-use ringfort_proto::log::sink::{self, SinkCommand};
+use ringfort_proto::log::sink::SinkCommand;
 use ringfort_proto::sources::definition::Mode;
 use ringfort_proto::sources::state::{Put, SourceCommand};
 use ringfort_proto::tasks::state::TaskCommand;
@@ -40,18 +41,25 @@ pub(crate) struct Setup<'p> {
 /// Validates the parts of a manifest that do not depend on the cluster it is deployed to, by planning against an empty
 /// cluster.
 pub fn check(package: &Package) -> Result<(), String> {
-    Setup::plan(package, &State::default(), 1).map(drop)
+    Setup::plan(package, None, &State::default(), 1).map(drop)
 }
 
 impl<'p> Setup<'p> {
-    pub(crate) fn plan(package: &'p Package, state: &State, at_ms: u64) -> Result<Self, String> {
+    /// `previous` is the package that was applied last.
+    pub(crate) fn plan(
+        package: &'p Package,
+        previous: Option<&Package>,
+        state: &State,
+        at_ms: u64,
+    ) -> Result<Self, String> {
         let manifest = &package.manifest;
+        let mut site = SiteValues::new(state, previous.map(|it| &it.manifest));
         let mut setup = Self { package, state: state.clone(), at_ms, steps: Vec::new(), notes: Vec::new() };
-        // `app pack` plans against an empty state, which has no level.
-        setup.state.sections.format = state.level().max(Level::OLDEST).format();
+        // A step that needs a higher level raises it. `app pack` plans against an empty state, which has none.
+        setup.state.sections.format = Level::NEWEST.format();
 
         for (name, bucket) in &manifest.buckets {
-            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket))?;
+            setup.add_step(&["buckets", name], setup.bucket_command(name, bucket, site.bucket(name, bucket)))?;
             if let Some(wanted) = bucket.partition_by.filter(|by| state.check_partition_by(name, *by).is_err()) {
                 let by = wanted.name();
                 setup
@@ -74,7 +82,7 @@ impl<'p> Setup<'p> {
 
         // Create sinks before fleets and sources, so that the sinks receive their first writes.
         for (name, sink) in &manifest.sinks {
-            let sink = merged_sink(state, name, sink);
+            let sink = site.sink(name, sink);
             let buckets = sink.buckets.clone();
             let put =
                 |definition| SinkCommand::Put { name: name.clone(), buckets, definition, secret: None, paused: false };
@@ -82,10 +90,12 @@ impl<'p> Setup<'p> {
         }
 
         for (name, fleet) in &manifest.fleets {
-            setup.add_fleet(name, fleet)?;
+            let (rate, volume) = site.fleet(name, fleet);
+            setup.add_fleet(name, &manage::Document { rate, volume, ..fleet.clone() })?;
         }
 
         for (name, source) in &manifest.sources {
+            let source = site.source(name, source);
             let takes_over = state.source(name).is_err() && state.buckets.contains_key(&source.bucket);
             let put = source.parse().and_then(|definition| {
                 if takes_over && definition.mode == Mode::Mirror {
@@ -96,10 +106,8 @@ impl<'p> Setup<'p> {
                 }
                 Ok(Put { definition, task: source.task(name)?, secret: None, paused: false, at_ms })
             });
-            setup.add_step(
-                &["sources", name],
-                put.map(|put| Command::Source(SourceCommand::Put { name: name.clone(), put: Box::new(put) })),
-            )?;
+            setup
+                .add_step(&["sources", name], put.map(|put| Command::Source(SourceCommand::put(name.clone(), put))))?;
         }
 
         for (name, task) in &manifest.tasks {
@@ -109,9 +117,10 @@ impl<'p> Setup<'p> {
                 fence_floor: 0,
                 at_ms,
             };
-            setup.add_step(&["tasks", name], task.parse().map(put).map(Command::Task))?;
+            setup.add_step(&["tasks", name], site.task(name, task).parse().map(put).map(Command::Task))?;
         }
 
+        setup.notes.append(&mut site.notes);
         setup.warn_of_reused_buckets(state);
         let unset = manifest.servers.keys().filter(|name| !state.sections.app.servers.contains_key(*name));
         setup.notes.extend(unset.map(|name| {
@@ -153,7 +162,12 @@ impl<'p> Setup<'p> {
         Ok(())
     }
 
-    fn bucket_command(&self, name: &str, bucket: &manifest::Bucket) -> Result<Command, String> {
+    fn bucket_command(
+        &self,
+        name: &str,
+        bucket: &manifest::Bucket,
+        [n, r, w]: [Option<u8>; 3],
+    ) -> Result<Command, String> {
         if restore::is_marker(name) || self.state.unfinished_restores().any(|restore| restore.closed.contains(name)) {
             return Err("this bucket belongs to a restore; finish that first".to_owned());
         }
@@ -165,7 +179,7 @@ impl<'p> Setup<'p> {
         };
         let strong =
             bucket.fields.iter().filter(|(_, how)| **how == Consistency::Strong).map(|(field, _)| field.clone());
-        let manifest::Bucket { n, r, w, class, .. } = *bucket;
+        let class = bucket.class;
 
         // The app's code relies on the bucket's kind, so always set it. Other omitted settings keep their current
         // values.
@@ -235,17 +249,6 @@ impl<'p> Setup<'p> {
         let Some(bytes_per_hour) = fleet.volume else { return Ok(()) };
         self.try_command(&path, Command::Fleet(FleetCommand::SetVolume { name: name.to_owned(), bytes_per_hour }))
     }
-}
-
-/// Merges a declared sink with its existing definition. Existing buckets and a longer `keep` are retained, because
-/// dropping them would delete logged changes.
-pub(crate) fn merged_sink(state: &State, name: &str, declared: &sink::Document) -> sink::Document {
-    let Ok(known) = state.sink(name) else { return declared.clone() };
-    let sink::Document { mut buckets, keep, .. } = known.document();
-    buckets.retain(|it| !declared.buckets.contains(it));
-    buckets.extend_from_slice(&declared.buckets);
-    let is_shorter = declared.parse().is_ok_and(|it| it.keep_ms < known.definition.keep_ms);
-    sink::Document { buckets, keep: if is_shorter { keep } else { declared.keep.clone() }, ..declared.clone() }
 }
 
 pub(crate) fn fleet_keys(package: &Package) -> Result<FleetKeys, String> {

@@ -234,7 +234,7 @@ impl Host {
             format!("bucket `{name}` is missing; restore it from a backup: `ringfort restore FILE --bucket {name}`")
         }));
 
-        match Setup::plan(&package, state, self.cluster.time_ms()) {
+        match Setup::plan(&package, Some(&package), state, self.cluster.time_ms()) {
             Ok(Setup { steps, notes, .. }) => {
                 differences
                     .extend(steps.iter().map(|step| format!("applying it again {}", step.description)).chain(notes));
@@ -307,6 +307,10 @@ impl Subsystem for Host {
             let mut finding = finding.about([export.clone()]).about(record.uses.documents_of(&export.name));
             finding.facts.onsets_ms.push(since.as_millis());
             return vec![finding];
+        }
+
+        if let Some(outage) = self.shared.servers.as_ref().and_then(|servers| servers.outages.finding(me)) {
+            return vec![outage];
         }
 
         let failing = record

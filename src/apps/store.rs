@@ -141,8 +141,9 @@ impl PackageStore {
 
     /// Returns a predicate that decides from a package's file name and modification time whether it can be deleted.
     fn unused_predicate(&self) -> impl Fn(&[u8], u64) -> bool + use<> {
-        let used: Vec<_> =
-            self.control.state().sections.app.versions.iter().map(|it| codec::hex(&it.package)).collect();
+        let sections = &self.control.state().sections;
+        let used = sections.app.versions.iter().map(|it| &it.package).chain(&sections.rolled_back_package);
+        let used: Vec<_> = used.map(|package| codec::hex(package)).collect();
         move |name, at_ms| {
             used.iter().all(|used| used.as_bytes() != name)
                 && WallTime::now().as_millis().abs_diff(at_ms) > UNUSED_RETENTION_MS

@@ -340,8 +340,9 @@ impl Version {
             return invalid();
         };
 
-        let share = if let Work::Fetch { share, .. } = work { share.clone() } else { None };
-        request.extensions_mut().insert(NestedCaller(Caller { share, ..self.caller.clone() }));
+        let (share, outer_token) =
+            if let Work::Fetch { share, token, .. } = work { (share.clone(), *token) } else { (None, None) };
+        request.extensions_mut().insert(NestedCaller(Caller { share, outer_token, ..self.caller.clone() }));
         if let Some(attempt) = work.attempt() {
             // A batch may only read, so its handler counts the writes.
             if method != "GET" && request.uri().path() != "/v1/batch" {

@@ -34,7 +34,7 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping node lets its running jobs continue.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The minimum and maximum retry delay after Ringfort has refused one of a job's requests.
+/// The minimum and maximum retry delay after Ringfort or a server has refused one of a job's requests.
 const REFUSAL_DELAY_RANGE_MS: [u64; 2] = [1_000, 30_000];
 /// Keeps a worker from racing through a backlog that cannot run.
 const PAUSE_AFTER_DEFERRAL: Duration = Duration::from_millis(50);

@@ -91,7 +91,11 @@ pub enum AppCommand {
     /// Go back one version; restores the code, never data
     Rollback,
     /// Start the app after `ringfort restore --hold-app`
-    Start,
+    Start {
+        /// Start although restored objects can overwrite newer values on the second site
+        #[arg(long)]
+        accept_overwrite: bool,
+    },
     /// What the app has logged on all machines
     Logs {
         /// Keep printing new lines
@@ -162,8 +166,9 @@ pub async fn run(command: &AppCommand, client: impl Fn() -> Result<Client, Failu
         AppCommand::Status | AppCommand::Show { object: None } => {
             output::answer(&client()?.ask(Method::GET, "/v1/app").await?, as_json, print_status)
         }
-        AppCommand::Start => {
-            output::answer(&client()?.ask(Method::POST, "/v1/app/start").await?, as_json, print_status)
+        AppCommand::Start { accept_overwrite } => {
+            let path = if *accept_overwrite { "/v1/app/start?accept_overwrite=true" } else { "/v1/app/start" };
+            output::answer(&client()?.ask(Method::POST, path).await?, as_json, print_status)
         }
         AppCommand::Rollback => {
             output::answer(&client()?.ask(Method::POST, "/v1/app/rollback").await?, as_json, print_status)

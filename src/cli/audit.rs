@@ -25,6 +25,9 @@ pub struct AuditArguments {
     /// Only changes of users, tokens and their rights; this list has its own numbers and is kept longer
     #[arg(long)]
     access: bool,
+    /// Sign-ins, sign-outs and what readers do; this list has its own numbers
+    #[arg(long, conflicts_with = "access")]
+    sessions: bool,
     /// Only entries behind this number
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     after: u64,
@@ -42,7 +45,13 @@ struct Walk {
 /// # Errors
 /// Of the node or the way to it; [`Exit::CheckFailed`] where the chain does not hold.
 pub async fn audit(client: &Client, arguments: &AuditArguments, as_json: bool) -> Done {
-    let chain = if arguments.access { Chain::Access } else { Chain::All };
+    let chain = if arguments.access {
+        Chain::Access
+    } else if arguments.sessions {
+        Chain::Sessions
+    } else {
+        Chain::All
+    };
     let mut walk = Walk { chain, after: arguments.after, last: None };
     let entries = walk.on(client).await?;
     if arguments.follow {
@@ -92,7 +101,7 @@ impl Walk {
                 if page.anchor.seq > 0 {
                     let longer = match self.chain {
                         Chain::All => "; those of users, tokens and scopes are kept longer: `ringfort audit --access`",
-                        Chain::Access => "",
+                        Chain::Access | Chain::Sessions => "",
                     };
                     output::note(format_args!("entries up to {} are not kept any more{longer}", page.anchor.seq));
                 }

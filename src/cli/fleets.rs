@@ -70,6 +70,9 @@ pub enum FleetCommand {
         /// A text that the app reads in `ctx.device.claims`; may be repeated
         #[arg(long = "claim", value_name = "NAME=TEXT", value_parser = parse_claim)]
         claims: Vec<(String, String)>,
+        /// Make the token valid only at the site whose setting `site_name` is NAME
+        #[arg(long, value_name = "NAME", value_parser = parse_site)]
+        site: Option<String>,
     },
     /// List all fleets
     #[command(visible_alias = "list")]
@@ -185,7 +188,9 @@ fn path(name: &str) -> String {
 pub async fn run(command: &FleetCommand, client: impl Fn() -> Result<Client, Failure>, as_json: bool) -> Done {
     let fleet = match command {
         FleetCommand::Keygen { private, public } => return keygen(private, public),
-        FleetCommand::Token { devices, key, ttl, claims } => return tokens(devices, key, *ttl, claims, as_json),
+        FleetCommand::Token { devices, key, ttl, claims, site } => {
+            return tokens(devices, key, *ttl, claims, site.clone(), as_json);
+        }
         FleetCommand::Create { name, key, read, write, rate, volume } => {
             let document = Document {
                 keys: public_keys(key)?,
@@ -270,14 +275,26 @@ fn keygen(private: &Path, public: &Path) -> Done {
     Ok(())
 }
 
+fn parse_site(text: &str) -> Result<String, String> {
+    ringfort_proto::access::fleet::check_site_name(text).map(|()| text.to_owned())
+}
+
 fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("write it as NAME=TEXT")?;
     Ok((name.to_owned(), value.to_owned()))
 }
 
-fn tokens(devices: &Devices, key: &Path, ttl_ms: Option<u64>, claims: &[(String, String)], as_json: bool) -> Done {
+fn tokens(
+    devices: &Devices,
+    key: &Path,
+    ttl_ms: Option<u64>,
+    claims: &[(String, String)],
+    site: Option<String>,
+    as_json: bool,
+) -> Done {
     let claims = claims.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-    let factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
+    let mut factory = Factory::new(&secret::read_whole(key, PEM_BYTES_MAX)?).map_err(|why| bad(key.display(), &why))?;
+    factory.site = site;
     let expires_ms = ttl_ms.map(|ms| WallTime::now().as_millis().saturating_add(ms));
     let is_one = devices.id.len() == 1;
     for id in devices.read()? {

@@ -122,6 +122,12 @@ struct SourceOptions {
     /// The number of lines above the header
     #[arg(long, value_name = "COUNT")]
     skip_lines: Option<u32>,
+    /// The file has no header, and these are its columns, such as id,name
+    #[arg(long, value_name = "NAMES")]
+    no_header: Option<String>,
+    /// Rows at the end that are no data; all others are then data [default: a doubtful row is rejected]
+    #[arg(long, value_name = "COUNT")]
+    skip_footer: Option<u32>,
 }
 
 impl Named {
@@ -150,6 +156,8 @@ impl SourceOptions {
             mode: if self.mirror { Some(Mode::Mirror) } else { current.mode },
             format: choice::<Option<_>>("--format", &self.format)?.or(current.format),
             skip_lines: self.skip_lines.or(current.skip_lines),
+            no_header: self.no_header.clone().or(current.no_header).filter(|names| !names.is_empty()),
+            skip_footer: self.skip_footer.or(current.skip_footer),
             max_removed: self.max_removed.or(current.max_removed),
             secret: secret.map(|secret| secret.reveal().clone()).or(self.no_secret.then(String::new)).map(Secret::new),
         })
@@ -243,6 +251,8 @@ fn print_source(source: SourceView) {
         ("separator", text(it.separator)),
         ("sheet", text(it.sheet)),
         ("skip_lines", text(it.skip_lines)),
+        ("no_header", text(it.no_header)),
+        ("skip_footer", text(it.skip_footer)),
         ("secret", text(source.has_secret.then_some("stored"))),
         ("schedule", source.schedule),
         ("state", format!("{}{on}{then}", source.state)),

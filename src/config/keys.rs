@@ -22,7 +22,7 @@ pub(super) struct KeyDefinition {
 }
 
 /// Everything that can be configured. Only an address can hold a secret, as its login or signature.
-pub(super) const KEYS: [KeyDefinition; 73] = [
+pub(super) const KEYS: [KeyDefinition; 74] = [
     KeyDefinition {
         name: "data",
         default: "/var/lib/ringfort",
@@ -50,6 +50,13 @@ pub(super) const KEYS: [KeyDefinition; 73] = [
         help: "further names and addresses of this node, for its certificate and as hosts over plain HTTP; comma-separated",
         live: true,
         check: check_names,
+    },
+    KeyDefinition {
+        name: "site_name",
+        default: "",
+        help: "this site's name, to which `fleet token --site` binds a device's token",
+        live: true,
+        check: |text| if text.is_empty() { Ok(()) } else { ringfort_proto::access::fleet::check_site_name(text) },
     },
     KeyDefinition {
         name: "cluster_names",

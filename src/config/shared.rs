@@ -69,7 +69,7 @@ pub const GROUPS: [Group; 14] = [
     Group { name: "support", keys: &["support_mail", "support_url", "support_key"] },
     Group { name: "updates", keys: &["update_url", "update_proxy", "update_ca", "update_window"] },
     Group { name: "snmp", keys: &["snmp_master"] },
-    Group { name: "address", keys: &["cluster_names"] },
+    Group { name: "address", keys: &["cluster_names", "site_name"] },
     Group { name: "web", keys: &["web_port", "web_url", "web_console_url", "web_proxies"] },
     Group { name: "cors", keys: &["cors_origins"] },
     Group { name: "calls", keys: &["call_ca"] },

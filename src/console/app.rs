@@ -64,6 +64,8 @@ struct AppPage {
     /// The style and the text of an action's result.
     notice: Option<(&'static str, String)>,
     causes: Vec<LastingChange>,
+    /// A linked bucket in which the start of a held app could overwrite values.
+    endangered_bucket: Option<String>,
     charts: Charts,
     exports: TrafficTable,
     servers: TrafficTable,
@@ -114,6 +116,7 @@ impl AppPage {
             range,
             notice: None,
             causes,
+            endangered_bucket: node.deployments.endangered_bucket(),
             charts: curves.charts("Calls", &lines),
             exports: TrafficTable { id: "exports", title: "Exports", rows: exports },
             servers: TrafficTable { id: "server-calls", title: "Calls to servers", rows: servers },
@@ -204,7 +207,7 @@ async fn execute_action(node: &Node, visit: &Visit, form: &Form) -> Result<Optio
             let options = ApplyOptions { revision: revision?, rolls_back: form.text("no_rollback").is_empty() };
             deployments.apply(&visit.caller, deployments.planned_package(form.text("sha256"))?, options).await.map(Some)
         }
-        "start" => deployments.start(&visit.caller).await.map(|_| None),
+        "start" => deployments.start(&visit.caller, !form.text("accept_overwrite").is_empty()).await.map(|_| None),
         "rollback" => deployments.roll_back(&visit.caller, revision?).await.map(|_| None),
         "remove" if is_confirmed => deployments.remove(&visit.caller).await.map(|()| None),
         _ => Err(NodeError::Unsuitable("type the app's name to remove it; nothing was changed".to_owned())),

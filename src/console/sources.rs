@@ -32,8 +32,21 @@ pub const ACTION: &str = "/sources/{name}/{action}";
 /// The longest URL and secret, with every byte escaped.
 const FORM_BYTES_MAX: usize = 32 * 1024;
 const FIELDS: Names = Names {
-    texts: &["from", "bucket", "key", "every", "cron", "zone", "mode", "format", "encoding", "separator", "sheet"],
-    numbers: &["skip_lines", "max_removed"],
+    texts: &[
+        "from",
+        "bucket",
+        "key",
+        "every",
+        "cron",
+        "zone",
+        "mode",
+        "format",
+        "encoding",
+        "separator",
+        "sheet",
+        "no_header",
+    ],
+    numbers: &["skip_lines", "skip_footer", "max_removed"],
 };
 
 const DONE: &[(&str, &str)] = &[

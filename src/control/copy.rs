@@ -119,6 +119,7 @@ fn has_essential_change(old: &View, new: &View) -> bool {
         // Each change of an operator has an audit entry, such as the block of a device.
         || old.state.audit.entries().next_back() != new.state.audit.entries().next_back()
         || old.state.access_audit.entries().next_back() != new.state.access_audit.entries().next_back()
+        || old.state.sessions != new.state.sessions
         || old.state.is_restored_copy() != new.state.is_restored_copy()
         || old.state.tokens != new.state.tokens
         || old.state.users != new.state.users

@@ -15,6 +15,7 @@ use openraft::{
     StorageError, StorageIOError, StoredMembership,
 };
 use ringfort_base::tasks::blocking;
+use ringfort_proto::access::audit::Chain;
 use tokio::sync::watch;
 
 use crate::fork::Fork;
@@ -112,10 +113,18 @@ impl Machine {
             }
             EntryPayload::Normal(command) => {
                 // The new state shares the parts that the command does not change.
-                let told = state.audit.head().seq;
+                let heads = [Chain::All, Chain::Sessions].map(|chain| (chain, state.audit_chain(chain).head().seq));
                 let outcome = Arc::make_mut(state).apply_entry(entry.log_id.index, command);
                 if self.live.load(Ordering::Relaxed) {
-                    state.audit.entries().next_back().filter(|entry| entry.seq > told).into_iter().for_each(log);
+                    for (chain, head) in heads {
+                        state
+                            .audit_chain(chain)
+                            .entries()
+                            .next_back()
+                            .filter(|entry| entry.seq > head)
+                            .into_iter()
+                            .for_each(log);
+                    }
                 }
                 Some(outcome)
             }

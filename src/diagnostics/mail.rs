@@ -175,7 +175,7 @@ impl Mailer {
                     if !options.to.is_empty() {
                         self.write_mails(options, &mut written).await;
                     }
-                    self.outbox.send(options, self.clock.time_to_remove(), self.writes_mail()).await;
+                    self.outbox.send(options, self.clock.time_to_remove(), self.cluster.works_for_cluster()).await;
                 }
                 None => self.outbox.forget_troubles(),
             }
@@ -189,7 +189,7 @@ impl Mailer {
     }
 
     async fn write_digests(&self, options: &MailOptions, Written { alarms, digests, ledger, .. }: &mut Written) {
-        if self.writes_mail() && !(options.to.is_empty() && options.of_alarms.is_empty()) {
+        if self.cluster.works_for_cluster() && !(options.to.is_empty() && options.of_alarms.is_empty()) {
             digests.scan(&*self.app_alarms).await;
         } else {
             digests.forget_all_but(&[]);
@@ -230,11 +230,6 @@ impl Mailer {
         }
     }
 
-    /// The first machine that is up writes for all.
-    fn writes_mail(&self) -> bool {
-        self.cluster.reached().first() == Some(&self.cluster.who.node)
-    }
-
     /// Writes one mail for all new alarms.
     async fn mail_alarms(
         &self,
@@ -244,7 +239,7 @@ impl Mailer {
     ) -> Result<(), NodeError> {
         let alarms = self.alarms.unmerged_alarms();
         told.retain(|key| alarms.iter().any(|alarm| alarm.key() == *key));
-        if !self.writes_mail() {
+        if !self.cluster.works_for_cluster() {
             // Another machine writes. Recent alarms stay new here, in case it dies before it mails them.
             let old_ms = (WallTime::now() - MAIL_HANDOVER).as_millis();
             told.extend(alarms.iter().filter(|alarm| alarm.since_ms < old_ms).map(Alarm::key));
@@ -323,7 +318,7 @@ impl Mailer {
 
     /// Writes the weekly status mail, even if all is well.
     async fn mail_week(&self, options: &MailOptions) -> Result<(), NodeError> {
-        if !self.writes_mail() {
+        if !self.cluster.works_for_cluster() {
             return Ok(());
         }
         let alarms = self.alarms.list_with_causes().await;

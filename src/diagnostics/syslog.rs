@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -17,7 +18,8 @@ use crate::alarms::Alarms;
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::{codec, tick};
 use ringfort_observe::alarm::{Alarm, Finding, Key, Subject};
-use ringfort_proto::access::audit::{Anchor, AuditEntryView, Log};
+use ringfort_proto::access::audit::{Anchor, AuditEntryView, Chain, Log};
+use ringfort_proto::control::State;
 use ringfort_proto::diagnostics::alarm_code::{Code, Severity};
 use ringfort_runtime::control::Control;
 use ringfort_runtime::error::NodeError;
@@ -38,8 +40,30 @@ const REPEATED: Duration = Duration::from_secs(60);
 /// Messages about alarms that wait for the server. Later ones are made when there is room again.
 const WAITING_MAX: usize = 1000;
 /// `URL SEQ HASH` of the last entry that the server has read, and any `syslog_resend_from` that has had its effect.
-/// Without it, the whole audit is sent.
+/// A second line has `SEQ HASH` for the chain of sessions. Without the file, the whole audit is sent.
 const CURSOR_FILE: &str = "identity/syslog";
+
+/// The last entries that were sent. The chain of access repeats entries of `all`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Cursor {
+    all: Anchor,
+    sessions: Anchor,
+}
+
+impl Cursor {
+    fn at_heads(state: &State) -> Self {
+        Self { all: state.audit.head(), sessions: state.audit_chain(Chain::Sessions).head() }
+    }
+
+    /// The number of entries up to here.
+    fn entries(self) -> u64 {
+        self.all.seq + self.sessions.seq
+    }
+}
+
+fn parse_anchor<'t>(words: &mut impl Iterator<Item = &'t str>) -> Option<Anchor> {
+    Some(Anchor { seq: words.next()?.parse().ok()?, hash: codec::from_hex(words.next()?)? })
+}
 
 pub struct Syslog {
     control: Arc<Control>,
@@ -136,9 +160,9 @@ impl Syslog {
         self.write_cursor(server, sent).await;
 
         let mut pace = Pace::USUAL;
-        let mut lately = VecDeque::<(Instant, Anchor)>::new();
+        let mut lately = VecDeque::<(Instant, Cursor)>::new();
         loop {
-            self.sent_seq.store(sent.seq, Ordering::Relaxed);
+            self.sent_seq.store(sent.entries(), Ordering::Relaxed);
             let mut is_last = self.is_replaced(server);
             let outcome = self.send_batch(server, &mut pace, sent, &mut is_last).await;
             let before = sent;
@@ -175,10 +199,10 @@ impl Syslog {
         &self,
         server: &SyslogServer,
         pace: &mut Pace,
-        confirmed: Anchor,
+        confirmed: Cursor,
         is_last: &mut bool,
-    ) -> Result<Anchor, String> {
-        if self.control.state().audit.head() == confirmed && self.waiting.lock().is_empty() {
+    ) -> Result<Cursor, String> {
+        if Cursor::at_heads(&self.control.state()) == confirmed && self.waiting.lock().is_empty() {
             return Ok(confirmed);
         }
 
@@ -191,7 +215,8 @@ impl Syslog {
         while connection.takes_more() {
             *is_last |= self.is_replaced(server);
             let alarms = Vec::from_iter(self.waiting.lock().iter().skip(alarms_sent).cloned());
-            let entries = self.entries_after(&mut sent, room);
+            let mut entries = self.entries_after(Chain::All, &mut sent.all, room);
+            entries.extend(self.entries_after(Chain::Sessions, &mut sent.sessions, room.saturating_sub(entries.len())));
             alarms_sent += alarms.len();
             room = room.saturating_sub(entries.len());
             connection.write(&[alarms, entries].concat()).await.map_err(failed)?;
@@ -209,13 +234,22 @@ impl Syslog {
     }
 
     /// Moves `sent` to the last of them.
-    fn entries_after(&self, sent: &mut Anchor, limit: usize) -> Vec<String> {
-        let audit = &self.control.state().audit;
+    fn entries_after(&self, chain: Chain, sent: &mut Anchor, limit: usize) -> Vec<String> {
+        #[derive(Serialize)]
+        struct Message {
+            #[serde(flatten)]
+            entry: AuditEntryView,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            chain: Option<&'static str>,
+        }
+
+        let state = self.control.state();
+        let audit = state.audit_chain(chain);
         let after = resume_after(audit, *sent);
         let mut messages = Vec::new();
 
         if after < audit.anchor().seq && limit > 0 {
-            let gap = json!({ "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
+            let gap = json!({ "chain": chain.name(), "from": after + 1, "to": audit.anchor().seq, "text": "The cluster no longer has these entries." });
             messages.push(transport::message(
                 LOG_AUDIT + WARNING,
                 WallTime::now().as_millis(),
@@ -225,19 +259,24 @@ impl Syslog {
             ));
         }
         for (before, entry) in audit.entries_after(after).take(limit) {
-            let document = AuditEntryView::new(before, entry);
+            let document = Message {
+                entry: AuditEntryView::new(before, entry),
+                chain: (chain != Chain::All).then(|| chain.name()),
+            };
             messages.push(transport::message(LOG_AUDIT + NOTICE, entry.by.at_ms, &self.machine, "audit", &document));
             *sent = Anchor { seq: entry.seq, hash: entry.hash };
         }
         messages
     }
 
-    async fn read_cursor(&self, server: &SyslogServer) -> Option<Anchor> {
+    async fn read_cursor(&self, server: &SyslogServer) -> Option<Cursor> {
         let path = self.cursor_file.clone();
         let text =
             worker::block("reading the syslog cursor", move || Ok(std::fs::read_to_string(path))).await.ok()?.ok()?;
-        let mut words = text.strip_prefix(&format!("{} ", server.url))?.split(' ');
-        let sent = Anchor { seq: words.next()?.parse().ok()?, hash: codec::from_hex(words.next()?)? };
+        let mut lines = text.strip_prefix(&format!("{} ", server.url))?.lines().map(|line| line.split(' '));
+        let mut words = lines.next()?;
+        let sent = parse_anchor(&mut words)?;
+        let sessions = lines.next().and_then(|mut words| parse_anchor(&mut words)).unwrap_or_default();
 
         let resent_from = words.next().and_then(|number| number.parse().ok());
         match server.resend_from {
@@ -245,17 +284,21 @@ impl Syslog {
                 let seq = from.checked_sub(1)?;
                 let hash =
                     self.control.state().audit.entries().rfind(|it| it.seq == seq).map_or(sent.hash, |it| it.hash);
-                Some(Anchor { seq, hash })
+                // The number says nothing about the other chain, so all of that is sent again.
+                Some(Cursor { all: Anchor { seq, hash }, sessions: Anchor::default() })
             }
-            Some(_) | None => Some(sent),
+            Some(_) | None => Some(Cursor { all: sent, sessions }),
         }
     }
 
-    async fn write_cursor(&self, server: &SyslogServer, sent: Anchor) {
+    async fn write_cursor(&self, server: &SyslogServer, Cursor { all, sessions }: Cursor) {
         let doing = "writing the syslog cursor";
         let path = self.cursor_file.clone();
         let resent_from = server.resend_from.map(|from| format!(" {from}")).unwrap_or_default();
-        let text = format!("{} {} {}{resent_from}", server.url, sent.seq, codec::hex(&sent.hash));
+        let mut text = format!("{} {} {}{resent_from}", server.url, all.seq, codec::hex(&all.hash));
+        if sessions.seq > 0 {
+            text += &format!("\n{} {}", sessions.seq, codec::hex(&sessions.hash));
+        }
         let write =
             move || data_dir::write_whole(&path, text.as_bytes()).map_err(|source| NodeError::Io { doing, source });
         if let Err(error) = worker::block(doing, write).await {
@@ -266,7 +309,8 @@ impl Syslog {
 
 impl Subsystem for Syslog {
     fn gauges(&self) -> Vec<Gauge> {
-        let behind = || self.control.state().audit.head().seq.saturating_sub(self.sent_seq.load(Ordering::Relaxed));
+        let behind =
+            || Cursor::at_heads(&self.control.state()).entries().saturating_sub(self.sent_seq.load(Ordering::Relaxed));
         let value = self.configuration.now().syslog.as_ref().map_or(0, |_| behind());
         vec![Gauge {
             name: "ringfort_syslog_waiting",

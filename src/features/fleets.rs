@@ -237,6 +237,9 @@ impl Checked {
             Lapse::Blocked => ShutOut::Blocked,
             Lapse::Expired => ShutOut::Invalid("this token has expired".to_owned()),
             Lapse::TooEarly => ShutOut::Invalid("this token's `nbf` lies in the future".to_owned()),
+            Lapse::OtherSite => {
+                ShutOut::Invalid("this token's `aud` does not name this site's setting `site_name`".to_owned())
+            }
             Lapse::Changed => ShutOut::Invalid("this token's fleet has changed".to_owned()),
         })?;
 

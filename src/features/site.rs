@@ -22,6 +22,7 @@ use crate::sinks::SinkService;
 use ringfort_base::id::PartitionId;
 use ringfort_kv::Keys;
 use ringfort_kv::entries::Unsent;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::rejection::Reason;
 #[cfg(doc)]
 use ringfort_proto::log::sink::SITE;
@@ -89,8 +90,13 @@ impl SiteService {
         Ok(self.control.state().site_link().cloned().ok_or_else(missing)?)
     }
 
-    fn frame<T>(&self, body: T) -> Frame<T> {
-        Frame { cluster: self.cluster.who.cluster, level: exchange::LEVEL, body }
+    /// The highest level of the objects that this site takes.
+    fn level(&self) -> Level {
+        if self.control.state().level() >= Level::FOUR { Level::FOUR } else { exchange::LEVEL }
+    }
+
+    fn frame<T>(&self, level: Level, body: T) -> Frame<T> {
+        Frame { cluster: self.cluster.who.cluster, level, body }
     }
 }
 

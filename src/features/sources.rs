@@ -72,7 +72,7 @@ impl Sources {
         self.check(name, &definition)?;
         self.control.state().check_no_objects(&definition.bucket)?;
         let put = Put { definition, task, secret: document.secret, paused: false, at_ms: self.cluster.time_ms() };
-        let command = SourceCommand::Put { name: name.to_owned(), put: Box::new(put) };
+        let command = SourceCommand::put(name.to_owned(), put);
         Ok(self.control.submit(caller, Command::Source(command)).await? == Applied::Made)
     }
 

@@ -183,11 +183,12 @@ impl IntoResponse for Problem {
 }
 
 fn of_object(error: &ObjectError, detail: String) -> Problem {
-    use turn::Refusal::{Absent, NewerFormat, Threw, Undelivered, Unreadable};
+    use turn::Refusal::{Absent, NewerFormat, OnceReused, Threw, Undelivered, Unreadable};
     let new = |status, code| Problem::new(status, code, detail.clone()).outcome("failed");
     match error {
         ObjectError::Refused(Threw(_)) => new(StatusCode::INTERNAL_SERVER_ERROR, METHOD_FAILED),
         ObjectError::Refused(NewerFormat(_) | Unreadable) => new(StatusCode::CONFLICT, "object_unreadable"),
+        ObjectError::Refused(OnceReused) => new(StatusCode::CONFLICT, "idempotency_key_reused"),
         ObjectError::Refused(Absent) | ObjectError::NotFound(_) => new(StatusCode::NOT_FOUND, "not_found"),
         ObjectError::Refused(Undelivered(_)) | ObjectError::NotRunning | ObjectError::Unavailable(_) => {
             new(StatusCode::SERVICE_UNAVAILABLE, "object_unavailable").retry_after(1)

@@ -18,6 +18,7 @@ use crate::{cors, host, path, peer, readiness};
 use ringfort_apps::call::{CallError, WebCaller};
 use ringfort_apps::manifest::web::{RESERVED_PREFIX, is_handler_path, normalize};
 use ringfort_apps::pages::{Pages, Target};
+use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::APP_CALLS;
 use ringfort_proto::resource::{USERS, VISITORS};
@@ -114,8 +115,13 @@ async fn call_handler(gate: &Gate, pages: &Pages, request: &mut Request) -> Resu
         return Ok(cors::preflight(node, request, HANDLER_METHODS).unwrap_or_else(|| wrong_method(HANDLER_METHODS)));
     };
 
-    // The gate checks a token as on any other port.
-    if peer::token(request.headers()).is_none() {
+    // The gate checks a program's token as on any other port.
+    let token = peer::token(request.headers());
+    if token.as_deref().is_some_and(fleets::is_device_token) {
+        let detail = "the port of the app's pages takes no token of a device; use the port of the API";
+        return Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail));
+    }
+    if token.is_none() {
         let (mut caller, web_caller) = identify(node, pages, request)?;
         match node.web.admit_call(&web_caller).await {
             Ok(share) => caller.share = Some(share),

@@ -133,9 +133,9 @@ impl Hub {
         }
     }
 
-    /// The first machine that is up checks in. While its check-ins keep failing, the next one tries too.
+    /// The first fit machine checks in. While its check-ins keep failing, the next one tries too.
     fn is_sender(&self) -> bool {
-        let reached = self.cluster.reached();
+        let reached = self.cluster.live_members();
         let state = self.control.state();
         let has_met_all = state.members.keys().all(|node| state.member(*node).is_none() || reached.contains(node));
 

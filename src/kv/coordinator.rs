@@ -31,12 +31,14 @@ pub struct WriteRequest {
     pub deadline: SteadyTime,
     /// Whether the caller may try the same operation again, as imports and forwarding nodes do.
     pub(crate) may_repeat: bool,
+    /// Another node has forwarded it, perhaps to a second owner too.
+    pub(crate) is_forwarded: bool,
 }
 
 impl WriteRequest {
     /// A request whose deadline is the full [`OPERATION_BUDGET`].
     pub fn new(key: IndexKey, update: Update, w: Option<u8>) -> Self {
-        Self { key, update, w, deadline: SteadyTime::now() + OPERATION_BUDGET, may_repeat: true }
+        Self { key, update, w, deadline: SteadyTime::now() + OPERATION_BUDGET, may_repeat: true, is_forwarded: false }
     }
 }
 

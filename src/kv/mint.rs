@@ -6,13 +6,16 @@ use std::sync::Arc;
 use crate::Keys;
 use crate::entries::Logged;
 use ringfort_base::codec::Blob;
-use ringfort_base::id::{BucketId, Incarnation};
-use ringfort_base::limits::MEMORY_GRACE;
+use ringfort_base::id::{BucketId, Incarnation, NodeId};
+use ringfort_base::limits::{KEYED_OP_TTL, MEMORY_GRACE};
 use ringfort_base::rng;
-use ringfort_base::time::{SteadyTime, WallTime};
+use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Actor, Context, Dot};
 use ringfort_proto::kv::key::IndexKey;
+use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{Action, Memory, NewVersion, Object, Stamp, Update, apply, restored};
 use ringfort_proto::log::change::{Cause, Change};
@@ -25,6 +28,8 @@ use ringfort_store::partition::{Decision, Next, Pending};
 #[derive(Clone, Copy)]
 pub enum Rule<'a> {
     Always,
+    /// Apply it with this stamp, even below the stored version.
+    At(Stamp),
     /// Skip the update if the stored object passes this test.
     Unless(&'a dyn Fn(&Object) -> bool),
     /// Apply it again, above a higher stamp that another owner holds. `repeats` is the version that the first round
@@ -98,11 +103,12 @@ impl Keys {
         let room = self.check_room(key, update, rule, log.map(|(log, _)| log));
         let (pending, version) = self.0.store.update(key, |old, next| {
             let above = next.above.max(view.state.stamp_floor(key.bucket()));
-            let new = self.next_version(key.bucket(), &update.action, Next { above, ..next });
+            let fixed = if let Rule::At(stamp) = rule { Some(stamp) } else { None };
+            let new = NewVersion { fixed, ..self.next_version(view, key, update, Next { above, ..next }) };
             let dot = Dot { actor: new.actor, counter: new.counter };
             let outcome = match rule {
                 Rule::Unless(is_there) if old.is_some_and(is_there) => return Decision::Confirm(Ok(None)),
-                Rule::Always | Rule::Unless(_) => apply::apply(old, update, new),
+                Rule::Always | Rule::At(_) | Rule::Unless(_) => apply::apply(old, update, new),
                 Rule::Above { stamp, repeats } => {
                     let empty = Object::default();
                     let old = old.unwrap_or(&empty);
@@ -198,15 +204,46 @@ impl Keys {
         let random = rng::nonzero_u64().map_err(|source| NodeError::Io { doing: "restoring a key", source })?;
         let actor = Actor { node: self.me(), incarnation: Incarnation(random) };
         let now_ms = WallTime::now().as_millis();
-        let floor = self.view().state.stamp_floor(key.bucket());
-        let stamp = Stamp::after(now_ms, self.0.store.purged(key.partition()).max(floor));
+        let view = self.view();
+        let floor = view.state.stamp_floor(key.bucket());
+        let stamp = Stamp::after(self.stamp_ms(&view, key.bucket()), self.0.store.purged(key.partition()).max(floor));
         Ok(restored::object(kind, values, actor, stamp, now_ms)?)
     }
 
-    fn next_version(&self, bucket: BucketId, action: &Action, Next { counter, above }: Next) -> NewVersion {
-        let actor = self.0.store.actor().in_bucket(bucket);
-        let behind_ms = action.ttl_ms().map_or(0, |_| self.0.cluster.own_clock_behind_ms());
-        NewVersion { actor, counter, now_ms: WallTime::now().as_millis(), behind_ms, above, memory: memory() }
+    fn next_version(&self, view: &View, key: &IndexKey, update: &Update, Next { counter, above }: Next) -> NewVersion {
+        NewVersion {
+            actor: self.0.store.actor().in_bucket(key.bucket()),
+            counter,
+            stamp_ms: self.stamp_ms(view, key.bucket()),
+            fixed: None,
+            now_ms: WallTime::now().as_millis(),
+            behind_ms: update.action.ttl_ms().map_or(0, |_| self.0.cluster.own_clock_behind_ms()),
+            above,
+            memory: memory(),
+            keyed_adds: if update.kind == Kind::Map { self.keyed_adds(view, key) } else { KeyedAdds::Unnoted },
+        }
+    }
+
+    /// The time that orders new versions in a bucket.
+    pub fn stamp_ms(&self, view: &View, bucket: BucketId) -> u64 {
+        let offset_ms = if view.is_linked(bucket) { view.state.sections.site.clock_offset_ms } else { 0 };
+        self.0.cluster.stamp_ms().saturating_add_signed(offset_ms)
+    }
+
+    fn keyed_adds(&self, view: &View, key: &IndexKey) -> KeyedAdds {
+        let Some(known) = view.bucket(key.bucket()).filter(|_| view.state.level() >= Level::FOUR) else {
+            return KeyedAdds::Unnoted;
+        };
+
+        // An owner that has been up for this long has passed on what only it had.
+        let up_since_ms = SteadyTime::now().as_millis().saturating_sub(time::millis(KEYED_OP_TTL));
+        let peers = self.0.cluster.peer_status();
+        let is_settled = |owner: NodeId| {
+            owner == self.me()
+                || peers.get(&owner).is_some_and(|peer| peer.status == Status::Up && peer.since_ms <= up_since_ms)
+        };
+        let are_all_settled = view.assignment(key.partition()).write_owners(known.numbers).all(is_settled);
+        if are_all_settled && !view.is_linked(key.bucket()) { KeyedAdds::Noted } else { KeyedAdds::Retained }
     }
 }
 

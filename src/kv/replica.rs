@@ -149,7 +149,7 @@ impl Replica {
         let kept = if keyed { KEYED_OP_TTL } else { OPERATION_BUDGET };
         let op_until_ms = Some((SteadyTime::now() + kept).as_millis());
         let update = Update { kind, action, basis, condition, op, keyed, op_until_ms };
-        let wanted = WriteRequest { key, update, w, deadline, may_repeat: true };
+        let wanted = WriteRequest { key, update, w, deadline, may_repeat: true, is_forwarded: true };
         let keys = self.keys.clone();
         let cluster = Arc::clone(&self.cluster);
         worker::spawn_for_request("forwarded write", async move {

@@ -28,7 +28,7 @@ use ringfort_proto::kv::bucket::{Kind, NO_TTL};
 use ringfort_proto::kv::causal::{Context, token};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::apply::Refusal;
-use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Update};
+use ringfort_proto::kv::object::{Action, Basis, Condition, Object, Stamp, Update};
 use ringfort_proto::kv::strong::cell;
 use ringfort_proto::kv::strong::operation::{self, Operation};
 use ringfort_runtime::cluster::view::View;
@@ -61,6 +61,8 @@ pub struct WriteOptions {
     pub if_absent: bool,
     /// `If-Match`.
     pub if_match: Option<Vec<String>>,
+    /// See [`Condition::OlderThan`].
+    pub if_older_than: Option<Stamp>,
     /// `Idempotency-Key`, combined with the caller's identity so that the keys of different callers do not collide.
     pub idempotency: Option<Vec<u8>>,
     /// `?ttl=`.
@@ -406,7 +408,7 @@ impl Keys {
         let condition = match (options.if_absent, options.if_match) {
             (true, _) => Condition::Absent,
             (false, Some(etags)) => Condition::Matches(etags),
-            (false, None) => Condition::None,
+            (false, None) => options.if_older_than.map_or(Condition::None, Condition::OlderThan),
         };
         let action = action.living(options.ttl_ms.or(bucket.definition.ttl_ms));
         let (op, keyed, lives) = match options.idempotency {

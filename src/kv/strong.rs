@@ -434,11 +434,11 @@ impl Strong {
     /// The node that proposes for a contended key, and runs its calls and timers. `None` if this node does.
     pub fn first_owner(&self, key: &IndexKey) -> Option<NodeId> {
         let me = self.cluster.who.node;
-        self.live_owners(key).first().copied().filter(|first| *first != me)
+        self.responsive_owners(key).first().copied().filter(|first| *first != me)
     }
 
-    /// The owners that this node reaches, the fit ones first.
-    pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
+    /// The owners that would respond to this node at once, in the order in which they take work.
+    pub fn responsive_owners(&self, key: &IndexKey) -> Vec<NodeId> {
         let Some((rules, _)) = rules_of(&self.control.view(), key) else { return Vec::new() };
         let peer_status = self.cluster.peer_status();
         let me = self.cluster.who.node;
@@ -446,9 +446,7 @@ impl Strong {
 
         let mut owners = rules.reads.owners;
         owners.retain(|node| *node == me || (is_up(*node) && self.reaches(*node) && !self.cluster.is_silent(*node)));
-        let unfit: Vec<_> = owners.extract_if(.., |node| !self.cluster.is_fit(*node)).collect();
-        owners.extend(unfit);
-        owners
+        self.cluster.by_fitness(owners)
     }
 
     fn is_contended(&self, key: &IndexKey) -> bool {

@@ -25,6 +25,7 @@ fn spans_partitions(request: &Request) -> bool {
             | Request::Index(_)
             | Request::Contexts(_)
             | Request::Call(..)
+            | Request::ScopedCall(..)
             | Request::Queue(..)
             | Request::Snapshot(..)
     )
@@ -195,6 +196,10 @@ impl Node {
             }
             Request::Changes { bucket, after } => Box::pin(self.keys.tell_changes(from, bucket, after)).await,
             Request::Call(revision, call) => Box::pin(self.objects.handle_forwarded_call(revision, *call)).await,
+            Request::ScopedCall(revision, mut call, scope) => {
+                call.once_scope = Some(scope);
+                Box::pin(self.objects.handle_forwarded_call(revision, *call)).await
+            }
             Request::Queue(id, asked) => {
                 Response::Queue(Box::new(Box::pin(self.queues.handle_request(id, asked)).await))
             }

@@ -169,7 +169,12 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         pause: _,
         update: _,
     } = state;
-    let audit_bytes = bytes(&(audit, access_audit)) + bytes_if_used(&[audit.records(), access_audit.records()]);
+    let session_audit = &sections.session_audit;
+    let audit_entries = [audit, access_audit, session_audit].iter().map(|chain| chain.entries().count()).sum();
+    let audit_bytes = bytes(&(audit, access_audit))
+        + bytes_if_used(&[audit.records(), access_audit.records()])
+        + bytes_if_used(session_audit)
+        + bytes_if_used(&session_audit.records());
 
     let counted = [
         (Id::Identity, usize::from(birth.is_some()), bytes(&(birth, generation))),
@@ -181,7 +186,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
         (Id::Layout, layout.assignments().count(), bytes(&(layout, gone))),
         (Id::Plan, usize::from(staged.is_some()), bytes(&(staged, next_plan))),
         (Id::Invites, invites.len(), bytes(&(invites, next_invite))),
-        (Id::Audit, audit.entries().count() + access_audit.entries().count(), audit_bytes),
+        (Id::Audit, audit_entries, audit_bytes),
         (Id::Tasks, tasks.all.len(), bytes_if_used(tasks) + bytes_if_used(&tasks.lives)),
         // These are stored only in sections.
         (Id::App, sections.app.versions.len(), 0),
@@ -206,6 +211,7 @@ pub fn held(state: &State) -> Vec<(Id, Held)> {
 /// The bytes of the optional sections, by the piece that they belong to.
 fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
     let Sections {
+        session_audit: _,
         documents,
         sources,
         sinks,
@@ -229,6 +235,7 @@ fn section_bytes(sections: &Sections) -> BTreeMap<Id, u64> {
         format: _,
         settings: _,
         hub: _,
+        rolled_back_package: _,
         restored_ms: _,
         first_bucket_scoped_by_name: _,
     } = sections;

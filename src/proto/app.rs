@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::control::secret::Secret;
 
 pub mod call;
+pub mod once;
+pub mod put_order;
 pub mod row;
 pub mod tally;
 #[cfg(test)]

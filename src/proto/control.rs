@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::audit::record::AuditAction;
 use crate::access::audit::record::AuditRecord;
 use crate::access::audit::{Attribution, Chain, Log, Outcome, Via};
 use crate::access::rights::Rights;
@@ -581,15 +582,30 @@ impl State {
 
         let concerns_access = command.concerns_access();
         let is_audited = command.is_audited();
+        let is_of_session = self.level() >= format::Level::FOUR
+            && !concerns_access
+            && (record.as_ref().is_some_and(|record| record.action == AuditAction::Session) || self.is_reader(&by));
         let applied = self.apply(command)?;
 
         if is_audited && let Some(outcome) = applied.outcome() {
             if concerns_access {
                 self.access_audit.push(by.clone(), what.clone(), record.clone(), outcome);
             }
-            self.audit.push(by, what, record, outcome);
+            let chain = if is_of_session { &mut self.sections.session_audit } else { &mut self.audit };
+            chain.push(by, what, record, outcome);
         }
         Ok(applied)
+    }
+
+    /// Whether a user or a token has no scope that changes the cluster or all its data.
+    fn is_reader(&self, by: &Attribution) -> bool {
+        let scopes = match by.via {
+            Via::Session => self.users.get(&by.name).map(|user| &user.scopes),
+            Via::Token => self.tokens.values().find(|token| token.name == by.name).map(|token| &token.rights.scopes),
+            Via::Local | Via::Anonymous => None,
+        };
+        let may_change = |scope: &Scope| matches!(scope, Scope::Admin | Scope::Operate | Scope::Data | Scope::Routes);
+        scopes.is_some_and(|scopes| !scopes.iter().any(may_change))
     }
 
     fn bootstrap(&mut self, birth: ClusterIdentity) -> Result<Applied, Refused> {
@@ -610,6 +626,7 @@ impl State {
         match chain {
             Chain::All => &self.audit,
             Chain::Access => &self.access_audit,
+            Chain::Sessions => &self.sections.session_audit,
         }
     }
 }

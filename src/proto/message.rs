@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::app::call::{ObjectCall, ObjectResponse};
+use crate::app::once::OnceScope;
 use crate::cache::{Ask, Job};
 use crate::cluster::durability::{DurablePositions, Remembered};
 use crate::cluster::exchange::Root;
@@ -272,6 +273,8 @@ pub enum Request {
         partition: PartitionId,
         range: Box<RangeSum>,
     },
+    /// [`Self::Call`] with the scope of its `once` key. Only for a node that understands format level 4.
+    ScopedCall(u64, Box<ObjectCall>, OnceScope),
 }
 
 /// Fills a variant that is no longer sent, because variants are numbered by position. It never decodes.
@@ -572,6 +575,7 @@ impl RequestFrame {
             | Request::Index(_)
             | Request::Contexts(_)
             | Request::Call(..)
+            | Request::ScopedCall(..)
             | Request::Queue(..)
             | Request::Snapshot(..)
             | Request::Merges(_) => None,

@@ -27,6 +27,12 @@ pub enum Mutant {
     MergeDropsASibling,
     /// A write that lost to a higher stamp is acked.
     LwwAcksALoser,
+    /// A node stamps versions by its own clock.
+    StampByTheOwnClock,
+    /// The second copy of a retried write is stamped above whatever it meets.
+    RaiseALateCopy,
+    /// An add that two owners have applied counts twice.
+    CountBothCopies,
     /// An owner that only got a hint counts as holding the write.
     CountAHint,
     /// A tombstone is purged before all owners have it.

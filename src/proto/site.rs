@@ -139,6 +139,10 @@ pub struct Site {
     /// The linked maps that take no TTL. A map that an earlier release has linked is not among them, and may keep one.
     #[serde(skip)]
     pub without_ttl: BTreeSet<String>,
+    /// How far the answering site's time is ahead of this one's. The calling site stamps the versions of linked buckets
+    /// by that time, so that the later write wins a conflict.
+    #[serde(skip)]
+    pub clock_offset_ms: i64,
 }
 
 /// Stored in the control journal: variants are appended, never reordered.
@@ -157,6 +161,8 @@ pub enum SiteCommand {
     },
     /// Removes the link and an open invite.
     Remove,
+    /// Sets [`Site::clock_offset_ms`].
+    FollowClock { offset_ms: i64 },
 }
 
 impl SiteCommand {
@@ -166,6 +172,7 @@ impl SiteCommand {
             Self::Invite(invite) => format!("invites a second site for {}", invite.terms.in_words()),
             Self::Link { link, .. } => format!("links site {} for {}", link.other, link.terms.in_words()),
             Self::Remove => "removes the link and the invite for a second site".to_owned(),
+            Self::FollowClock { offset_ms } => format!("follows the second site's clock, at {offset_ms:+} ms"),
         }
     }
 }

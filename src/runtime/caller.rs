@@ -40,6 +40,8 @@ pub struct Caller {
     pub device: Option<Arc<Device>>,
     /// The limits of a device or a device token on this node.
     pub share: Option<Arc<Share>>,
+    /// In a nested request of the app, the id of the token that has called its handler, unless that has a share.
+    pub outer_token: Option<u64>,
 }
 
 impl Caller {
@@ -61,6 +63,7 @@ impl Caller {
             token: None,
             device: None,
             share: None,
+            outer_token: None,
         }
     }
 
@@ -104,6 +107,20 @@ impl Caller {
     #[must_use]
     pub fn is_app(&self) -> bool {
         self.name.starts_with(APP_PREFIX)
+    }
+
+    /// Keeps the idempotency keys of different callers apart. The app's are those of whoever has called it.
+    #[must_use]
+    pub fn idempotency_scope(&self) -> Vec<u8> {
+        let device = match (&self.device, &self.share) {
+            (Some(device), _) => format!("/{}", device.id),
+            // A visitor's address is no identity: a webhook is retried from another one.
+            (None, Some(share)) if share.is_of_visitor() => "/visitors".to_owned(),
+            (None, Some(share)) if self.is_app() => format!("/{}", share.number()),
+            (None, _) => String::new(),
+        };
+        // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
+        [&[self.via as u8], self.name.as_bytes(), device.as_bytes()].concat()
     }
 
     /// Whether this caller may access only a part of the data.

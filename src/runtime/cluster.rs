@@ -80,6 +80,7 @@ pub struct Cluster {
     peer_status: watch::Sender<Arc<PeerStatuses>>,
     /// How far this node's clock is behind the median, if that is enough for an alarm. Otherwise 0.
     pub behind_ms: AtomicU64,
+    stamp_clock: clocks::StampClock,
     forwards: Mutex<BTreeMap<u64, mpsc::Sender<EndedBy>>>,
     next_job: AtomicU64,
     silent: Mutex<BTreeMap<NodeId, Instant>>,
@@ -126,6 +127,7 @@ impl Cluster {
             impairments: AtomicU8::new(0),
             peer_status,
             behind_ms: AtomicU64::new(0),
+            stamp_clock: clocks::StampClock::default(),
             forwards: Mutex::default(),
             next_job: AtomicU64::new(rng::nonzero_u64()?),
             silent: Mutex::default(),
@@ -262,14 +264,6 @@ impl Cluster {
                 .borrow()
                 .get(&node)
                 .is_some_and(|peer| matches!(peer.status, Status::Up | Status::Suspect))
-    }
-
-    /// The owners of a key that are up, in the same order on all nodes.
-    pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
-        let view = self.control.view();
-        let owners =
-            view.bucket(key.bucket()).map(|known| view.assignment(key.partition()).write_owners(known.numbers));
-        owners.into_iter().flatten().filter(|node| self.is_up(*node)).collect()
     }
 
     pub fn say(&self, to: NodeId, word: &Notice) {

@@ -32,6 +32,7 @@ mod access {
 
 /// The vendor's app: handlers, objects, jobs and deployments.
 mod apps {
+    mod defaults;
     mod durability;
     mod fairness;
     mod faults;
@@ -271,6 +272,7 @@ mod sinks {
 /// Replication between two clusters.
 mod site {
     mod again;
+    mod clocks_and_restores;
     mod linking;
     mod maps;
     mod replication;

@@ -265,7 +265,7 @@ pub fn promise_named(name: &str) -> Option<Promise> {
 }
 
 /// All of them.
-pub const ALL_MUTANTS: [Mutant; 15] = [
+pub const ALL_MUTANTS: [Mutant; 17] = [
     Mutant::AckAtWMinusOne,
     Mutant::SkipTheFsync,
     Mutant::ReuseAnIncarnation,
@@ -278,6 +278,8 @@ pub const ALL_MUTANTS: [Mutant; 15] = [
     Mutant::NoWriteBack,
     Mutant::MergeDropsASibling,
     Mutant::LwwAcksALoser,
+    Mutant::StampByTheOwnClock,
+    Mutant::RaiseALateCopy,
     Mutant::CountAHint,
     Mutant::CollectATombstoneEarly,
     Mutant::RepairOverwrites,
@@ -312,8 +314,13 @@ pub const STRONG_MUTANTS: [Mutant; 15] = [
 ];
 
 /// Those that only a world with maps can catch.
-pub const MAP_MUTANTS: [Mutant; 4] =
-    [Mutant::MergeRevivesAnItem, Mutant::ForgetARemovedTotal, Mutant::ForwardTwice, Mutant::IgnoreABound];
+pub const MAP_MUTANTS: [Mutant; 5] = [
+    Mutant::CountBothCopies,
+    Mutant::MergeRevivesAnItem,
+    Mutant::ForgetARemovedTotal,
+    Mutant::ForwardTwice,
+    Mutant::IgnoreABound,
+];
 
 /// Those that only a world with two sites can catch.
 pub const SITE_MUTANTS: [Mutant; 3] =

@@ -85,6 +85,8 @@ struct Write {
     minted: Us,
     /// Since when it must not be seen any more.
     gone: Option<Us>,
+    /// When a write was acked that began after this one's ack.
+    overwritten: Option<Us>,
     /// Whether somebody who had seen it has written since.
     may_go: bool,
 }
@@ -125,6 +127,8 @@ pub struct Reference {
     /// Answers checked so far.
     pub checked: u64,
     pub records: Records,
+    /// Each node then stamps by its own clock.
+    pub has_several_wrong_clocks: bool,
 }
 
 impl Reference {
@@ -140,7 +144,13 @@ impl Reference {
             values: Vec::new(),
             stay: BTreeSet::new(),
         };
-        Self { keys: kinds.iter().map(key).collect(), memory, checked: 0, records: Records::default() }
+        Self {
+            keys: kinds.iter().map(key).collect(),
+            memory,
+            checked: 0,
+            records: Records::default(),
+            has_several_wrong_clocks: false,
+        }
     }
 
     /// A client sends a write, or sends it again.
@@ -158,6 +168,7 @@ impl Reference {
             dots: Vec::new(),
             minted: at,
             gone: None,
+            overwritten: None,
             may_go: false,
         };
         key.writes.insert(op, write);
@@ -230,6 +241,9 @@ impl Reference {
             let replaced =
                 if forgotten { !write.dots.is_empty() && seen.all(|seen| seen) } else { seen.any(|seen| seen) };
             let earlier = lww && write.acked.is_some_and(|acked| acked < began);
+            if earlier {
+                write.overwritten.get_or_insert(at);
+            }
             if *other != op && (replaced || earlier) {
                 write.gone.get_or_insert(at);
             }
@@ -337,9 +351,12 @@ impl Reference {
             if write.failed {
                 return Err(Violation(Promise::Failed, format!("a read found {op:?}, which was answered `failed`")));
             }
-            // In an lww bucket a copy that comes late is a write of then.
-            let came_again = key.kind == Kind::Lww && write.dots.len() > 1;
-            if let Some(gone) = write.gone.filter(|gone| *gone < began.at && !came_again) {
+            // A read that saw one copy of a write lose to a concurrent write may be followed by one that sees another win.
+            let gone = match (key.kind, write.dots.len()) {
+                (Kind::Lww, 2..) => write.overwritten.filter(|_| !self.has_several_wrong_clocks),
+                _ => write.gone,
+            };
+            if let Some(gone) = gone.filter(|gone| *gone < began.at) {
                 return Err(Violation(
                     Promise::Gone,
                     format!("a read begun at {} found {op:?}, gone since {gone}", began.at),

@@ -108,6 +108,10 @@ pub struct Io {
     pub faults: Faults,
     /// The life of each machine's process, and whether it runs.
     pub lives: Vec<(u32, bool)>,
+    /// How far each machine's clock is ahead, as gossip reports it.
+    pub clocks_ms: Vec<i64>,
+    /// See [`Plan::late_copies`](crate::Plan::late_copies): from when the next node may be cut off.
+    pub next_late_copy: Option<Us>,
     /// The partition of each key.
     pub partition_of: Vec<PartitionId>,
     /// The bucket of each key.
@@ -174,6 +178,8 @@ impl Io {
             reference,
             faults,
             lives: vec![(1, true); hosts],
+            clocks_ms: vec![0; hosts],
+            next_late_copy: None,
             partition_of,
             bucket_of,
             violation: None,

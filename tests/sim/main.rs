@@ -2,7 +2,7 @@
 //! one seed to look at, or many; `--calm` has no fault and many devices; `--watched` adds a caching program to each node;
 //! `--sinks` adds a change log and lost disks; `--strong` has strong buckets and lost disks; `--duels` runs `duel.rs`;
 //! `--maps` has records and a strong field; `--files` has uploads and sweepers; `--sites` runs `sites.rs`.
-//! `--strong --sinks` together have outboxes.
+//! `--strong --sinks` together have outboxes; `--late-copies` cuts nodes off just after they have applied a write.
 
 use std::process::ExitCode;
 
@@ -17,6 +17,7 @@ fn main() -> ExitCode {
     let mut faults = Vec::new();
     let mut looks_for = None;
     let mut calm = false;
+    let mut late_copies = false;
     let mut watched = false;
     let mut sinks = false;
     let mut strong = false;
@@ -40,6 +41,7 @@ fn main() -> ExitCode {
             ("--duels", &mut duels),
             ("--sites", &mut sites),
             ("--calm", &mut calm),
+            ("--late-copies", &mut late_copies),
         ];
         if let Some((_, flag)) = flags.into_iter().find(|(name, _)| *name == argument) {
             *flag = true;
@@ -81,29 +83,28 @@ fn main() -> ExitCode {
         return verdict(answered.is_ok());
     }
     let faults = (calm || !faults.is_empty()).then_some(faults);
+    let plan = Plan {
+        seed: from,
+        late_copies,
+        faults,
+        traced,
+        mutant,
+        looks_for,
+        watched,
+        sinks,
+        strong,
+        maps,
+        files,
+        objects,
+        queues,
+    };
     if let Some(seed) = seed {
-        let report = ringfort_sim::run(&Plan {
-            seed,
-            faults,
-            traced,
-            mutant,
-            looks_for,
-            watched,
-            sinks,
-            strong,
-            maps,
-            files,
-            objects,
-            queues,
-        });
+        let report = ringfort_sim::run(&Plan { seed, ..plan });
         report.trace.iter().for_each(|line| println!("{line}"));
         println!("{}", report.in_words());
         return verdict(report.violation.is_none());
     }
-    let campaign = Campaign::like(
-        &Plan { seed: from, faults, traced, mutant, looks_for, watched, sinks, strong, maps, files, objects, queues },
-        count,
-    );
+    let campaign = Campaign::like(&plan, count);
     println!("{}", campaign.in_words());
     verdict(campaign.violation.is_none())
 }

@@ -38,6 +38,8 @@ pub struct Net {
     weather: Weather,
     /// Directions that are cut.
     cut: BTreeMap<(Host, Host), Fault>,
+    /// A machine whose messages take this much longer.
+    slow: Option<(Host, Us)>,
     /// What happened to messages so far.
     pub counts: Counts,
 }
@@ -60,7 +62,7 @@ pub struct Counts {
 impl Net {
     /// All links up.
     pub fn new(weather: Weather) -> Self {
-        Self { weather, cut: BTreeMap::new(), counts: Counts::default() }
+        Self { weather, cut: BTreeMap::new(), slow: None, counts: Counts::default() }
     }
 
     /// Cuts one direction, for this cause.
@@ -70,13 +72,19 @@ impl Net {
 
     /// All links are up again, and none loses anything any more.
     pub fn heal(&mut self) {
-        self.cut.clear();
+        self.mend();
         self.weather = Weather { loss: 0, twice: 0, late: 0, ..self.weather };
     }
 
     /// All links are up again.
     pub fn mend(&mut self) {
         self.cut.clear();
+        self.slow = None;
+    }
+
+    /// Delays all that a machine sends, until the links are mended.
+    pub fn slow_down(&mut self, host: Host, by: Us) {
+        self.slow = Some((host, by));
     }
 
     /// Whether a direction is up.
@@ -99,8 +107,9 @@ impl Net {
             self.counts.lost += 1;
             return Fate::Lost;
         }
+        let held = self.slow.filter(|(host, _)| *host == from).map_or(0, |(_, by)| by);
         let (from, to) = weather.delay;
-        let mut delay = rng.within(from, to);
+        let mut delay = held + rng.within(from, to);
         if weather.late > 0 && rng.chance(weather.late) {
             self.counts.late += 1;
             delay = rng.within(weather.late_delay.0, weather.late_delay.1);

@@ -16,6 +16,7 @@ use ringfort_base::id::{Incarnation, NodeId, PartitionId};
 use ringfort_base::limits::MEMORY_GRACE;
 use ringfort_proto::cluster::purge::Floor;
 use ringfort_proto::cluster::ring::layout::Assignment;
+use ringfort_proto::cluster::time::ClusterTime;
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::object::{Memory, Stamp};
 use ringfort_proto::kv::strong::cell::Ballot;
@@ -25,6 +26,7 @@ use ringfort_proto::mutant::Mutant;
 mod coordinate;
 mod handoff;
 mod job;
+mod late_copy;
 mod log;
 mod outbox;
 mod refill;
@@ -273,6 +275,18 @@ impl Node {
     pub fn wall_ms(&self, io: &Io) -> u64 {
         // Far enough from zero for any jump.
         (1_000_000_000 + io.now_ms()).saturating_add_signed(self.clock_ms)
+    }
+
+    /// The time that orders versions. A node knows the others' clocks, which run on while it is cut off.
+    fn stamp_ms(&self, io: &Io) -> u64 {
+        // These runs stand for nodes that disagree on the time, where a write can meet the higher stamp of an earlier one.
+        if io.reference.has_several_wrong_clocks {
+            return self.wall_ms(io);
+        }
+
+        let true_ms = self.wall_ms(io).saturating_add_signed(-self.clock_ms);
+        let known_ms = io.clocks_ms.iter().map(|off_ms| true_ms.saturating_add_signed(*off_ms)).collect();
+        ClusterTime::stamp_ms(self.wall_ms(io), known_ms, io.clocks_ms.len())
     }
 
     /// A clock that never jumps while the process lives: the wall clock at its start, and the time since.

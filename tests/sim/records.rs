@@ -1,7 +1,8 @@
 //! The reference for records. It knows which operations took effect and what their owner had seen, and nothing of items or
 //! merges. From that it says what a record must show:
 //! - an operation counts unless a removal that had seen it is in the record too;
-//! - an operation takes effect once, unless its device repeated it after an unknown outcome or its owner could not read first.
+//! - an operation counts once. Two owners apply it only if its device repeated it after an unknown outcome, or its owner
+//!   could not read first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,6 +61,7 @@ impl Edit {
 struct Key {
     /// Each with what its owner had seen.
     applied: Vec<(Dot, Edit, Context)>,
+    ops: BTreeMap<Dot, OpId>,
     /// All that was purged so far, after each purge.
     purged: Vec<Context>,
 }
@@ -75,7 +77,9 @@ pub struct Records {
 
 impl Records {
     pub fn applied(&mut self, key: usize, (op, dot): (OpId, Dot), edit: Edit, seen: Context) -> Result<(), Violation> {
-        self.keys.entry(key).or_default().applied.push((dot, edit, seen));
+        let record = self.keys.entry(key).or_default();
+        record.applied.push((dot, edit, seen));
+        record.ops.insert(dot, op);
         if self.applied.insert(op) || self.may_repeat.contains(&op) {
             return Ok(());
         }
@@ -100,15 +104,20 @@ impl Records {
         for purged in key.purged.iter().rev().chain([&none]) {
             let known: Vec<_> =
                 key.applied.iter().filter(|(dot, ..)| found.context.covers(*dot) && !purged.covers(*dot)).collect();
-            let is_removed =
-                |dot: Dot, edit| known.iter().rev().any(|(_, other, seen)| other.removes(edit) && seen.covers(dot));
+            let mut copies = BTreeMap::<OpId, Vec<Dot>>::new();
+            known.iter().for_each(|(dot, ..)| copies.entry(key.ops[dot]).or_default().push(*dot));
+            let is_removed = |dot: Dot, edit| {
+                let has_seen = |seen: &Context| copies[&key.ops[&dot]].iter().any(|copy| seen.covers(*copy));
+                known.iter().rev().any(|(_, other, seen)| other.removes(edit) && has_seen(seen))
+            };
+            let mut added = BTreeSet::new();
             let mut sum = 0;
             let mut put = BTreeSet::new();
             let mut names = Vec::new();
             let mut outlived = 0;
             for (dot, edit, seen) in known.iter().filter(|(dot, edit, _)| !is_removed(*dot, *edit)) {
                 match edit {
-                    Edit::Add(amount) => sum += amount,
+                    Edit::Add(amount) if added.insert(key.ops[dot]) => sum += amount,
                     Edit::Put(tag) => drop(put.insert(u64::from(*tag))),
                     Edit::Set(name) => names.push(*name),
                     _ => continue,

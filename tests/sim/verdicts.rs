@@ -46,12 +46,12 @@ fn keeps_the_promises_in(seed: u64, situations: fn(&Report) -> u64) {
 #[test]
 fn a_former_owner_leaves_no_copy_that_blocks_a_purge() {
     // In this run a deletion meets a higher stamp after its coordinator has given the key up.
-    keeps_the_promises_in(4961, |report| report.outlived_ownership);
+    keeps_the_promises_in(4967, |report| report.outlived_ownership);
 }
 
 #[test]
 fn a_tombstone_that_a_read_brings_back_is_purged_again() {
-    for seed in [3327, 7945] {
+    for seed in [3327, 7948] {
         keeps_the_promises_in(seed, |report| report.read_while_purged);
     }
 }
@@ -70,12 +70,25 @@ fn timed_a_thousand_seconds_pass_in_one() {
     assert!(paces.iter().any(|pace| *pace >= 1000.0), "{paces:?}");
 }
 
+fn late_copies() -> Plan {
+    Plan { late_copies: true, faults: Some(vec![Fault::Clock]), ..Plan::default() }
+}
+
+#[test]
+fn a_late_copy_of_a_write_replaces_no_later_write() {
+    let campaign = Campaign::like(&late_copies(), 20);
+    assert!(campaign.violation.is_none(), "{}", campaign.in_words());
+}
+
 #[test]
 fn every_mutant_is_caught() {
     // By what devices see of it, not by the bookkeeping alone: only the named promise counts as broken.
     let broken = |mutant| match mutant {
         Mutant::MergeDropsASibling => Promise::Kept,
-        Mutant::LwwAcksALoser | Mutant::CollectATombstoneEarly => Promise::Gone,
+        Mutant::LwwAcksALoser
+        | Mutant::StampByTheOwnClock
+        | Mutant::RaiseALateCopy
+        | Mutant::CollectATombstoneEarly => Promise::Gone,
         Mutant::AckAtWMinusOne
         | Mutant::SkipTheFsync
         | Mutant::ReuseAnIncarnation
@@ -117,6 +130,7 @@ fn every_mutant_is_caught() {
         | Mutant::MergeRevivesAnItem
         | Mutant::ForgetARemovedTotal
         | Mutant::ForwardTwice
+        | Mutant::CountBothCopies
         | Mutant::IgnoreABound
         | Mutant::OneActorForAllBuckets
         | Mutant::LinkIgnoresDeletes
@@ -141,7 +155,13 @@ fn every_mutant_is_caught() {
         | Mutant::AnnounceBeforeItIsSettled => panic!("{mutant:?} has a test of its own"),
     };
     for mutant in ALL_MUTANTS.into_iter().filter(|mutant| RARE.iter().all(|(rare, _)| rare != mutant)) {
-        let campaign = Campaign::against(0, MUTANT_SEEDS, Some(mutant), None, Some(broken(mutant)));
+        let plan = if matches!(mutant, Mutant::StampByTheOwnClock | Mutant::RaiseALateCopy) {
+            late_copies()
+        } else {
+            Plan::default()
+        };
+        let plan = Plan { mutant: Some(mutant), looks_for: Some(broken(mutant)), ..plan };
+        let campaign = Campaign::like(&plan, MUTANT_SEEDS);
         let Some((seed, report)) = &campaign.violation else {
             panic!("{mutant:?} lived through {MUTANT_SEEDS} seeds");
         };
@@ -331,9 +351,13 @@ fn records_show_what_their_operations_give_and_a_strong_field_keeps_its_bound() 
 
 #[test]
 fn every_mutant_of_maps_is_caught() {
-    for (mutant, promise) in
-        MAP_MUTANTS.into_iter().zip([Promise::Merged, Promise::Merged, Promise::Once, Promise::Bounded])
-    {
+    for (mutant, promise) in MAP_MUTANTS.into_iter().zip([
+        Promise::Merged,
+        Promise::Merged,
+        Promise::Merged,
+        Promise::Once,
+        Promise::Bounded,
+    ]) {
         let plan = Plan { maps: true, mutant: Some(mutant), looks_for: Some(promise), ..Plan::default() };
         assert!(Campaign::like(&plan, MUTANT_SEEDS).violation.is_some(), "{mutant:?} is not caught");
     }

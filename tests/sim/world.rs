@@ -48,6 +48,8 @@ pub const LAST_READS: Us = 6_000_000;
 /// What a run is made from.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
+    /// Cuts nodes off just after they have applied an `lww` write that another owner will apply too.
+    pub late_copies: bool,
     /// Everything that varies.
     pub seed: u64,
     /// Only these faults; `None` = drawn.
@@ -266,9 +268,11 @@ impl World {
         let last_reads = vec![plan.files || plan.objects || plan.queues; bucket_of.len()];
         let tombstones = rng.chance(500_000) && (is_strong || !plan.sinks);
         let memory = if tombstones { MEMORY_MS * 1000 } else { Us::MAX };
-        let reference = Reference::new(&kinds, memory);
+        let mut reference = Reference::new(&kinds, memory);
+        reference.has_several_wrong_clocks = plan.seed % 4 == 3;
         let mut io = Io::new(net, rng, log, reference, faults, hosts, partition_of, bucket_of, plan.traced);
         io.tombstones = tombstones;
+        io.next_late_copy = plan.late_copies.then_some(0);
         io.is_watched = plan.watched;
         if plan.seed % 4 == 3 {
             io.fanout = Fanout::Quorum;
@@ -434,6 +438,7 @@ impl World {
         self.io.fanout = Fanout::All;
         self.io.trace(|| "from now on nothing goes wrong".to_owned());
         self.io.net.heal();
+        self.io.next_late_copy = None;
         self.io.faults.heal_disks();
 
         for host in 0..self.nodes.len() {
@@ -442,7 +447,7 @@ impl World {
                 self.io.queue.after(0, Event::View { host, index: self.io.log.len() - 1 });
             }
             self.nodes[host].crash_in = None;
-            self.nodes[host].clock_ms = 0;
+            (self.nodes[host].clock_ms, self.io.clocks_ms[host]) = (0, 0);
             if self.nodes[host].paused.is_some() {
                 self.resume(host);
             }

@@ -155,8 +155,8 @@ export class Client {
   }
 
   /**
-   * Changes fields in a `map` bucket. A repeated `add` could count twice in a merged field, so a patch in doubt is sent again only if
-   * you say that its fields are `strong`.
+   * Changes fields in a `map` bucket. Below format level 4 a repeated `add` could count twice in a merged field, so a patch in doubt is
+   * sent again only if you say that its fields are `strong`.
    */
   async patch(
     bucket: string,

@@ -19,6 +19,7 @@ use ringfort_base::release;
 use ringfort_base::time::{self, WallTime};
 use ringfort_proto::cluster::clock::Time;
 use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::members::MemberState;
 use ringfort_proto::control::update::{Action, Local, Progress, ReleaseFile, Rollout, Stage, UpdateCommand};
 use ringfort_proto::diagnostics::dates;
@@ -243,7 +244,7 @@ impl Updates {
         self.control.submit(&me, Command::Update(command)).await.map(|_applied| ())
     }
 
-    /// Finishes the update when the rollback window expires. The first member does this.
+    /// Finishes the update when the rollback window expires, and then raises the format level. The first member does this.
     async fn finish_in_time(&self, rollout: &Rollout) -> Result<(), NodeError> {
         let is_over = age(
             rollout.begun_ms,
@@ -254,9 +255,18 @@ impl Updates {
         let state = self.control.state();
         let mut there = state.members.iter().filter(|(_, member)| member.state != MemberState::Removed);
         let is_first = there.next().is_some_and(|(node, _)| *node == self.cluster.who.node);
+        let me = || Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
         if is_over && is_first && rollout.stage != Stage::Finished {
-            let me = Caller { name: self.cluster.who.name.as_str().into(), ..Caller::local() };
-            self.control.submit(&me, Command::Update(UpdateCommand::Finish)).await?;
+            self.control.submit(&me(), Command::Update(UpdateCommand::Finish)).await?;
+        }
+
+        // Some protections need the new formats, so they must not wait for a feature's first use.
+        let may_raise = rollout.stage == Stage::Finished && Level::of(&rollout.release) == Level::NEWEST;
+        if is_first
+            && may_raise
+            && let Err(error) = self.control.require_level(&me(), Level::NEWEST).await
+        {
+            tracing::debug!(%error, "the format level cannot rise yet");
         }
         Ok(())
     }

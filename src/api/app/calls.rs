@@ -11,6 +11,7 @@ use crate::endpoint::{Describe, Routes};
 use crate::parameter::{self, ParameterType};
 use crate::value;
 use ringfort_apps::call::{CallError, DEVICE_BAN_DURATION};
+use ringfort_apps::content_coding::{self, CodingError};
 use ringfort_apps::served::ServedBody;
 use ringfort_http::path::APP_PREFIX;
 use ringfort_http::problem::Problem;
@@ -57,6 +58,7 @@ fn describe() -> OperationSpec {
         (404, "The cluster has no app with code", Content::Problem),
         (408, "The body came too slowly", Content::Problem),
         (413, "The body is larger than the manifest allows", Content::Problem),
+        (415, "The body is compressed, but not with gzip or deflate", Content::Problem),
         (500, "The handler threw or broke a limit", Content::Problem),
         (504, "Whether the handler has finished is unknown", Content::Problem),
         (507, "The handler hit a full disk or change log", Content::Problem),
@@ -75,7 +77,16 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
         admitted = Box::pin(node.app.wait_until_running()).await.and_then(|()| node.app.admit(&caller, &head));
     }
 
-    let body = body::whole(&node, &head.headers, body, admitted.map_err(call_error_to_problem)?).await?;
+    let bytes_max = admitted.map_err(call_error_to_problem)?;
+    let sent = body::whole(&node, &head.headers, body, bytes_max).await?;
+    let body = content_coding::decode(&mut head.headers, sent.bytes, bytes_max).map_err(|error| {
+        let detail = format!("the body cannot be read: {error}; nothing was changed");
+        match error {
+            CodingError::TooLarge => body::too_large(bytes_max),
+            CodingError::Unsupported(_) => Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "bad_encoding", detail),
+            CodingError::Damaged(_) => Problem::bad_request("bad_encoding", detail),
+        }
+    })?;
     let policy = head.extensions.remove::<PagePolicy>();
 
     // Behind a proxy, a page's redirects must lead back to the proxy.
@@ -86,7 +97,7 @@ async fn start_call(node: Node, request: Request) -> Result<Response, Problem> {
     // Without its signature, the payload of a token is no credential.
     let token = caller.device.as_ref().and_then(|_| peer::token(&head.headers));
     let claims = token.as_ref().and_then(|token| token.split('.').nth(1)).unwrap_or_default();
-    let response = node.app.fetch(&caller, &head, url, body.bytes, claims).map_err(call_error_to_problem)?;
+    let response = node.app.fetch(&caller, &head, url, body, claims).map_err(call_error_to_problem)?;
 
     // A slow app must not hold the admission slots that key-value requests need.
     Ok(long_poll::without_slot(Box::pin(async move {

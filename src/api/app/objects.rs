@@ -73,8 +73,8 @@ pub struct MethodCall {
     #[serde(default, deserialize_with = "even_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Value")]
     pub argument: Option<Box<RawValue>>,
-    /// An idempotency key. A repeated call with the same method and key returns the first result without running the
-    /// method.
+    /// An idempotency key. A repeated call of the same caller with the same method and key returns the first result without
+    /// running the method. With another argument it gets 409, unless the key is a job's id.
     pub once: Option<String>,
 }
 
@@ -96,7 +96,11 @@ fn with_error_responses(described: OperationSpec) -> OperationSpec {
     described.with_responses(&[
         (400, "The request or its id cannot be read", Content::Problem),
         (404, "There is no such app, class, method or object", Content::Problem),
-        (409, "The stored value is not an object, or has a later format", Content::Problem),
+        (
+            409,
+            "The stored value is not an object or has a later format, or `once` was used with another argument",
+            Content::Problem,
+        ),
         (414, "The id is longer than 1,024 bytes", Content::Problem),
     ])
 }

@@ -9,7 +9,7 @@ use super::Manifest;
 
 /// The node serves sign-in and sign-out below this path.
 pub const RESERVED_PREFIX: &str = "/_ringfort/";
-const PUBLIC_PATHS_MAX: usize = 64;
+const PATHS_MAX: usize = 64;
 const POLICY_BYTES_MAX: usize = 4096;
 
 /// Scripts come only from the package. Bundlers inline small images and fonts, and many components inject styles.
@@ -23,21 +23,18 @@ pub struct WebSection {
     pub dir: Option<String>,
     /// An entry with a final slash is a prefix, and any other is one path.
     pub public: Vec<String>,
+    /// The paths of the handler that devices may call, in the same form. A package of 0.5.0 has none, and admits them to all.
+    pub devices: Option<Vec<String>>,
     pub content_security_policy: Option<String>,
 }
 
 impl WebSection {
     pub(super) fn check(&self) -> Result<(), String> {
-        if self.public.len() > PUBLIC_PATHS_MAX {
-            return Err(format!("public: give at most {PUBLIC_PATHS_MAX} paths"));
-        }
-
-        let is_plain = |path: &str| path.bytes().all(|byte| is_unreserved(byte) || b"/@".contains(&byte));
-        if let Some(path) = self.public.iter().find(|path| !is_plain(path) || normalize(path).is_none()) {
-            return Err(format!(
-                "public: {path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, \
-                 digits and - . _ ~ @"
-            ));
+        check_paths(&self.public).map_err(|why| format!("public: {why}"))?;
+        let devices = self.devices.as_deref().unwrap_or_default();
+        check_paths(devices).map_err(|why| format!("devices: {why}"))?;
+        if let Some(path) = devices.iter().find(|path| !is_handler_path(path)) {
+            return Err(format!("devices: {path:?} does not begin with \"/app/\""));
         }
 
         let policy = self.policy();
@@ -56,12 +53,45 @@ impl WebSection {
     /// Whether a normalized path needs no sign-in. The entry "/" opens all files, but not the handler.
     #[must_use]
     pub fn is_public(&self, path: &str) -> bool {
-        let matches = |entry: &String| if entry.ends_with('/') { path.starts_with(entry) } else { path == entry };
-        self.public.iter().any(|entry| matches(entry) && is_handler_path(entry) == is_handler_path(path))
+        self.public.iter().any(|entry| matches(entry, path) && is_handler_path(entry) == is_handler_path(path))
+    }
+
+    /// Whether a device may call this path, as it was sent. The entry "/app" is the root with or without its slash.
+    pub(crate) fn admits_devices(&self, path: &str) -> bool {
+        let Some(entries) = &self.devices else { return true };
+        let is_listed =
+            |path: &str| entries.iter().any(|entry| matches(entry, path) || (entry == "/app" && path == "/app/"));
+        normalize(path).is_some_and(|path| is_listed(&path) || self.is_public(&path))
     }
 
     pub(crate) fn has_public_calls(&self) -> bool {
         self.public.iter().any(|entry| is_handler_path(entry))
+    }
+}
+
+fn check_paths(paths: &[String]) -> Result<(), String> {
+    if paths.len() > PATHS_MAX {
+        return Err(format!("give at most {PATHS_MAX} paths"));
+    }
+
+    let is_plain = |path: &str| path.bytes().all(|byte| is_unreserved(byte) || b"/@".contains(&byte));
+    match paths.iter().find(|path| !is_plain(path) || normalize(path).is_none()) {
+        Some(path) => Err(format!(
+            "{path:?} is not a path such as \"/logo.svg\" or a prefix such as \"/assets/\"; use letters, digits and - . _ ~ @"
+        )),
+        None => Ok(()),
+    }
+}
+
+fn matches(entry: &str, path: &str) -> bool {
+    if entry.ends_with('/') { path.starts_with(entry) } else { path == entry }
+}
+
+impl Manifest {
+    /// Whether the app has pages and fleets, and does not say which of its paths are for devices.
+    #[must_use]
+    pub fn leaves_staff_paths_open(&self) -> bool {
+        !self.fleets.is_empty() && self.web.as_ref().is_some_and(|web| web.devices.is_none())
     }
 }
 
@@ -111,6 +141,17 @@ fn is_unreserved(byte: u8) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{WebSection, normalize};
+
+    #[test]
+    fn a_device_reaches_only_its_paths() {
+        let web = WebSection { devices: Some(["/app", "/app/in/"].map(str::to_owned).into()), ..WebSection::default() };
+        for path in ["/app", "/app/", "/app/in/7", "/app/%69n/7"] {
+            assert!(web.admits_devices(path), "{path}");
+        }
+        for path in ["/app/door", "/app/in", "/app/in/../door", "/app/in/%2e%2e/door", "/app/in/..\\door"] {
+            assert!(!web.admits_devices(path), "{path}");
+        }
+    }
 
     #[test]
     fn no_spelling_of_a_public_path_resolves_to_a_private_one() {

@@ -1,30 +1,26 @@
-//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method, writes the row and delivers its
-//! puts.
+//! Performs the I/O for the steps of one [`Turn`]: reads the row, runs the method and writes the row.
 //!
 //! A turn is one call or timer run of a stored object. Its puts are the method's writes to other buckets and queues.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use ringfort_base::{pulse, rng};
-use ringfort_runtime::join::join_all;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 
+use super::delivery::content_of;
 use super::{Objects, ResolvedObject, TOTAL_INPUT_BYTES_MAX, busy, unavailable};
 use crate::call::{CallError, Outcome, Work};
-use ringfort_base::codec::{self, Blob};
 use ringfort_base::message::without_outcome;
 use ringfort_engine::wire::{CALL_TIMEOUT, truncate};
 use ringfort_features::queues::UNCHARGED_ROW_BYTES;
 use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::call::{CallOutput, ObjectCall, ObjectError, ObjectResponse};
-use ringfort_proto::app::row::{Put, Row, Value};
+use ringfort_proto::app::row::{Put, Row};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn, derive_job_keys};
 use ringfort_proto::cluster::time::ClusterTime;
-use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::{Action, Condition, Sibling, Update, apply};
 use ringfort_proto::kv::strong::operation::etag;
 use ringfort_proto::queue::id::{JobId, RunningJob, Tag};
@@ -40,9 +36,6 @@ const LOGGED_ROW_UNCHARGED_BYTES: usize = 512;
 const CHANGE_BYTES_MAX: usize = 800 << 10;
 /// While the clocks disagree by more than this, a method that reads `me.now` is refused.
 const CLOCK_UNCERTAINTY_MS_MAX: u64 = 5 * 60_000;
-/// The delivery retry interval while a single bucket is restored. It is fixed, because such a restore does not record
-/// its start time.
-const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
 
 /// The input of a method call, as `prelude/object.js` reads it.
 #[derive(Serialize)]
@@ -58,15 +51,6 @@ struct Input<'i> {
     state: Option<&'i RawValue>,
     wake_at: Option<u64>,
     alarms: &'i BTreeSet<String>,
-}
-
-fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
-    let (content_type, body) = match value {
-        Value::Json(json) => ("application/json", json.get().into()),
-        Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
-        Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
-    };
-    Ok((content_type.to_owned(), body))
 }
 
 fn row_and_etag(value: Option<&Sibling>) -> Option<(&[u8], String)> {
@@ -92,6 +76,7 @@ fn prepare_jobs(mut change: Change, call: &ObjectCall, device: Option<Tag>, now_
     // Derive stable keys only if the call's idempotency key, `once`, is a job id. Other `once` keys may be reused for a
     // new call.
     if let Trigger::Call { method, once: Some(once), .. } = &call.trigger
+        && call.once_scope.is_none()
         && JobId::parse(once).is_some()
     {
         derive_job_keys(&mut change.out, &serde_json::json!([call.class, call.id, method, once]).to_string());
@@ -145,7 +130,8 @@ impl Objects {
         self.cluster.wait_for_time().await.map_err(unavailable)?;
 
         let now_ms = || self.cluster.time_ms();
-        let mut turn = Turn::new(call.trigger.clone(), object.format).with_calling_job(job);
+        let mut turn =
+            Turn::new(call.trigger.clone(), object.format).with_calling_job(job).with_once_scope(call.once_scope);
         let mut step = self.first_step(&object, &mut turn);
         let mut put_bytes = 0;
         let mut just_read = None;
@@ -196,7 +182,7 @@ impl Objects {
                     turn.on_method_result(outcome, now_ms())
                 }
                 Step::Deliver => {
-                    let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn.row().out)).await;
+                    let (delivered, outcome) = Box::pin(self.deliver_all(&object, &turn)).await;
                     turn.remove_delivered(&delivered);
                     turn.set_restore_delay(self.restore_retry_delay_ms(&turn.row().out));
                     turn.on_delivered(outcome, now_ms())
@@ -292,7 +278,7 @@ impl Objects {
         just_read: &mut Option<Option<Sibling>>,
     ) -> Result<Option<Result<Change, String>>, ObjectError> {
         let row = turn.row();
-        let ObjectCall { class, id, trigger, sender } = call;
+        let ObjectCall { class, id, trigger, sender, .. } = call;
         let method = trigger.method();
         let export = format!("{class}.{method}");
         let exists =
@@ -412,6 +398,7 @@ impl Objects {
         if change.out.iter().filter_map(|put| put.job.as_ref()?.ttl).any(|ttl_ms| !time.can_measure(ttl_ms)) {
             return Err(unavailable(NodeError::ClockDisputed));
         }
+        self.stamp_puts(&mut change.out);
         if change.wake_at.is_some() {
             change.seed = Some(Tag(draw()));
         }
@@ -433,65 +420,5 @@ impl Objects {
             self.keys.check_log_of(&object.key)?;
         }
         Ok(self.keys.write_strong_despite_a_full_log(&object.key, Update { condition, ..update }).await?.1)
-    }
-
-    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a restore. Each attempt
-    /// writes the row, so the delay grows with the restore's duration.
-    fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
-        let view = self.control.view();
-        if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
-            return None;
-        }
-
-        let elapsed_ms = self.cluster.time_ms().saturating_sub(view.state.sections.restored_ms);
-        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_RETRY_MS })
-    }
-
-    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
-    /// same key or job group are delivered in order, and stop at their first failure.
-    async fn deliver_all(&self, object: &ResolvedObject, puts: &[Put]) -> (BTreeSet<usize>, Result<(), String>) {
-        let mut sequences = BTreeMap::<_, Vec<_>>::new();
-        for (index, put) in puts.iter().enumerate() {
-            sequences.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((index, put));
-        }
-
-        let arrived = &Mutex::new(BTreeSet::new());
-        let sequences = sequences.values().map(|sequence| async move {
-            for (index, put) in sequence {
-                self.deliver(object, put).await?;
-                arrived.lock().insert(*index);
-            }
-            Ok(())
-        });
-        let outcome = join_all(sequences).await.into_iter().collect();
-        (std::mem::take(&mut arrived.lock()), outcome)
-    }
-
-    async fn deliver(&self, object: &ResolvedObject, Put { bucket, key, value, job }: &Put) -> Result<(), String> {
-        let manifest = &object.package.manifest;
-        // A client with write access could forge a row, so deliver only to buckets that some version of the app was
-        // allowed to write.
-        let is_allowed = if !manifest.buckets.contains_key(bucket) {
-            self.control.state().sections.app_site.outputs.contains(bucket)
-        } else if job.is_some() {
-            manifest.is_queue(bucket)
-        } else {
-            manifest.accepts_puts(bucket)
-        };
-        if !is_allowed {
-            return Err(format!("app.toml allows no puts into bucket `{}`", truncate(bucket, 64).escape_debug()));
-        }
-        self.control.view().check_open(bucket).map_err(without_outcome)?;
-
-        let (content_type, body) = content_of(value)?;
-        if let Some(options) = job {
-            let once = format!("object {key}");
-            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
-            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
-        }
-
-        let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
-        let key = Key::new(key.as_str().into()).map_err(without_outcome)?;
-        self.keys.put(bucket, key, action, WriteOptions::default()).await.map(drop).map_err(without_outcome)
     }
 }

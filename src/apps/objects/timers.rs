@@ -67,7 +67,10 @@ impl Objects {
         // Each object counts as its own sender, so that a single failing object, like a single device, causes no
         // rollback.
         let sender = Some(checksum::sha256_u64(&[key.as_bytes()]));
-        match self.route(&key, &Arc::new(ObjectCall { class, id, trigger: Trigger::Timer, sender })).await {
+        match self
+            .route(&key, &Arc::new(ObjectCall { class, id, trigger: Trigger::Timer, sender, once_scope: None }))
+            .await
+        {
             Ok(_) | Err(ObjectError::Refused(_)) => {}
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }

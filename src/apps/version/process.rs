@@ -25,6 +25,7 @@ use tokio::time::{Interval, MissedTickBehavior, timeout};
 use crate::blame::Obstacle;
 use crate::call::{Call, CallError, Outcome, Role, UnconfirmedFailure};
 use crate::failure::{Failure, NativeStack};
+use crate::messages::ServerFailure;
 use crate::secrets::{Mask, SecretValues};
 use crate::version::{Queue, Version};
 use crate::{messages, served};
@@ -115,7 +116,8 @@ enum Phase {
 
 impl OpenCall {
     fn record_obstacle(&mut self, obstacle: Obstacle) {
-        if let (Obstacle::Refusal { detail, .. }, Some(attempt)) = (&obstacle, self.call.work.attempt())
+        if let Obstacle::Refusal { detail, .. } | Obstacle::Server(ServerFailure { outage: Some(detail) }) = &obstacle
+            && let Some(attempt) = self.call.work.attempt()
             && !self.call.reply.is_closed()
         {
             attempt.refusal.get_or_init(|| detail.clone());

@@ -23,7 +23,7 @@ const START_DEADLINE_MISSED: AttemptError = AttemptError::Interrupted("it could 
 pub(super) enum AttemptError {
     /// The job itself failed. Only this variant uses up a try.
     Failed(String),
-    /// Ringfort refused one of the job's requests.
+    /// Ringfort refused one of the job's requests, or a server was down.
     Refused(String),
     /// This machine could not run the job to completion.
     Interrupted(&'static str),

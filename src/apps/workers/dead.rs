@@ -51,18 +51,11 @@ impl Workers {
         self.host.package()?.manifest.queues.get(name)?.dead_job_settings()
     }
 
-    /// Whether this node handles the dead jobs. That is the first healthy serving node, or the first serving node if
-    /// none is healthy.
-    fn is_dead_job_handler(&self) -> bool {
-        let first = self.cluster.serving().into_iter().min_by_key(|node| !self.cluster.is_fit(*node));
-        first == Some(self.cluster.who.node)
-    }
-
     pub(super) async fn watch_dead_jobs(self: Arc<Self>, name: String) {
         let mut switched = self.host.current.subscribe();
         let mut handling = None::<GroupTasks>;
         loop {
-            let is_first = self.is_dead_job_handler();
+            let is_first = self.cluster.works_for_cluster() && self.cluster.is_serving();
             let worker = self.dead_job_settings(&name);
             let at_once = if is_first { worker.as_ref().map(|it| it.at_once) } else { None };
             if at_once != handling.as_ref().map(|it| it.at_once) {

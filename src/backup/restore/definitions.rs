@@ -104,7 +104,7 @@ impl Backups {
         let definition = saved.parse()?;
         let task = saved.task(&name)?;
         let put = Box::new(Put { definition, task, secret: None, paused: true, at_ms: self.cluster.time_ms() });
-        self.control.submit(caller, Command::Source(SourceCommand::Put { name, put })).await.map(drop)
+        self.control.submit(caller, Command::Source(SourceCommand::put(name, *put))).await.map(drop)
     }
 
     /// Attaches the `filled` buckets to their saved sinks, just before those buckets open. Returns the new (sink,

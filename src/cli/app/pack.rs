@@ -73,6 +73,11 @@ fn read_key(file: &Path) -> Result<SigningKey, Failure> {
 
 pub(super) async fn write(dir: &Path, key: Option<&Path>, to: Option<&Path>, as_json: bool) -> Done {
     let package = Arc::new(build(dir, key.map(read_key).transpose()?)?);
+    if package.manifest.leaves_staff_paths_open() {
+        let why = "this app has pages and fleets, so name the paths that devices may call, such as \
+                   `devices = [\"/app/readings\"]`; all others are then for staff";
+        return Err(bad_data(package.manifest.error_at(&["web"], why)));
+    }
     host::try_loading(&package).await.map_err(bad_data)?;
 
     let Manifest { name, version, .. } = &package.manifest;

@@ -51,13 +51,14 @@ pub fn path(chain: Chain) -> &'static str {
     match chain {
         Chain::All => "/settings/audit?chain=all",
         Chain::Access => "/settings/audit?chain=access",
+        Chain::Sessions => "/settings/audit?chain=sessions",
     }
 }
 
 pub async fn list(State(node): State<Node>, visit: Visit, uri: Uri) -> Answer {
     let query = Query::parse(&uri, &["chain", "before"])?;
     let chain = query.text("chain")?.map_or(Some(Chain::All), Chain::parse);
-    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all or access"))?;
+    let chain = chain.ok_or_else(|| Problem::bad_request("bad_parameter", "chain is all, access or sessions"))?;
     let before = query.number::<u64>("before")?;
     let end = before.unwrap_or(u64::MAX).min(node.access.audit(chain, 0, 0).head.seq.saturating_add(1));
     let after = end.saturating_sub(1).saturating_sub(ENTRIES as u64);

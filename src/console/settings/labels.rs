@@ -116,7 +116,7 @@ pub static GROUPS: [GroupLabel; 14] = [
 ];
 
 /// Key, label and hint.
-const FIELDS: [(&str, &str, &str); 56] = [
+const FIELDS: [(&str, &str, &str); 57] = [
     (
         "backup_dir",
         "Directory",
@@ -193,6 +193,7 @@ const FIELDS: [(&str, &str, &str); 56] = [
         "Shared names and addresses",
         "Such as ringfort.example.com, 192.0.2.10. List a floating address even if it has a name.",
     ),
+    ("site_name", "Name of this site", "For device tokens that are bound to one site. Ask your vendor."),
     ("web_port", "Port", "Such as 7443. Empty: no pages."),
     ("web_url", "Address of the pages", "Only if a proxy changes the port. Such as https://site.example."),
     (

@@ -13,7 +13,7 @@ use ringfort_base::redact;
 pub const UNDECLARED: &str = "[not declared]";
 
 /// Configuration keys whose values identify a person or a place.
-const OF_CUSTOMER: [&str; 34] = [
+const OF_CUSTOMER: [&str; 35] = [
     "backup_s3_url",
     "backup_s3_kms_key",
     "backup_s3_folder",
@@ -33,6 +33,7 @@ const OF_CUSTOMER: [&str; 34] = [
     "web_proxies",
     "names",
     "cluster_names",
+    "site_name",
     "mail_alarms",
     "oidc_audiences",
     "oidc_request_scopes",

@@ -78,7 +78,7 @@ impl Names {
         documents.for_each(|document| collect_names(document, &mut known));
 
         // Log fields still name removed buckets, tokens and users, with no sentence around them.
-        for entry in state.audit_chain(Chain::All).entries() {
+        for entry in [Chain::All, Chain::Sessions].into_iter().flat_map(|chain| state.audit_chain(chain).entries()) {
             known.extend(entry.record.resources.iter().map(|resource| resource.name.clone()));
             let quoted = NAMED.iter().filter_map(|before| entry.what.split_once(before)?.1.split_once('`'));
             known.extend(quoted.map(|(name, _)| name.to_owned()));

@@ -17,7 +17,7 @@ use ringfort_base::codec;
 use ringfort_proto::access::fleet::{self, Device, PublicKey};
 use ringfort_proto::control::State;
 
-/// A token that names an audience must name this one (RFC 7519 §4.1.3).
+/// A token that names an audience must name this one, or `ringfort:SITE` (RFC 7519 §4.1.3).
 const AUDIENCE: &str = "ringfort";
 /// A factory's clock may be ahead by this much.
 const NOT_BEFORE_LEEWAY_MS: u64 = 60_000;
@@ -32,11 +32,11 @@ struct Claims {
     exp: Option<serde_json::Number>,
     #[serde(skip_serializing_if = "Option::is_none")]
     nbf: Option<serde_json::Number>,
-    #[serde(skip_serializing)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     aud: Option<Audience>,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum Audience {
     One(String),
@@ -44,11 +44,14 @@ enum Audience {
 }
 
 impl Audience {
-    fn is_ours(&self) -> bool {
-        match self {
-            Self::One(name) => name == AUDIENCE,
-            Self::Several(names) => names.iter().any(|name| name == AUDIENCE),
-        }
+    /// The sites for which the token is valid. `None` means all.
+    fn sites(self) -> Option<Vec<String>> {
+        let names = match self {
+            Self::One(name) => vec![name],
+            Self::Several(names) => names,
+        };
+        let site = |name: &String| Some(name.strip_prefix(AUDIENCE)?.strip_prefix(':')?.to_owned());
+        names.iter().all(|name| name != AUDIENCE).then(|| names.iter().filter_map(site).collect())
     }
 }
 
@@ -167,6 +170,8 @@ pub struct Factory {
     header: Header,
     key: EncodingKey,
     pub public: PublicKey,
+    /// Binds the tokens to the site with this `site_name`.
+    pub site: Option<String>,
 }
 
 impl Factory {
@@ -182,7 +187,7 @@ impl Factory {
             }
             Pair::P256(pair) => (EncodingKey::from_ec_der(der), PublicKey::P256(pair.public_key().as_ref().to_vec())),
         };
-        Ok(Self { header: Header::new(pair.algorithm()), key, public })
+        Ok(Self { header: Header::new(pair.algorithm()), key, public, site: None })
     }
 
     /// Fails if the id is invalid.
@@ -216,7 +221,7 @@ impl Factory {
             sub: id.to_owned(),
             exp: expires_ms.map(|ms| ms.div_ceil(1000).into()),
             nbf: None,
-            aud: None,
+            aud: self.site.as_ref().map(|site| Audience::One(format!("{AUDIENCE}:{site}"))),
         };
         jsonwebtoken::encode(&self.header, &AllClaims { claims, custom }, &self.key).map_err(|error| error.to_string())
     }
@@ -248,12 +253,13 @@ pub fn verify(token: &str, state: &State) -> Result<Device, String> {
         matches!(jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key, algorithm), Ok(true))
     };
     let key = definition.keys.iter().position(has_signed).ok_or(FOREIGN)?;
-    if aud.is_some_and(|aud| !aud.is_ours()) {
-        return Err(format!("this token's `aud` is not `{AUDIENCE}`"));
+    let sites = aud.and_then(Audience::sites);
+    if sites.as_ref().is_some_and(Vec::is_empty) {
+        return Err(format!("this token's `aud` is not `{AUDIENCE}` or `{AUDIENCE}:SITE`"));
     }
     fleet::check_id(&sub)?;
     let not_before_ms = nbf.as_ref().map_or(0, millis).saturating_sub(NOT_BEFORE_LEEWAY_MS);
-    Ok(Device { fleet: iss, id: sub, expires_ms: exp.as_ref().map(millis), not_before_ms, key, definition })
+    Ok(Device { fleet: iss, id: sub, expires_ms: exp.as_ref().map(millis), not_before_ms, sites, key, definition })
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates, as a time should")]

@@ -182,15 +182,6 @@ impl Fleets {
                 .into());
         }
         let definition = document.parse()?;
-        // Only an app's manifest creates a fleet without patterns.
-        let has_no_pattern = |it: &Definition| it.patterns().next().is_none();
-        if has_no_pattern(&definition)
-            && !self.control.state().fleet(name).is_ok_and(|known| has_no_pattern(&known.definition))
-        {
-            return Err(Reason::Invalid
-                .because("a fleet needs a pattern to read or to write, such as `readings/{id}/`")
-                .into());
-        }
         definition.check().map_err(|why| Reason::Invalid.because(why))?;
         document.volume.map_or(Ok(()), fleet::check_volume).map_err(|why| Reason::Invalid.because(why))?;
         let put = FleetCommand::Put { name: name.to_owned(), definition };

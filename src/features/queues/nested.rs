@@ -74,10 +74,10 @@ impl JobRun {
     }
 
     /// Calls an app object, or returns the result that an earlier run has saved. `once` identifies the call by class,
-    /// object id, method and idempotency key.
+    /// object id, method, idempotency key and perhaps argument.
     pub async fn call(
         &self,
-        once: Option<[String; 4]>,
+        once: Option<Vec<String>>,
         call: impl Future<Output = Result<String, NodeError>>,
     ) -> Result<String, NodeError> {
         let request = once.map(|once| hash_of(&once));

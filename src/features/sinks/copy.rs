@@ -72,7 +72,7 @@ impl SinkService {
     }
 
     fn copies(&self) -> bool {
-        let up = self.members_up();
+        let up = self.cluster.live_members();
         let state = self.control.state();
         let knows_who_is_up = up.len() == state.members.keys().filter(|node| state.member(**node).is_some()).count()
             || time::millis(self.cluster.started.elapsed()) > TAKEOVER_MS;

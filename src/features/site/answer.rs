@@ -9,6 +9,7 @@ use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::control::Command;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Definition;
 use ringfort_proto::log::pace::Pace;
 use ringfort_proto::site::exchange::{Call, Frame, News, Parcel, Reply};
@@ -47,8 +48,10 @@ impl SiteService {
 
     pub async fn answer(&self, secret: &str, from: Option<IpAddr>, message: &[u8]) -> Result<Vec<u8>, NodeError> {
         let admitted = self.admitted(secret).ok_or_else(|| forbidden("the link or the invite has ended"))?;
-        let Frame { cluster, body: call, .. } = Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
+        let Frame { cluster, level, body: call } =
+            Frame::<Call>::decode(message).map_err(|why| invalid("body", why))?;
         self.control.state().check_other_site(cluster)?;
+        let level = level.min(self.level());
         let reply = match (admitted, call) {
             (Admitted::Invited(Invite { terms, .. }) | Admitted::Linked(Link { terms, .. }), Call::Offer) => {
                 Reply::Offer { stock: self.stock(&terms)?, terms }
@@ -67,9 +70,9 @@ impl SiteService {
             (Admitted::Linked(link), Call::Accept { theirs, is_new, .. }) => {
                 self.accept(link, theirs, None, is_new, from).await?
             }
-            (Admitted::Linked(link), call) => self.answer_linked(&link, call).await?,
+            (Admitted::Linked(link), call) => self.answer_linked(&link, level, call).await?,
         };
-        Ok(self.frame(reply).encode())
+        Ok(self.frame(level, reply).encode())
     }
 
     fn answering(&self, other: ClusterId, terms: Terms, hash: [u8; 32]) -> Link {
@@ -96,7 +99,7 @@ impl SiteService {
         self.control.submit(&caller, Command::Site(command)).await.map(|_| Reply::Done)
     }
 
-    async fn answer_linked(&self, link: &Link, call: Call) -> Result<Reply, NodeError> {
+    async fn answer_linked(&self, link: &Link, level: Level, call: Call) -> Result<Reply, NodeError> {
         let terms = &link.terms;
         let direction = link.terms.direction;
         Ok(match call {
@@ -105,7 +108,7 @@ impl SiteService {
                 self.spread(News::Contact { theirs: Some(theirs), error });
                 Reply::Beat {
                     report: self.report(terms).await,
-                    wall_ms: self.cluster.time_ms(),
+                    wall_ms: self.cluster.stamp_ms(),
                     wish: self.open_wish(),
                 }
             }
@@ -117,13 +120,13 @@ impl SiteService {
                 Reply::Delivered { floors: self.floors(), again }
             }
             Call::Fetch { done, lease_ms } if direction.sends() => {
-                self.fetch(terms, done, lease_ms, Pace::FULL).await?
+                self.fetch(terms, level, done, lease_ms, Pace::FULL).await?
             }
             Call::FetchSome { done, lease_ms, entries_max } if direction.sends() => {
-                self.fetch(terms, done, lease_ms, Pace::of(entries_max)).await?
+                self.fetch(terms, level, done, lease_ms, Pace::of(entries_max)).await?
             }
             Call::Read(wanted) if direction.sends() => {
-                let Packed { parcel, rest, stuck } = self.pack(terms, wanted, Pace::FULL).await;
+                let Packed { parcel, rest, stuck } = self.pack(terms, level, wanted, Pace::FULL).await;
                 // The caller asks for them again, and withholds them when nothing else is left.
                 let rest = [rest, stuck.keys].concat();
                 match stuck.error {
@@ -156,7 +159,14 @@ impl SiteService {
         })
     }
 
-    async fn fetch(&self, terms: &Terms, done: Option<String>, lease_ms: u64, pace: Pace) -> Result<Reply, NodeError> {
+    async fn fetch(
+        &self,
+        terms: &Terms,
+        level: Level,
+        done: Option<String>,
+        lease_ms: u64,
+        pace: Pace,
+    ) -> Result<Reply, NodeError> {
         if let Some(batch) = done {
             self.confirm(&batch).await?;
         }
@@ -164,7 +174,7 @@ impl SiteService {
         let Some(batch) = self.next_batch(lease, pace).await? else {
             return Ok(Reply::Parcel { batch: None, parcel: Parcel::default(), rest: Vec::new() });
         };
-        let Packed { parcel, rest, stuck } = self.pack(terms, batch.keys, pace).await;
+        let Packed { parcel, rest, stuck } = self.pack(terms, level, batch.keys, pace).await;
         self.withhold(&batch.name, &stuck.keys).await?;
         Ok(Reply::Parcel { batch: Some(batch.name), parcel, rest })
     }

@@ -1,4 +1,4 @@
-//! On the calling site, the first member that is up drives the link. It sends, receives, reports and compares, each on its own
+//! On the calling site, the first fit member drives the link. It sends, receives, reports and compares, each on its own
 //! connection. Two drivers at a time do no harm, so there is no election.
 
 use std::sync::Arc;
@@ -12,8 +12,10 @@ use super::flow::Flow;
 use super::line::Line;
 use super::{SiteService, unexpected};
 use ringfort_base::backoff::Backoff;
+use ringfort_control::consensus::Consensus as _;
+use ringfort_proto::control::Command;
 use ringfort_proto::site::exchange::{self, Call, News, Reply, Report};
-use ringfort_proto::site::{Dial, Link};
+use ringfort_proto::site::{Dial, Link, SiteCommand};
 use ringfort_runtime::cluster::view::draw;
 
 pub(super) const BEAT: Duration = Duration::from_secs(1);
@@ -52,8 +54,7 @@ impl SiteService {
     fn driven_link(&self) -> Option<Link> {
         let state = self.control.state();
         let link = state.site_link().filter(|link| link.dial().is_some())?;
-        let first = state.members.keys().find(|node| state.member(**node).is_some() && self.cluster.is_up(**node));
-        (first == Some(&self.cluster.who.node) && self.cluster.is_serving()).then(|| link.clone())
+        (self.cluster.works_for_cluster() && self.cluster.is_serving()).then(|| link.clone())
     }
 
     async fn drive(&self, link: &Link, dial: &Dial) {
@@ -98,10 +99,12 @@ impl SiteService {
             let error = errors.iter().find_map(|error| error.lock().clone());
             let told = error.as_ref().map(|error| format!("the calling site reports: {error}"));
             let report = Report { error: told, skew_ms, ..self.report(&link.terms).await };
-            let sent_ms = self.cluster.time_ms();
+            let sent_ms = self.cluster.stamp_ms();
             self.spread(match line.call(Call::Beat(report)).await {
                 Ok(Reply::Beat { report, wall_ms, wish }) => {
-                    skew_ms = exchange::skew_ms(sent_ms, self.cluster.time_ms(), wall_ms);
+                    let back_ms = self.cluster.stamp_ms();
+                    skew_ms = exchange::skew_ms(sent_ms, back_ms, wall_ms);
+                    self.follow_clock(sent_ms, back_ms, wall_ms).await;
                     wishes.send_replace(wish);
                     News::Contact { theirs: Some(Report { skew_ms, ..report }), error }
                 }
@@ -110,6 +113,20 @@ impl SiteService {
                 }
             });
             sleep(BEAT.max(line.retry_after)).await;
+        }
+    }
+
+    /// Stores how far the other site's time is ahead, so that it still applies while the link is down.
+    async fn follow_clock(&self, sent_ms: u64, back_ms: u64, theirs_ms: u64) {
+        let state = self.control.state();
+        let known_ms = state.sections.site.clock_offset_ms;
+        let Some(offset_ms) = exchange::new_clock_offset(known_ms, sent_ms, back_ms, theirs_ms) else { return };
+
+        let command = Command::Site(SiteCommand::FollowClock { offset_ms });
+        if state.level() >= command.level()
+            && let Err(error) = self.control.group.propose(command).await
+        {
+            tracing::warn!(%error, "the offset of the second site's clock was not stored");
         }
     }
 

@@ -92,7 +92,8 @@ impl<'s> Flow<'s> {
         while !wanted.is_empty()
             && let Some(floors) = self.floors.clone()
         {
-            let Packed { parcel, rest, stuck: unread } = self.site.pack(&self.link.terms, wanted, self.pace).await;
+            let Packed { parcel, rest, stuck: unread } =
+                self.site.pack(&self.link.terms, self.line.level, wanted, self.pace).await;
             stuck.join(unread);
             wanted = rest;
             if parcel.objects.is_empty() {

@@ -228,10 +228,7 @@ impl Subsystem for SiteService {
             Finding::new(Code::SiteFailing, Subject::Cluster, cause, to_do.to_owned())
         });
         let skewed = (contact.skew_ms() > time::millis(CLOCK_SKEW_MAX)).then(|| {
-            let cause = format!(
-                "The clocks of the two sites differ by {} s. In lww buckets, the site that is ahead wins conflicts.",
-                contact.skew_ms() / 1000
-            );
+            let cause = format!("The clocks of the two sites differ by {} s.", contact.skew_ms() / 1000);
             Finding::new(
                 Code::SiteClockSkew,
                 Subject::Cluster,

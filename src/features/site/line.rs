@@ -1,7 +1,7 @@
 //! One connection to any machine of the other site. After a failure it tries the next machine.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -11,17 +11,21 @@ use tokio::time::timeout;
 
 use super::{SiteService, failed};
 use ringfort_base::id::ClusterId;
+use ringfort_base::time;
 use ringfort_net::call::session::{BufferedResponse, Session};
 use ringfort_net::call::{ConnectError, Endpoint};
 use ringfort_net::client::Stream;
 use ringfort_net::roots;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::site::Dial;
-use ringfort_proto::site::exchange::{Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
+use ringfort_proto::site::exchange::{self, Call, Frame, MESSAGE_BYTES_MAX, PATH, Reply};
 use ringfort_runtime::error::NodeError;
 use ringfort_runtime::settings::calls::Calls;
 
 /// How long the other site may send nothing.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// How soon a refused level is offered again, in case the other site has been updated.
+const LEVEL_RETRY: Duration = Duration::from_secs(3600);
 const ADDRESSES_MAX: usize = 16;
 const ADDRESS_BYTES_MAX: usize = 300;
 /// Limits a text from the other site.
@@ -41,6 +45,10 @@ pub(super) struct Line<'s> {
     pub(super) retry_after: Duration,
     /// Whether a try of the last call got no answer, although a later one may have passed.
     pub(super) lost_an_answer: bool,
+    /// The level that both sites take, by the last reply.
+    pub(super) level: Level,
+    /// When the other site last refused a message of this site's level.
+    level_refused_at: Option<Instant>,
 }
 
 /// `HOST:PORT` of an address, as `may_call` lists it.
@@ -92,6 +100,8 @@ impl<'s> Line<'s> {
             refused: None,
             retry_after: Duration::ZERO,
             lost_an_answer: false,
+            level: exchange::LEVEL,
+            level_refused_at: None,
         }
     }
 
@@ -103,16 +113,29 @@ impl<'s> Line<'s> {
     /// As [`Self::call`], but all tries together have this time, and the first may use all of it.
     pub(super) async fn call_within(&mut self, call: Call, deadline: Duration) -> Result<Reply, NodeError> {
         let late = |_elapsed| Err(failed(format!("the other site did not answer in {} s", deadline.as_secs())));
-        timeout(deadline, self.try_each_address(call, deadline)).await.unwrap_or_else(late)
+        timeout(deadline, self.try_each_level(call, deadline)).await.unwrap_or_else(late)
     }
 
     pub(super) async fn call(&mut self, call: Call) -> Result<Reply, NodeError> {
-        self.try_each_address(call, TIMEOUT).await
+        self.try_each_level(call, TIMEOUT).await
+    }
+
+    /// A site of an earlier release refuses a frame of a level that it does not know.
+    async fn try_each_level(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
+        let is_refused = self.level_refused_at.is_some_and(|at| at.elapsed() < LEVEL_RETRY);
+        let mut frame = self.site.frame(if is_refused { exchange::LEVEL } else { self.site.level() }, call);
+        let reply = self.try_each_address(frame.encode().into(), patience).await;
+        if self.refused != Some(StatusCode::UNPROCESSABLE_ENTITY) || frame.level <= self.level {
+            return reply;
+        }
+
+        self.level_refused_at = Some(time::mono());
+        frame.level = exchange::LEVEL;
+        self.try_each_address(frame.encode().into(), patience).await
     }
 
     /// A forwarded port may take a connection although the machine behind it is dead.
-    async fn try_each_address(&mut self, call: Call, patience: Duration) -> Result<Reply, NodeError> {
-        let body = Bytes::from(self.site.frame(call).encode());
+    async fn try_each_address(&mut self, body: Bytes, patience: Duration) -> Result<Reply, NodeError> {
         let mut refused = None;
         let mut unreached = None;
         self.refused = None;
@@ -152,6 +175,7 @@ format!("{} may not call the other site; put `may_call = {hosts:?}` into ringfor
             return Err(format!("cluster {} answers in place of site {}", frame.cluster, self.other));
         }
         self.session = session;
+        self.level = frame.level;
         Ok(frame.body)
     }
 

@@ -107,14 +107,14 @@ impl SiteService {
         let hash = invite::hash(lasting.secret.reveal());
         let since_ms = self.cluster.time_ms();
         let command = Command::Site(SiteCommand::Link {
-            link: Box::new(Link { other, terms, role: Role::Calls(lasting), since_ms }),
+            link: Box::new(Link { other, terms: terms.clone(), role: Role::Calls(lasting), since_ms }),
             theirs: definitions(&theirs),
             invite: None,
             is_new_there: theirs.values().all(|stock| !stock.is_linked),
         });
         // The other site changes only if this one can follow.
         State::clone(&self.control.state()).apply(command.clone())?;
-        self.check_contents(&mut line, [&mine, &theirs], asked.merge).await?;
+        self.check_contents(&mut line, &terms, [&mine, &theirs], asked.merge).await?;
         let is_new = state.site_link().is_none();
         line.call(Call::Accept { hash, theirs: definitions(&mine), is_new }).await?;
         self.control.submit(caller, command).await.map(drop)
@@ -124,13 +124,18 @@ impl SiteService {
     async fn check_contents(
         &self,
         line: &mut Line<'_>,
+        terms: &Terms,
         [mine, theirs]: [&BTreeMap<String, Stock>; 2],
         merge: bool,
     ) -> Result<(), NodeError> {
         let is_linked = |name: &String| [mine, theirs].iter().all(|site| site.get(name).is_some_and(|it| it.is_linked));
         for name in mine.keys().chain(theirs.keys()).filter(|name| !is_linked(name)).collect::<BTreeSet<_>>() {
             let here = if mine.contains_key(name) { self.contents(name).await? } else { Contents::default() };
-            let matters = |stock: &Stock| stock.definition.kind == Kind::Map || !here.is_empty();
+            // A held app asks before it starts.
+            let state = self.control.state();
+            let may_overwrite =
+                !merge && !state.sections.app_site.is_held && state.may_overwrite_other_site(terms, name);
+            let matters = |stock: &Stock| stock.definition.kind == Kind::Map || !here.is_empty() || may_overwrite;
             let there = if theirs.get(name).is_some_and(matters) {
                 let Reply::Contents(there) = line.call(Call::Survey(name.clone())).await? else {
                     return Err(unexpected());
@@ -143,6 +148,13 @@ impl SiteService {
                 first_link::obstacle(here, there).filter(|it| !merge || *it != Obstacle::ValuesOnBoth)
             {
                 return Err(Reason::Conflict.because(obstacle.in_words(name)).into());
+            }
+            if may_overwrite && there.values {
+                let why = format!(
+                    "this site's objects come from a backup, so their puts can overwrite newer values of bucket \
+                     `{name}` on the other site; advance their counters, then add `--merge`"
+                );
+                return Err(Reason::Conflict.because(why).into());
             }
         }
         Ok(())

@@ -12,6 +12,7 @@ use super::{SiteService, invalid};
 use ringfort_base::id::PartitionId;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_kv::coordinator::absorb::Foreign;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Refused};
 use ringfort_proto::kv::key::{IndexKey, Key};
 use ringfort_proto::kv::object::Object;
@@ -141,8 +142,8 @@ impl SiteService {
         (wanted, read)
     }
 
-    /// The current objects of as many keys as fit a parcel.
-    pub(super) async fn pack(&self, terms: &Terms, mut wanted: Vec<Wanted>, pace: Pace) -> Packed {
+    /// The current objects of as many keys as fit a parcel, for a site that takes `level`.
+    pub(super) async fn pack(&self, terms: &Terms, level: Level, mut wanted: Vec<Wanted>, pace: Pace) -> Packed {
         let view = self.control.view();
         let began = time::mono();
         let mut reads = stream::iter(wanted.clone()).map(|one| self.read_wanted(&view, terms, one)).buffered(AT_ONCE);
@@ -159,7 +160,8 @@ impl SiteService {
             match read {
                 Ok(Some(object)) => {
                     bytes += one.key.0.len() + object.approx_size();
-                    objects.push((one, Arc::unwrap_or_clone(object)));
+                    let object = Arc::unwrap_or_clone(object);
+                    objects.push((one, if level >= Level::FOUR { object } else { map::without_notes(object) }));
                 }
                 Ok(None) => {}
                 Err(error) => stuck.add([one], error),

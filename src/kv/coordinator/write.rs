@@ -15,8 +15,9 @@ use ringfort_base::id::NodeId;
 use ringfort_base::pulse;
 use ringfort_base::time::SteadyTime;
 use ringfort_proto::kv::bucket::Kind;
+use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::object::{Basis, Condition, Object, Stamp};
-use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::quorum::{Owners, write};
 use ringfort_proto::message::{Merge, Merged, Sealed, WireKey};
 use ringfort_runtime::cluster::view::View;
@@ -31,6 +32,8 @@ pub(crate) struct LocalWrite {
     /// The partition's floor from before the key was read.
     floor: u64,
     minted: Minted,
+    /// Its stamp is fixed, so it is not minted again above a higher one.
+    is_fixed: bool,
 }
 
 impl Keys {
@@ -42,8 +45,15 @@ impl Keys {
 
     /// The first half of [`Self::coordinate`]. After an error, the write has had no effect.
     pub(crate) async fn write_locally(&self, wanted: &WriteRequest) -> Result<LocalWrite, NodeError> {
-        self.bring_what_was_seen(wanted).await?;
-        self.create_version(wanted, Rule::Always)
+        // On a node that has heard no other, the write would reach no quorum, and surface later with an unchecked stamp.
+        let needs_others =
+            || self.view().bucket(wanted.key.bucket()).is_some_and(|known| wanted.w.unwrap_or(known.numbers.now.w) > 1);
+        if wanted.update.kind == Kind::Lww && needs_others() {
+            self.0.cluster.wait_for_stamps().await?;
+        }
+
+        let rule = self.read_first(wanted).await?;
+        self.create_version(wanted, rule)
     }
 
     /// The second half of [`Self::coordinate`].
@@ -62,11 +72,11 @@ impl Keys {
         let view = self.view();
         let floor = self.0.store.floor(wanted.key.partition());
         let minted = self.mint(&view, &wanted.key, &wanted.update, rule)?;
-        Ok(LocalWrite { view, floor, minted })
+        Ok(LocalWrite { view, floor, minted, is_fixed: matches!(rule, Rule::At(_)) })
     }
 
     fn start_replication(&self, wanted: WriteRequest, local: LocalWrite) -> Result<Option<PendingWrite>, NodeError> {
-        let LocalWrite { view, floor, minted: Minted { version, pending } } = local;
+        let LocalWrite { view, floor, minted: Minted { version, pending }, is_fixed } = local;
         let Some(version) = version else { return Ok(None) };
 
         let (tell, told) = oneshot::channel();
@@ -75,18 +85,22 @@ impl Keys {
         {
             let _receiver_is_here = tell.send(Ok(done));
         } else {
-            self.replicate(Run::begin(self, view, wanted, version, floor, pending, tell)?);
+            let wins = (wanted.update.kind == Kind::Lww && !is_fixed).then_some((version.stamp, version.dot));
+            self.replicate(Run::begin(self, view, wanted, (version, wins), floor, pending, tell)?);
         }
         Ok(Some(told))
     }
 
     /// Fetches what the write replaces: the versions that the client has read, which this node may hold under another
     /// dot, or the cluster's current versions if the client sent no context. An `lww` write needs neither, because the
-    /// stamp decides. It still reads if it has an idempotency key, since only a quorum knows whether the operation has
-    /// already run. A condition is always checked against a quorum.
-    async fn bring_what_was_seen(&self, wanted: &WriteRequest) -> Result<(), NodeError> {
-        let key = &wanted.key;
-        let update = &wanted.update;
+    /// stamp decides. It still reads if another owner may apply it too: see [`ReadFirst`]. A client's condition is
+    /// always checked against a quorum.
+    async fn read_first(&self, wanted: &WriteRequest) -> Result<Rule<'static>, NodeError> {
+        let WriteRequest { key, update, .. } = wanted;
+        if update.kind == Kind::Lww && matches!(update.condition, Condition::OlderThan(_)) {
+            return Ok(Rule::Always);
+        }
+
         let (misses_seen, names_nothing) = match &update.basis {
             Basis::Read(Some(seen)) => {
                 let here = self.0.store.newest(key)?;
@@ -98,34 +112,42 @@ impl Keys {
         let is_wanted = match update.kind {
             Kind::Siblings => names_nothing,
             Kind::Map => true,
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => update.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => update.keyed || wanted.is_forwarded,
         };
         if !is_needed && !is_wanted {
-            return Ok(());
+            return Ok(Rule::Always);
         }
-        // If a map has W >= R, a minority refuses the write at this read, before it has any effect.
-        let numbers =
-            self.view().bucket(key.bucket()).filter(|known| known.kind == Kind::Map).map(|known| known.numbers.now);
-        let (is_needed, deadline) = match numbers {
-            None => (is_needed, wanted.deadline),
-            Some(numbers) if numbers.w >= numbers.r => (true, wanted.deadline),
-            Some(_) if self.lacks_read_quorum(key) => return Ok(()),
-            Some(_) => (false, SteadyTime::now() + OPTIONAL_QUORUM_BUDGET),
+
+        // With W >= R, a minority refuses the write at this read, before it has any effect.
+        let view = self.view();
+        let numbers = view.bucket(key.bucket()).ok_or(NodeError::BucketGone)?.numbers.now;
+        let (is_needed, deadline) = if is_needed || update.kind == Kind::Siblings {
+            (is_needed, wanted.deadline)
+        } else if numbers.w >= numbers.r {
+            (true, wanted.deadline)
+        } else if self.lacks_read_quorum(key) {
+            return Ok(Rule::Always);
+        } else {
+            (false, SteadyTime::now() + OPTIONAL_QUORUM_BUDGET)
         };
+
         loop {
             let floor = self.0.store.floor(key.partition());
+            let read = ReadFirst { began_ms: self.stamp_ms(&view, key.bucket()) };
             let found = match Box::pin(self.read_object(key, Level::default(), deadline)).await {
                 // A bucket may have W < R. Versions that this node lacks then stay as siblings of the new value.
-                Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(()),
-                Err(NodeError::NotSettled) if !is_needed && numbers.is_some() => return Ok(()),
+                Err(NodeError::TooFewOwners { .. }) if !is_needed => return Ok(Rule::Always),
+                Err(NodeError::NotSettled) if !is_needed && update.kind != Kind::Siblings => return Ok(Rule::Always),
                 found => found?,
             };
-            let Some(object) = found else { return Ok(()) };
-            match self.0.store.merge(key, &object, wanted.update.kind, floor) {
+
+            match found.as_ref().map(|object| self.0.store.merge(key, object, update.kind, floor)).transpose() {
                 // The object may have been purged meanwhile.
-                Err(StoreError::BelowFloor) => {}
-                merged => return Ok(merged.map(|_durable_with_the_write| ())?),
+                Err(StoreError::BelowFloor) => continue,
+                merged => drop(merged?),
             }
+            let is_weak = numbers.r + numbers.w <= numbers.n;
+            return Ok(read.stamp(update.kind, is_weak, found.as_deref()).map_or(Rule::Always, Rule::At));
         }
     }
 }
@@ -200,7 +222,7 @@ impl Run {
         kv: &Keys,
         view: Arc<View>,
         wanted: WriteRequest,
-        version: Version,
+        (version, wins): (Version, Option<(Stamp, Dot)>),
         floor: u64,
         mut pending: Option<Pending>,
         tell: oneshot::Sender<Result<Done, NodeError>>,
@@ -209,7 +231,6 @@ impl Run {
         let sealed = pending.as_mut().filter(|_| !version.is_repeat).and_then(Pending::take_sealed);
         let sealed = sealed.map(|sealed| (Arc::clone(&version.object), sealed));
         let rules = write_rules(&view, &wanted.key, wanted.w).ok_or(NodeError::BucketGone)?;
-        let wins = (wanted.update.kind == Kind::Lww).then_some((version.stamp, version.dot));
         let me = kv.me();
         let deadline = wanted.deadline;
         let core = Write::new(
@@ -360,11 +381,12 @@ impl Run {
 
     /// Creates the version again, above a higher stamp that another owner holds. That stamp may belong to a write that
     /// ended before this one began. Gives up if the client has stopped waiting, because it may have written again
-    /// since.
+    /// since, and if the write has a condition on its stamp.
     fn remint(&mut self, kv: &Keys, above: Stamp) {
         let given_up = self.tell.as_ref().is_none_or(oneshot::Sender::is_closed)
             || pulse::standstills() != self.pauses
-            || SteadyTime::now() >= self.wanted.deadline;
+            || SteadyTime::now() >= self.wanted.deadline
+            || self.wanted.update.condition != Condition::None;
         // A former owner may have given the key up already. A new copy would stay, and block the purge of its tombstone.
         let owns = kv.owns(&self.wanted.key);
         let WriteRequest { key, update, .. } = &self.wanted;

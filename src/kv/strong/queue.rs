@@ -15,7 +15,7 @@ use crate::coordinator::timer::Timer;
 use crate::mint;
 use ringfort_base::id::NodeId;
 use ringfort_base::limits::{ANSWER_BUDGET, KEYED_OP_TTL, OPERATION_BUDGET};
-use ringfort_base::time::{self, SteadyTime, WallTime};
+use ringfort_base::time::{self, SteadyTime};
 use ringfort_proto::kv::causal::{Actor, Dot};
 use ringfort_proto::kv::key::IndexKey;
 use ringfort_proto::kv::object::Object;
@@ -278,7 +278,7 @@ impl Queue {
             rules,
             around,
             dot: Dot { actor, counter: dots.fetch_add(BATCH_MAX, Ordering::Relaxed) + BATCH_MAX },
-            wall_ms: WallTime::now().as_millis(),
+            wall_ms: cluster.stamp_ms(),
             above: store.purged(partition).max(Some(promised.stamp)).max(view.state.stamp_floor(self.key.bucket())),
             keeping: Keeping {
                 memory,

@@ -2,8 +2,8 @@
 //! a later hash can detect a changed or missing entry. The log is part of the control state. The caller supplies text
 //! and time.
 //!
-//! Two chains share this form: one has all changes, the other only changes of access. Each has its own numbers, hashes
-//! and bound, so a flood of ordinary changes cannot push out the privileged ones. A chain drops its oldest entries, and
+//! Three chains share this form: see [`Chain`]. Each has its own numbers, hashes and bound, so that neither sign-ins can
+//! push out changes, nor ordinary changes the privileged ones. A chain drops its oldest entries, and
 //! keeps the number and hash of the last dropped one as its anchor. No entry after the anchor is missing.
 //!
 //! ```text
@@ -117,9 +117,12 @@ impl Entry {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Chain {
+    /// All changes.
     All,
     /// Only the changes of access, such as users, tokens and scopes.
     Access,
+    /// Sign-ins, sign-outs, and whatever those do who may only read. Before format level 4, these were in [`Self::All`].
+    Sessions,
 }
 
 impl Chain {
@@ -128,12 +131,13 @@ impl Chain {
         match self {
             Self::All => "all",
             Self::Access => "access",
+            Self::Sessions => "sessions",
         }
     }
 
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::All, Self::Access].into_iter().find(|chain| chain.name() == name)
+        [Self::All, Self::Access, Self::Sessions].into_iter().find(|chain| chain.name() == name)
     }
 }
 

@@ -66,6 +66,8 @@ pub struct Device {
     pub id: String,
     pub expires_ms: Option<u64>,
     pub not_before_ms: u64,
+    /// The values of `site_name` at which its token is valid. `None` means any site.
+    pub sites: Option<Vec<String>>,
     /// The index in `definition` of the key that signed its token.
     pub key: usize,
     /// As it was when the token was checked.
@@ -79,6 +81,15 @@ pub fn check_id(id: &str) -> Result<(), String> {
     is_good
         .then_some(())
         .ok_or_else(|| format!("a device's id has 1 to {ID_BYTES_MAX} bytes, no slash and no control character"))
+}
+
+/// Checks the name to which a token can be bound.
+pub fn check_site_name(name: &str) -> Result<(), String> {
+    let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"._-".contains(&byte);
+    let is_good = (1..=ID_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain);
+    is_good
+        .then_some(())
+        .ok_or_else(|| format!("a site's name has 1 to {ID_BYTES_MAX} characters a-z, 0-9, `.`, `_` and `-`"))
 }
 
 impl PublicKey {

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::access::scope::{self, Scope};
+use crate::control::secret::Secret;
+use crate::control::settings::Settings;
 use crate::control::{State, User};
 use ringfort_base::limits::NAME_BYTES_MAX;
 use ringfort_base::{checksum, codec};
@@ -31,6 +33,18 @@ pub fn parse_grants(text: &str) -> Result<Vec<(String, Scope)>, String> {
         format!("`{item}` is not GROUP=SCOPE, with commas between; the scopes are {}", scope::in_words(&Scope::ALL))
     };
     text.split(',').map(str::trim).filter(|it| !it.is_empty()).map(|it| grant(it).ok_or_else(|| wrong(it))).collect()
+}
+
+/// Whether a change of the settings may take rights from people who have signed in through the provider.
+#[must_use]
+pub fn withdraws_rights(old: &Settings, new: &Settings) -> bool {
+    let grants = |settings: &Settings| parse_grants(settings.get("oidc_scopes").map_or("", Secret::reveal));
+    let keeps_grants = match (grants(old), grants(new)) {
+        (Ok(old), Ok(new)) => old.iter().all(|grant| new.contains(grant)),
+        (old, new) => old == new,
+    };
+    let is_changed = |key: &&str| old.get(*key) != new.get(*key);
+    !keeps_grants || ["oidc_issuer", "oidc_client", "oidc_claim", "oidc_audiences"].iter().any(is_changed)
 }
 
 #[must_use]

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::once::OnceScope;
 use super::turn::{Refusal, Trigger};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,6 +13,9 @@ pub struct ObjectCall {
     pub trigger: Trigger,
     /// A number that identifies the calling device or, for a timer, the object.
     pub sender: Option<u64>,
+    /// It travels beside the call, in [`crate::message::Request::ScopedCall`].
+    #[serde(skip)]
+    pub once_scope: Option<OnceScope>,
 }
 
 /// The result of a successful call.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::put_order::Commit;
 use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
 
@@ -76,6 +77,9 @@ pub struct Put {
     /// Set if the put enqueues a job, in which case `bucket` is a queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job: Option<JobOptions>,
+    /// Needs format level 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub committed: Option<Commit>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -132,3 +132,13 @@ fn the_stored_bytes_stay_as_they_are() {
     assert_eq!(lines, include_str!("golden_v1.hex").lines().collect::<Vec<_>>());
     assert_eq!(postcard::from_bytes::<State>(&postcard::to_stdvec(&state).unwrap()).unwrap(), state);
 }
+
+#[test]
+fn a_scoped_once_key_is_stored_in_these_bytes() {
+    use super::once::{OnceKey, OnceScope};
+
+    assert_eq!(
+        OnceKey::new("book", "1", Some(OnceScope::new(b"van-1", Some("{}")))).stored,
+        "#a-VaTT1YdVpf6WigRBNvo1Wz"
+    );
+}

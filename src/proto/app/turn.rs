@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::once::{OnceKey, OnceScope, Repeat};
 use super::row::{CompletedCall, Json, Put, Row, TimerFailure};
 use crate::kv::object::{Action, Condition};
 use crate::mutant::Mutant;
@@ -90,6 +91,8 @@ pub enum Refusal {
     Unreadable,
     #[error("there is no such object")]
     Absent,
+    #[error("this `once` key was used with another argument")]
+    OnceReused,
 }
 
 #[derive(Debug)]
@@ -115,11 +118,13 @@ pub struct Turn {
     /// The row comes from the local replica, and may be stale or uncommitted.
     is_unconfirmed: bool,
     job: Option<RunningJob>,
+    once_scope: Option<OnceScope>,
     /// Why the puts of earlier turns are still in the row.
     blocked: Option<String>,
     /// See [`Turn::set_restore_delay`].
     restore_pause_ms: Option<u64>,
-    has_new_puts: bool,
+    /// How many of the row's last puts this turn has added.
+    new_puts: usize,
     phase: Phase,
     answer: Option<Result<Json, Refusal>>,
 }
@@ -128,11 +133,6 @@ impl Trigger {
     #[must_use]
     pub fn method(&self) -> &str {
         if let Self::Call { method, .. } = self { method } else { "wake" }
-    }
-
-    /// The key that identifies repeats of this call: its method and its idempotency key, if it has one.
-    fn dedup_key(&self) -> Option<String> {
-        if let Self::Call { method, once: Some(once), .. } = self { Some(format!("{method}/{once}")) } else { None }
     }
 }
 
@@ -148,9 +148,10 @@ impl Turn {
             is_dirty: false,
             is_unconfirmed: false,
             job: None,
+            once_scope: None,
             blocked: None,
             restore_pause_ms: None,
-            has_new_puts: false,
+            new_puts: 0,
             phase: Phase::Preparing,
             answer: None,
         }
@@ -161,6 +162,17 @@ impl Turn {
     #[must_use]
     pub fn with_calling_job(self, job: Option<RunningJob>) -> Self {
         Self { job, ..self }
+    }
+
+    /// Binds the call's `once` key to its caller and its argument.
+    #[must_use]
+    pub fn with_once_scope(self, once_scope: Option<OnceScope>) -> Self {
+        Self { once_scope, ..self }
+    }
+
+    fn once_key(&self) -> Option<OnceKey> {
+        let Trigger::Call { method, once: Some(once), .. } = &self.trigger else { return None };
+        Some(OnceKey::new(method, once, self.once_scope))
     }
 
     #[must_use]
@@ -233,6 +245,13 @@ impl Turn {
         self.etag.as_ref()
     }
 
+    /// Whether an earlier turn has committed the put at this index. This turn's own puts follow all else, because it has not
+    /// responded yet.
+    #[must_use]
+    pub fn is_late(&self, index: usize) -> bool {
+        !matches!(self.phase, Phase::Committing(_)) || index + self.new_puts < self.row.out.len()
+    }
+
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {
@@ -280,9 +299,11 @@ impl Turn {
     /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or the method cannot
     /// run.
     fn run_or_finish(&mut self, now_ms: u64) -> Step {
-        let once = if Mutant::ForgetAOnceKey.is_on() { None } else { self.trigger.dedup_key() };
-        if let Some(done) = self.row.done.iter().find(|done| Some(&done.once) == once.as_ref()) {
-            return self.finish(Ok(done.result.clone()), now_ms);
+        let once = self.once_key().filter(|_| !Mutant::ForgetAOnceKey.is_on());
+        match once.and_then(|once| self.row.done.iter().find_map(|done| Some((once.compare(&done.once)?, done)))) {
+            Some((Repeat::SameArgument, done)) => return self.finish(Ok(done.result.clone()), now_ms),
+            Some((Repeat::OtherArgument, _)) => return self.finish(Err(Refusal::OnceReused), now_ms),
+            None => {}
         }
 
         let exists = self.row.state.is_some();
@@ -315,8 +336,8 @@ impl Turn {
             self.record_timer_failure(&Refusal::Undelivered(why), now_ms);
         }
 
+        let once = self.once_key().map(|once| once.stored);
         let old = &mut self.row;
-        let once = self.trigger.dedup_key();
         let is_call = matches!(self.trigger, Trigger::Call { .. });
         let is_same = state.as_ref().map(|it| (it.get(), self.format))
             == old.state.as_ref().map(|it| (it.get(), old.format))
@@ -343,8 +364,15 @@ impl Turn {
             _ => seed,
         };
 
-        self.has_new_puts = !out.is_empty();
+        self.new_puts = out.len();
         out.splice(..0, old.out.drain(..));
+        // The delivery of an earlier put for the same key would seem to supersede a later one.
+        let mut keys = BTreeSet::new();
+        for Put { bucket, key, committed, .. } in &mut out {
+            if !keys.insert((&*bucket, &*key)) {
+                *committed = None;
+            }
+        }
         let seed = wake_at.and(seed);
         self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, failure };
         self.answer = Mutant::AnswerBeforeTheCommit.is_on().then(|| Ok(result.clone()));
@@ -387,7 +415,7 @@ impl Turn {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
         let Phase::Committing(result) = &mut self.phase else { return Step::End };
-        if self.has_new_puts {
+        if self.new_puts > 0 {
             return Step::Deliver;
         }
         let result = std::mem::take(result);

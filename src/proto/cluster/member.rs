@@ -23,6 +23,7 @@ use crate::cluster::member::clock::{Timers, jitter};
 use crate::cluster::member::identity::Id;
 use crate::cluster::member::message::{Goodbye, Ignored, News, Record};
 use crate::cluster::member::view::{Link, PeerState, PeerStatuses, Status};
+use crate::cluster::time::filter_report;
 use ringfort_base::id::{ClusterId, NodeId};
 use ringfort_base::limits::{MEMBER_MESSAGES_WAITING_MAX, SWIM_PACKET_BYTES};
 use ringfort_base::time::millis;
@@ -197,12 +198,15 @@ impl Membership {
             return Err(Ignored::Twin);
         }
         let Some(peer) = self.peers.get_mut(&from) else { return Err(Ignored::Stranger) };
-        let (record, packet) = message::decode(self.setup.cluster, from, bytes)?;
+        let (mut record, packet) = message::decode(self.setup.cluster, from, bytes)?;
         peer.heard_ms = Some(now_ms);
         peer.reported_start = Some(record.start);
         let newer = |(known, _): &(Record, u64)| (record.start, record.seq) > (known.start, known.seq);
         if peer.record.as_ref().is_none_or(newer) {
             let went = record.goodbye.is_some().then_some(record.start);
+            if let Some(expected_ms) = peer.seen.wall_ms(now_ms) {
+                record.news.wall_ms = filter_report(expected_ms, record.news.wall_ms);
+            }
             peer.record = Some((record, now_ms));
             if let Some(start) = went {
                 self.take_leave(from, start);
@@ -301,7 +305,9 @@ impl Membership {
         if self.record.news == news {
             return;
         }
-        let urgent = (self.record.news.serving, &self.record.news.release) != (news.serving, &news.release);
+        // Peers take a clock report for the time of its arrival.
+        let old = &self.record.news;
+        let urgent = (old.serving, &old.release, old.wall_ms) != (news.serving, &news.release, news.wall_ms);
         self.record.news = news;
         self.record.seq += 1;
         if urgent {

@@ -3,6 +3,7 @@
 //! While a majority of the clocks agree, the time is their median. Otherwise it is disputed, and only its bounds are
 //! known. A deadline is then set by the latest clock and checked against the earliest, so that nothing happens early.
 
+use crate::mutant::Mutant;
 use ringfort_base::limits::CLOCK_SKEW_MAX;
 use ringfort_base::time::millis;
 
@@ -10,6 +11,20 @@ use ringfort_base::time::millis;
 const DRIFT_MS_MAX: u64 = 25 * 60_000;
 /// Clock reports arrive by gossip up to this late. A node prefers its own clock while that is this close to the median.
 pub const REPORT_LAG_MS: u64 = 1000;
+/// The usual delay of a clock report. A node stamps versions by its own clock only while that is this close to the median.
+const STAMP_TOLERANCE_MS: u64 = 2;
+
+/// How far one report may turn a peer's clock back, if a delay can explain the difference.
+const REPORT_STEP_BACK_MS: u64 = 10;
+
+/// A peer's clock after a new report. A delay only ever makes a report too low, so the higher estimate is the better one.
+#[must_use]
+pub fn filter_report(expected_ms: u64, reported_ms: u64) -> u64 {
+    if expected_ms.saturating_sub(reported_ms) > REPORT_LAG_MS {
+        return reported_ms;
+    }
+    reported_ms.max(expected_ms.saturating_sub(REPORT_STEP_BACK_MS))
+}
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ClusterTime {
@@ -27,7 +42,23 @@ impl ClusterTime {
 
     /// `known_ms` has the clocks of some of the `voters`. `None` if they are too few to reveal a wrong one.
     #[must_use]
-    pub fn of(own_ms: u64, mut known_ms: Vec<u64>, voters: usize) -> Option<Self> {
+    pub fn of(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> Option<Self> {
+        Self::preferring_own(own_ms, known_ms, voters, REPORT_LAG_MS)
+    }
+
+    /// The time that orders new versions. All nodes must agree on it as closely as they can: a write that never reached
+    /// a quorum can surface later, and only its stamp keeps it from replacing what was written meanwhile.
+    ///
+    /// In a dispute it is the latest clock, because the usual wrong clock is one that a power cut has reset.
+    #[must_use]
+    pub fn stamp_ms(own_ms: u64, known_ms: Vec<u64>, voters: usize) -> u64 {
+        if Mutant::StampByTheOwnClock.is_on() {
+            return own_ms;
+        }
+        Self::preferring_own(own_ms, known_ms, voters, STAMP_TOLERANCE_MS).map_or(own_ms, Self::latest_ms)
+    }
+
+    fn preferring_own(own_ms: u64, mut known_ms: Vec<u64>, voters: usize, within_ms: u64) -> Option<Self> {
         if known_ms.len() < voters.min(2) {
             return None;
         }
@@ -42,7 +73,7 @@ impl ClusterTime {
         }
 
         let median_ms = *known_ms.get((known_ms.len() - 1) / 2)?;
-        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= REPORT_LAG_MS { own_ms } else { median_ms }))
+        Some(Self::agreed(if own_ms.abs_diff(median_ms) <= within_ms { own_ms } else { median_ms }))
     }
 
     #[must_use]
@@ -81,5 +112,18 @@ mod tests {
         assert_eq!(bounds(&[500, 499], 3), Some([499, 500]));
         assert_eq!(bounds(&[500, 620, 740], 3), Some([500, 740]));
         assert_eq!(bounds(&[380, 380, 500, 500], 4), Some([380, 500]));
+    }
+
+    #[test]
+    fn versions_are_stamped_by_the_median_even_if_the_own_clock_is_only_a_little_off() {
+        let stamp_ms = |own_ms| super::ClusterTime::stamp_ms(own_ms, vec![own_ms, 90_000_000, 90_000_000], 3);
+        assert_eq!([90_000_900, 89_999_100, 1, 176_400_000].map(stamp_ms), [90_000_000; 4]);
+        assert_eq!(super::ClusterTime::stamp_ms(1, vec![1, 90_000_000], 3), 90_000_000, "a dispute");
+    }
+
+    #[test]
+    fn a_late_report_hardly_moves_a_clock_and_a_jump_does() {
+        let after = |reported_ms| super::filter_report(50_000, reported_ms);
+        assert_eq!([50_700, 49_995, 49_200, 40_000].map(after), [50_700, 49_995, 49_990, 40_000]);
     }
 }

@@ -5,6 +5,7 @@ use crate::app::{
     App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX,
     SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
+use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
 use crate::control::{Applied, Bucket, Refused, State};
@@ -30,6 +31,7 @@ impl State {
                     app.is_on_trial &= is_on_trial;
                     let applied = if app == *self.sections.app { Applied::Unchanged } else { Applied::Changed };
                     self.sections.app = app.into();
+                    self.sections.rolled_back_package = None;
                     return Ok(applied);
                 }
 
@@ -37,14 +39,19 @@ impl State {
                 app.is_on_trial = is_on_trial && app.current().is_some();
                 app.versions.push(*version);
                 app.versions.drain(..app.versions.len().saturating_sub(VERSIONS_MAX));
-                self.switch_app(app, revision, at_ms)
+                self.switch_app(app, revision, at_ms).inspect(|_| self.sections.rolled_back_package = None)
             }
             AppCommand::RollBack { revision, rollback } => {
                 self.previous_app()?;
                 app.is_on_trial = false;
-                let version = app.versions.pop().map(|it| it.version).unwrap_or_default();
+                let (version, package) = app.versions.pop().map(|it| (it.version, it.package)).unwrap_or_default();
                 let at_ms = app.rolled_back.insert(rollback).at_ms;
-                self.switch_app(app, revision, at_ms).inspect(|_| self.record_rollback(OfferKind::App, version))
+                let applied = self.switch_app(app, revision, at_ms)?;
+                self.record_rollback(OfferKind::App, version);
+                if self.level() >= Level::FOUR {
+                    self.sections.rolled_back_package.get_or_insert(package);
+                }
+                Ok(applied)
             }
             AppCommand::Remove { revision } => {
                 self.current_app()?;
@@ -52,6 +59,7 @@ impl State {
                 self.switch_app(rest, revision, 0)?;
                 self.sections.app_site = Default::default();
                 self.sections.app_buckets = Default::default();
+                self.sections.rolled_back_package = None;
                 Ok(Applied::Removed)
             }
             AppCommand::Hold(is_held) => {

@@ -199,9 +199,11 @@ fn document_record(command: &DocumentCommand) -> AuditRecord {
 
 fn source_record(state: &State, command: &SourceCommand) -> AuditRecord {
     match command {
-        SourceCommand::Put { name, put: new } => create_or_change(state.sections.sources.contains_key(name))
-            .on(Source, name)
-            .with_resources([Bucket.named(&new.definition.bucket)]),
+        SourceCommand::Put { name, put: new } | SourceCommand::PutTable { name, put: new, .. } => {
+            create_or_change(state.sections.sources.contains_key(name))
+                .on(Source, name)
+                .with_resources([Bucket.named(&new.definition.bucket)])
+        }
         SourceCommand::Remove { name } => Action::Remove.on(Source, name),
         SourceCommand::Run { name, .. } => Action::Run.on(Source, name),
         SourceCommand::Approve { name, .. } => Action::WriteData.on(Source, name),
@@ -231,6 +233,7 @@ fn site_action(command: &SiteCommand) -> Action {
         SiteCommand::Invite(_) => Action::Grant,
         SiteCommand::Link { .. } => Action::Create,
         SiteCommand::Remove => Action::Remove,
+        SiteCommand::FollowClock { .. } => Action::Change,
     }
 }
 

@@ -56,10 +56,14 @@ impl Command {
             Self::Task(TaskCommand::Put { name, definition, .. }) => {
                 (format!("task `{name}`"), of_task(&state.tasks.all.get(name)?.definition), of_task(definition))
             }
-            Self::Source(SourceCommand::Put { name, put }) => {
+            Self::Source(SourceCommand::Put { name, put } | SourceCommand::PutTable { name, put, .. }) => {
                 let (old, task) = state.source(name).ok()?;
                 let subject = format!("source `{name}`{}", if put.secret.is_some() { " and its secret" } else { "" });
-                (subject, of_source(&old.definition, &task.definition), of_source(&put.definition, &put.task))
+                // The query may be a secret.
+                let differs_unseen = old.definition.from != put.definition.from
+                    && old.definition.public_from() == put.definition.public_from();
+                let note = if differs_unseen { " (the query changes)" } else { "" };
+                (subject, of_source(&old.definition, &task.definition, ""), of_source(&put.definition, &put.task, note))
             }
             Self::Sink(SinkCommand::Put { name, buckets, definition, .. }) => {
                 let old = state.sections.sinks.by_name.get(name)?;
@@ -100,9 +104,9 @@ fn of_task(it: &Definition) -> Fields {
     ]
 }
 
-fn of_source(it: &sources::definition::Definition, task: &Definition) -> Fields {
+fn of_source(it: &sources::definition::Definition, task: &Definition, address_note: &str) -> Fields {
     vec![
-        ("address", private(it.public_from())),
+        ("address", private(it.public_from()) + address_note),
         ("target", format!("bucket `{}`", it.bucket)),
         ("mode", it.mode.name().to_owned()),
         ("schedule", task.schedule.to_string()),

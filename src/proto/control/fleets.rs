@@ -59,6 +59,8 @@ pub enum Lapse {
     Blocked,
     Expired,
     TooEarly,
+    /// It is bound to other sites.
+    OtherSite,
     /// Its fleet, its key or one of its patterns is gone.
     Changed,
 }
@@ -112,8 +114,14 @@ impl State {
             Some(fleet) if fleet.blocked.contains(&device.id) => Err(Lapse::Blocked),
             Some(_) if device.expires_ms.is_some_and(|expires_ms| now_ms >= expires_ms) => Err(Lapse::Expired),
             Some(_) if now_ms < device.not_before_ms => Err(Lapse::TooEarly),
+            Some(_) if device.sites.as_deref().is_some_and(|sites| !self.is_among(sites)) => Err(Lapse::OtherSite),
             Some(_) => Ok(()),
         }
+    }
+
+    fn is_among(&self, sites: &[String]) -> bool {
+        let name = self.sections.settings.get(super::settings::SITE_NAME);
+        name.is_some_and(|name| sites.iter().any(|site| site == name.reveal()))
     }
 
     /// The bytes that one device of a fleet may write in an hour; 0 is no limit.
@@ -241,6 +249,7 @@ mod tests {
             id: "x".to_owned(),
             expires_ms: Some(9),
             not_before_ms: 2,
+            sites: None,
             key: 0,
             definition,
         };

@@ -7,6 +7,8 @@ use crate::app::AppCommand;
 use crate::control::members::MemberState;
 use crate::control::{Applied, Command, Refused, State};
 use crate::migrate;
+use crate::site::SiteCommand;
+use crate::sources::state::SourceCommand;
 use ringfort_base::id::NodeId;
 use ringfort_base::release::{self, OLDEST_PEER};
 
@@ -66,7 +68,14 @@ impl Command {
 
     /// The level of this command alone, without the command that it wraps. The default if every cluster takes it.
     fn own_level(&self) -> Level {
-        if matches!(self, Self::BeginBranch { .. } | Self::Restore(_) | Self::App(AppCommand::Declare { .. })) {
+        if matches!(
+            self,
+            Self::BeginBranch { .. }
+                | Self::Restore(_)
+                | Self::App(AppCommand::Declare { .. })
+                | Self::Site(SiteCommand::FollowClock { .. })
+                | Self::Source(SourceCommand::PutTable { .. })
+        ) {
             Level::FOUR
         } else if matches!(self, Self::Audited { .. }) {
             // A peer that is still being migrated would refuse it.

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use super::format::Level;
 use super::rejection::Reason;
 use super::secret::Secret;
-use super::{Applied, Refused, State};
+use super::{Applied, Refused, State, User};
+use crate::access::sign_on;
 
 /// Room for a few certificate authorities as PEM text. Every node holds all values in memory.
 pub const VALUE_BYTES_MAX: usize = 32 * 1024;
@@ -13,6 +15,7 @@ const SETTINGS_MAX: usize = 64;
 pub const MAIL_SERVER: &str = "mail_server";
 pub const MAIL_PASSWORD: &str = "mail_password";
 pub const OIDC_SECRET: &str = "oidc_secret";
+pub const SITE_NAME: &str = "site_name";
 pub const S3_URL: &str = "backup_s3_url";
 pub const S3_SECRET: &str = "backup_s3_secret";
 
@@ -51,6 +54,10 @@ impl State {
         }
         if next == *self.sections.settings {
             return Ok(Applied::Unchanged);
+        }
+        if self.level() >= Level::FOUR && sign_on::withdraws_rights(&self.sections.settings, &next) {
+            let users = &self.users;
+            self.sessions.retain(|_, session| !users.get(&session.user).is_some_and(User::is_of_provider));
         }
         self.sections.settings = next.into();
         Ok(Applied::Changed)
@@ -102,6 +109,26 @@ mod tests {
         let long = "x".repeat(VALUE_BYTES_MAX + 1);
         assert!(set(&mut state, &[("a", Some("1")), ("b", Some(&long))]).is_err());
         assert_eq!(state, empty());
+    }
+
+    #[test]
+    fn a_withdrawn_grant_ends_the_sessions_that_began_at_the_provider() {
+        use crate::control::{Session, User};
+
+        let mut state = empty();
+        state.sections.format = super::Level::FOUR.format();
+        set(&mut state, &[("oidc_scopes", Some("it=admin"))]).unwrap();
+        for (key, name, hash) in [(1, "local", "!"), (2, "provided", "!oidc:subject")] {
+            state
+                .users
+                .insert(name.to_owned(), User { password_hash: hash.to_owned(), scopes: Vec::new(), made_ms: 0 });
+            state.sessions.insert([key; 32], Session { user: name.to_owned(), made_ms: 0, expires_ms: 9 });
+        }
+
+        set(&mut state, &[("oidc_scopes", Some("it=admin,depot=app"))]).unwrap();
+        assert_eq!(state.sessions.len(), 2);
+        set(&mut state, &[("oidc_scopes", Some("depot=app"))]).unwrap();
+        assert_eq!(Vec::from_iter(state.sessions.values().map(|session| &session.user)), ["local"]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Applies the commands of the second site, and keeps other commands from breaking its buckets.
 
+use crate::app::DeclaredBuckets;
 use crate::migrate::Rule;
 use std::collections::BTreeMap;
 
@@ -35,6 +36,13 @@ impl State {
                 next.link_site(*link, theirs, is_new_there)?;
                 *self = next;
                 Ok(Applied::Made)
+            }
+            SiteCommand::FollowClock { .. } if self.site_link().and_then(Link::dial).is_none() => {
+                Ok(Applied::Unchanged)
+            }
+            SiteCommand::FollowClock { offset_ms } => {
+                self.sections.site.clock_offset_ms = offset_ms;
+                Ok(Applied::Changed)
             }
             SiteCommand::Remove if *self.sections.site == Site::default() => {
                 Err(Reason::NotFound.because("this cluster has no second site and no invite for one"))
@@ -93,6 +101,17 @@ impl State {
         Ok(())
     }
 
+    /// Whether this site has objects that a restore has set back, and whose puts would reach the other site in `bucket`.
+    /// Objects that number their puts would use the numbers from after the backup again.
+    #[must_use]
+    pub fn may_overwrite_other_site(&self, terms: &Terms, bucket: &str) -> bool {
+        let is_written_by_objects = |app: &DeclaredBuckets| !app.of_objects.is_empty() && app.all.contains(bucket);
+        self.sections.restored_ms > 0
+            && terms.direction.sends()
+            && self.app_buckets().is_some_and(is_written_by_objects)
+            && self.buckets.get(bucket).is_none_or(|it| it.definition.kind == Kind::Lww)
+    }
+
     /// The maps that these terms add to the link.
     #[must_use]
     pub fn newly_linked_maps(&self, terms: &Terms, theirs: &BTreeMap<String, Definition>) -> Vec<String> {
@@ -149,6 +168,9 @@ impl State {
             if is_new_there && self.site_link().is_some() {
                 self.apply_to_sinks(sink::SinkCommand::Copy { name: SITE.to_owned() })?;
             }
+        }
+        if link.dial().is_none() {
+            self.sections.site.clock_offset_ms = 0;
         }
         self.sections.site.invite = None;
         self.sections.site.link = Some(link);

@@ -23,6 +23,10 @@ impl State {
     pub(super) fn apply_to_sources(&mut self, command: SourceCommand) -> Result<Applied, Refused> {
         match command {
             SourceCommand::Put { name, put } => self.put_source(name, *put),
+            SourceCommand::PutTable { name, mut put, table } => {
+                put.definition.table = table;
+                self.put_source(name, *put)
+            }
             SourceCommand::Remove { name } => {
                 self.source(&name)?;
                 self.change_tasks(TaskCommand::Remove { name: name.clone() })?;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::fleets::Fleets;
 use super::schemas::Schemas;
 use super::settings::Settings;
+use crate::access::audit::Log;
 use crate::app::{App, AppStateV3, DeclaredBuckets, PackageId};
 use crate::control::State;
 use crate::control::copy::RestoredCopy;
@@ -30,6 +31,7 @@ use crate::kv::object::Stamp;
 use crate::log::sink::AllSinks;
 use crate::register::Fences;
 use crate::site::Site;
+use crate::sources::definition::TableOptions;
 use crate::sources::state::Sources;
 use crate::tasks::lives::Lives;
 use crate::tasks::state::Tasks;
@@ -68,6 +70,12 @@ const HUB: u32 = 24;
 const RESTORED_COPY: u32 = 25;
 const APP_BUCKETS: u32 = 26;
 const HISTORY: u32 = 27;
+/// The section for [`Site::clock_offset_ms`].
+const SITE_CLOCK: u32 = 28;
+const SESSION_AUDIT: u32 = 29;
+/// The section for the [`TableOptions`] of sources.
+const SOURCE_TABLES: u32 = 30;
+const ROLLED_BACK_PACKAGE: u32 = 31;
 
 /// The parts of the state that are stored by tag.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -108,6 +116,10 @@ pub struct Sections {
     /// See [`State::app_buckets`].
     pub app_buckets: Shared<BTreeMap<PackageId, DeclaredBuckets>>,
     pub history: Shared<History>,
+    /// See [`Chain::Sessions`](crate::access::audit::Chain::Sessions).
+    pub session_audit: Log,
+    /// The package that was applied last, if it has been rolled back since. Its set-up is still in place.
+    pub rolled_back_package: Option<PackageId>,
 }
 
 impl Sections {
@@ -138,8 +150,15 @@ impl Sections {
             restored_copy,
             app_buckets,
             history,
+            session_audit,
+            rolled_back_package,
         } = &state.sections;
         let lives = &*state.tasks.lives;
+        let tables: BTreeMap<_, _> = sources
+            .iter()
+            .map(|(name, source)| (name, &source.definition.table))
+            .filter(|(_, table)| **table != TableOptions::default())
+            .collect();
         let records = [state.audit.records(), state.access_audit.records()];
 
         let all = [
@@ -170,6 +189,11 @@ impl Sections {
             restored_copy.as_ref().map(|copy| (RESTORED_COPY, postcard::to_stdvec(copy))),
             (!app_buckets.is_empty()).then(|| (APP_BUCKETS, postcard::to_stdvec(app_buckets))),
             (!history.is_empty()).then(|| (HISTORY, postcard::to_stdvec(history))),
+            (site.clock_offset_ms != 0).then(|| (SITE_CLOCK, postcard::to_stdvec(&site.clock_offset_ms))),
+            (session_audit.head().seq > 0)
+                .then(|| (SESSION_AUDIT, postcard::to_stdvec(&(session_audit, session_audit.records())))),
+            (!tables.is_empty()).then(|| (SOURCE_TABLES, postcard::to_stdvec(&tables))),
+            rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_stdvec(&package))),
         ];
         all.into_iter().flatten().map(|(tag, bytes)| Ok((tag, Blob(bytes?.into())))).collect()
     }
@@ -204,6 +228,18 @@ impl Sections {
                 RESTORED_COPY => sections.restored_copy = Some(decode_exact(bytes)?),
                 APP_BUCKETS => sections.app_buckets = decode_exact(bytes)?,
                 HISTORY => sections.history = decode_exact(bytes)?,
+                SITE_CLOCK => sections.site.clock_offset_ms = decode_exact(bytes)?,
+                ROLLED_BACK_PACKAGE => sections.rolled_back_package = Some(decode_exact(bytes)?),
+                SESSION_AUDIT => {
+                    let records;
+                    (sections.session_audit, records) = decode_exact(bytes)?;
+                    sections.session_audit.attach_records(records);
+                }
+                SOURCE_TABLES => {
+                    for (name, table) in decode_exact::<BTreeMap<String, TableOptions>>(bytes)? {
+                        sections.sources.get_mut(&name)?.definition.table = table;
+                    }
+                }
                 AUDIT_RECORDS => {
                     let (all, access) = decode_exact(bytes)?;
                     state.audit.attach_records(all);

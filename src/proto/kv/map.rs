@@ -11,6 +11,7 @@
 mod edit;
 pub mod patch;
 mod record;
+mod retries;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use self::edit::Write;
 use self::patch::{Change, Fault, Patch};
 use self::record::{Field, Part, Shape};
+use self::retries::Side;
 use super::causal::{Actor, Context, Dot};
 use super::object::apply::{self, Outcome, Refusal};
 use super::object::{Action, Basis, Condition, Content, NewVersion, Object, SeenOp, Sibling, Stamp, Update};
@@ -40,6 +42,17 @@ pub const NAMED_MAX: usize = 256;
 /// Actors in a client's context, which travels in a header.
 const CONTEXT_ACTORS_MAX: usize = 128;
 const VERSION: u8 = 1;
+
+/// Whether a write notes the adds that have an idempotency key, by which a merge counts a retry once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyedAdds {
+    /// Below format level 4, a peer could not read the notes.
+    Unnoted,
+    /// A note goes when the record forgets its key.
+    Noted,
+    /// A note stays longer, because a replica that has been out of reach may still bring the other try.
+    Retained,
+}
 
 /// What the second sibling holds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -101,9 +114,15 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
         None => {}
     }
     let dot = Dot { actor: mint.actor, counter: mint.counter };
-    let stamp = Stamp::after(mint.now_ms, top(old).map(|(stamp, _)| stamp).max(mint.above));
+    let stamp = Stamp::after(mint.stamp_ms, top(old).map(|(stamp, _)| stamp).max(mint.above));
     let now_ms = mint.now_ms.saturating_add(mint.behind_ms);
-    let mut write = Write { dot, stamp, seen: None };
+    let request = (update.keyed && mint.keyed_adds != KeyedAdds::Unnoted).then(|| retries::request(update.op, digest));
+    let mut write = Write { dot, stamp, seen: None, request };
+    let answer = update.keyed.then(|| retries::mark(request.is_some()));
+    let new = update.op_until_ms.map(|until_ms| SeenOp { id: update.op, dot, stamp, digest, until_ms, answer });
+    let ops = latest(old.ops.iter().filter(|seen| mint.memory.holds(seen)).cloned().chain(new).collect());
+    record.root.forget_adds(&ops, mint.keyed_adds);
+
     if record.ends.and_then(|(_, at)| at).is_some_and(|at| at <= now_ms) {
         record.root.clear(&write);
     }
@@ -119,9 +138,6 @@ pub(super) fn apply(old: &Object, update: &Update, mint: NewVersion) -> Outcome 
     }
     let mut context = old.context.clone();
     context.add_run(dot);
-    let answer = update.keyed.then(Context::new);
-    let new = update.op_until_ms.map(|until_ms| SeenOp { id: update.op, dot, stamp, digest, until_ms, answer });
-    let ops = latest(old.ops.iter().filter(|seen| mint.memory.holds(seen)).cloned().chain(new).collect());
     let answer = record.root.context_within(&context);
     Outcome::Applied {
         object: Object { context, siblings: record.siblings(json, (stamp, dot)), ops },
@@ -169,7 +185,9 @@ pub(super) fn merge(a: &Object, b: &Object) -> Object {
         (_, true, _) => b.siblings.clone(),
         (false, false, Some(top)) => {
             let [one, other] = [a, b].map(|side| Record::of(side).unwrap_or_default());
-            let root = Field::merge((one.root, &a.context), (other.root, &b.context));
+            let copies = retries::copies(&ops);
+            let [this_side, other_side] = [a, b].map(|side| Side { context: &side.context, copies: &copies });
+            let root = Field::merge((one.root, this_side), (other.root, other_side));
             let record = Record { root, ends: one.ends.max(other.ends) };
             record.siblings(record.root.json(), top)
         }
@@ -194,6 +212,14 @@ pub fn is_sound(object: &Object) -> bool {
         && record.root.is_sound(&object.context)
         && json.as_deref().is_none_or(|json| serde_json::from_str::<&RawValue>(json).is_ok())
         && record.siblings(json, top) == object.siblings
+}
+
+/// The record for a site below format level 4, which cannot read the notes of [`KeyedAdds`].
+#[must_use]
+pub fn without_notes(object: Object) -> Object {
+    let Some((mut record, top)) = Record::of(&object).zip(top(&object)) else { return object };
+    record.root.retain_adds(&|_| false, false);
+    Object { siblings: record.siblings(record.root.json(), top), ..object }
 }
 
 /// Whether a record contains an integer that was set, and whether it contains an add.
@@ -233,7 +259,7 @@ fn body_of(object: &Object, now_ms: u64) -> Option<&[u8]> {
 
 fn first_write(counter: u64) -> Write<'static> {
     let actor = Actor { node: NodeId(0), incarnation: Incarnation(0) };
-    Write { dot: Dot { actor, counter }, stamp: Stamp(counter), seen: None }
+    Write { dot: Dot { actor, counter }, stamp: Stamp(counter), seen: None, request: None }
 }
 
 /// The fields of a JSON object, however many and large they are.
@@ -257,7 +283,7 @@ pub fn check_put(body: &[u8]) -> Result<(), Refusal> {
 
 /// The siblings of a record with this JSON, whatever its size.
 pub(super) fn restored(body: &[u8], (stamp, dot): (Stamp, Dot), ends_ms: Option<u64>) -> Result<Vec<Sibling>, Refusal> {
-    let root = fields_set_by(&Write { dot, stamp, seen: None }, body)?;
+    let root = fields_set_by(&Write { dot, stamp, seen: None, request: None }, body)?;
     let record = Record { root, ends: Some((stamp, ends_ms)) };
     Ok(record.siblings(record.root.json(), (stamp, dot)))
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::map::KeyedAdds;
 use super::map::patch::Patch;
 use crate::kv::bucket::Kind;
 use crate::kv::causal::{Actor, Context, Dot};
@@ -30,7 +31,7 @@ pub mod verified;
 /// The stored format of an object.
 const VERSION: u8 = 1;
 
-/// Hybrid logical stamp: wall milliseconds in the upper 48 bits, a count in the lower 16. Orders only `lww` values.
+/// Hybrid logical stamp: milliseconds of the cluster's time in the upper 48 bits, a count in the lower 16. Orders only `lww` values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp(pub u64);
 
@@ -122,7 +123,7 @@ impl Sibling {
         }
     }
 
-    /// When it was written, in wall milliseconds of the writing node.
+    /// When it was written, by the cluster's time.
     #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.stamp.0 >> 16
@@ -259,6 +260,9 @@ pub enum Condition {
     Absent,
     /// `If-Match`: one of these ETags matches. `*` matches any value.
     Matches(Vec<String>),
+    /// Every version of the key has a lower stamp, and the new one gets this stamp, unless the key is strong. Needs
+    /// format level 4.
+    OlderThan(Stamp),
 }
 
 /// Where the context of a write comes from.
@@ -303,6 +307,12 @@ pub struct NewVersion {
     pub actor: Actor,
     /// The next number of this actor in this partition.
     pub counter: u64,
+    /// The time that orders the write, which all nodes share.
+    pub stamp_ms: u64,
+    /// The stamp of an `lww` write that [has read a quorum](crate::kv::quorum::write::ReadFirst). The write loses to a
+    /// higher version that has arrived since.
+    pub fixed: Option<Stamp>,
+    /// This node's clock, by which values expire.
     pub now_ms: u64,
     /// How far `now_ms` is behind the clocks of most other nodes. A time to live is extended by this much.
     pub behind_ms: u64,
@@ -310,6 +320,7 @@ pub struct NewVersion {
     /// because a purged tombstone may return briefly and must not win.
     pub above: Option<Stamp>,
     pub memory: Memory,
+    pub keyed_adds: KeyedAdds,
 }
 
 /// Decides which operations are still remembered. It uses the node's steady clock, because a jump of the wall clock

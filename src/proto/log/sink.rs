@@ -249,10 +249,18 @@ impl Sink {
     /// Without the secret.
     #[must_use]
     pub fn document(&self) -> Document {
-        let Definition { url, single, keep_ms, behind_ms } = &self.definition;
+        self.definition.document(self.feeds.keys().cloned().collect())
+    }
+}
+
+impl Definition {
+    /// Reverses [`Document::parse`].
+    #[must_use]
+    pub fn document(&self, buckets: Vec<String>) -> Document {
+        let Self { url, single, keep_ms, behind_ms } = self;
         let text = |ms: u64| Some(if ms == 0 { "0s".to_owned() } else { units::short_duration(ms) });
         Document {
-            buckets: self.feeds.keys().cloned().collect(),
+            buckets,
             to: url.clone().unwrap_or_else(|| PULL.to_owned()),
             single: *single,
             keep: text(*keep_ms),

@@ -7,6 +7,7 @@ use crate::control::format::Level;
 use crate::control::{Applied, Command, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::causal::Actor;
+use crate::kv::map::KeyedAdds;
 use crate::kv::object::apply::{Outcome, apply};
 use crate::kv::object::{Action, Basis, Condition, Memory, NewVersion, Update};
 use ringfort_base::id::{Incarnation, OpId};
@@ -38,9 +39,21 @@ fn written(old: &Object, write: Option<Write>) -> Object {
     };
     let actor = Actor { node: NodeId(9), incarnation: Incarnation(1) };
     let memory = Memory { now_ms: 0, just_begun: false };
-    let Outcome::Applied { object, .. } =
-        apply(Some(old), &update, NewVersion { actor, counter, now_ms: 1, behind_ms: 0, above: None, memory })
-    else {
+    let Outcome::Applied { object, .. } = apply(
+        Some(old),
+        &update,
+        NewVersion {
+            actor,
+            counter,
+            now_ms: 1,
+            stamp_ms: 1,
+            fixed: None,
+            keyed_adds: KeyedAdds::Noted,
+            behind_ms: 0,
+            above: None,
+            memory,
+        },
+    ) else {
         panic!("refused")
     };
     object

@@ -34,8 +34,10 @@ pub const MESSAGE_BYTES_MAX: usize = MERGED_BYTES_MAX + 4 * PARCEL_BYTES;
 pub const KEYS_MAX: usize = 500;
 /// Differing keys that a comparison names for one bucket.
 const NAMED_MAX: usize = 10;
-/// The format level that a site must read in order to merge the objects that are sent. Their form has not changed since.
+/// The format level that every site takes. At level 4, records also have [notes](map::KeyedAdds).
 pub const LEVEL: Level = crate::migrate::LEVEL_ONE;
+/// Each correction of the offset between the sites' clocks is a change of the control state, so a smaller error stays.
+const CLOCK_OFFSET_TOLERANCE_MS: u64 = 100;
 const VERSION: u8 = 1;
 const CONTEXT: &[u8] = b"site exchange";
 
@@ -43,6 +45,7 @@ const CONTEXT: &[u8] = b"site exchange";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frame<T> {
     pub cluster: ClusterId,
+    /// In a call, the highest level that the caller takes. In a reply, the highest that both sites take.
     pub level: Level,
     pub body: T,
 }
@@ -334,4 +337,13 @@ pub enum News {
 #[must_use]
 pub fn skew_ms(sent_ms: u64, back_ms: u64, theirs_ms: u64) -> u64 {
     sent_ms.saturating_sub(theirs_ms).max(theirs_ms.saturating_sub(back_ms))
+}
+
+/// How far the other site's time is ahead, if this measurement rules out the offset `known_ms`. The other clock was read
+/// between `sent_ms` and `back_ms` of this one.
+#[must_use]
+pub fn new_clock_offset(known_ms: i64, sent_ms: u64, back_ms: u64, theirs_ms: u64) -> Option<i64> {
+    let [sent, back] = [sent_ms, back_ms].map(|own_ms| own_ms.saturating_add_signed(known_ms));
+    let is_ruled_out = skew_ms(sent, back, theirs_ms) > CLOCK_OFFSET_TOLERANCE_MS;
+    is_ruled_out.then(|| theirs_ms.wrapping_sub(sent_ms.midpoint(back_ms)).cast_signed())
 }

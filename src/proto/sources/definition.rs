@@ -38,6 +38,35 @@ pub enum FileFormat {
     Ndjson,
 }
 
+/// The rows of a footer that an import holds back until the file ends.
+pub const FOOTER_ROWS_MAX: u32 = 50;
+const COLUMN_NAMES_BYTES_MAX: usize = 4096;
+
+/// Where the data of a table begins and ends, if the user says so.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableOptions {
+    /// The names of the columns of a table without a header, separated by commas.
+    pub no_header: Option<String>,
+    /// The rows at the end that are no data. With it, every other row is data.
+    pub skip_footer: Option<u32>,
+}
+
+impl TableOptions {
+    pub fn check(&self) -> Result<(), String> {
+        if self.skip_footer > Some(FOOTER_ROWS_MAX) {
+            return Err(format!("skip_footer: a footer has at most {FOOTER_ROWS_MAX} rows"));
+        }
+        let is_wrong =
+            |names: &String| names.len() > COLUMN_NAMES_BYTES_MAX || names.split(',').any(|it| it.trim().is_empty());
+        if self.no_header.as_ref().is_some_and(is_wrong) {
+            return Err(format!(
+                "no_header: name each column, as in `id,name`, with at most {COLUMN_NAMES_BYTES_MAX} bytes"
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// What a source imports. Its task holds the schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
@@ -51,6 +80,9 @@ pub struct Definition {
     pub separator: Option<u8>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
+    /// Stored apart, because the stored form cannot gain a field. Needs format level 4.
+    #[serde(skip)]
+    pub table: TableOptions,
     /// The percentage of its rows that a mirror removes without an approval.
     pub max_removed: u8,
 }
@@ -74,6 +106,13 @@ pub struct Document {
     pub separator: Option<String>,
     pub sheet: Option<String>,
     pub skip_lines: Option<u32>,
+    /// The names of the columns of a table without a header, separated by commas.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_header: Option<String>,
+    /// The rows at the end that are no data. With it, every other row is data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(max = 50))]
+    pub skip_footer: Option<u32>,
     pub max_removed: Option<u32>,
     /// Null keeps the stored secret, and an empty one removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -118,9 +157,11 @@ impl Document {
             separator: self.separator.as_deref().map(separator).transpose()?,
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
+            table: TableOptions { no_header: self.no_header.clone(), skip_footer: self.skip_footer },
             max_removed: percent.ok_or_else(|| invalid("max_removed", "is a percentage from 0 to 100"))?,
         };
         definition.check_from()?;
+        definition.table.check().map_err(|why| Reason::Invalid.because(why))?;
         let secret = self.secret.as_ref().map_or("", Secret::reveal);
         if secret.len() > SECRET_BYTES_MAX || !secret.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic()) {
             return Err(invalid("secret", format!("must be one line of at most {SECRET_BYTES_MAX} ASCII characters")));
@@ -202,6 +243,8 @@ impl Definition {
             separator: self.separator.map(separator),
             sheet: self.sheet.clone(),
             skip_lines: self.skip_lines,
+            no_header: self.table.no_header.clone(),
+            skip_footer: self.table.skip_footer,
             max_removed: Some(self.max_removed.into()),
             secret: None,
         }

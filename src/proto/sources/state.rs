@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::control::secret::Secret;
 use ringfort_base::id::BucketId;
 
-use crate::sources::definition::Definition;
+use crate::sources::definition::{Definition, TableOptions};
 use crate::sources::guard::Trouble;
 use crate::tasks::definition as task;
 use crate::tasks::ledger::{End, Outcome};
@@ -131,6 +131,12 @@ pub enum SourceCommand {
         name: String,
         report: Box<Report>,
     },
+    /// [`Self::Put`] for a definition with table options. See [`Self::put`].
+    PutTable {
+        name: String,
+        put: Box<Put>,
+        table: TableOptions,
+    },
 }
 
 /// Makes or changes a source together with its task.
@@ -243,11 +249,19 @@ impl Source {
 }
 
 impl SourceCommand {
+    /// The command that carries all of the definition.
+    #[must_use]
+    pub fn put(name: String, put: Put) -> Self {
+        let table = put.definition.table.clone();
+        let put = Box::new(put);
+        if table == TableOptions::default() { Self::Put { name, put } } else { Self::PutTable { name, put, table } }
+    }
+
     /// The audit text: the rest of a sentence that begins with the author.
     #[must_use]
     pub fn in_words(&self) -> String {
         match self {
-            Self::Put { name, put } => {
+            Self::Put { name, put } | Self::PutTable { name, put, .. } => {
                 let Put { definition, task, secret, .. } = &**put;
                 let secret = match secret.as_ref().map(Secret::reveal) {
                     None => "",

@@ -1,6 +1,6 @@
 //! Collects the clocks from which [`ClusterTime`] is derived.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -12,6 +12,19 @@ use ringfort_proto::cluster::time::{ClusterTime, REPORT_LAG_MS};
 /// How long a request waits for gossip to bring a second clock.
 const CLOCK_WAIT: Duration = Duration::from_secs(3);
 const CLOCK_POLL: Duration = Duration::from_millis(50);
+
+/// How long [`Cluster::stamp_ms`] extrapolates before it consults the clocks again.
+const STAMP_REFRESH_MS: u64 = 50;
+
+/// The last result of [`Cluster::stamp_ms`]. It runs on by the steady clock, so a jump of the own clock cannot reach a stamp.
+#[derive(Default)]
+pub(super) struct StampClock {
+    /// What to add to the steady clock, wrapping.
+    offset_ms: AtomicU64,
+    valid_until_ms: AtomicU64,
+    /// Whether this node has known the cluster's time since its start.
+    is_set: AtomicBool,
+}
 
 impl Cluster {
     /// The known clocks of the nodes that own data, and the number of those nodes. The clock of a dead node runs on from
@@ -53,6 +66,33 @@ impl Cluster {
     /// The earliest that the cluster's time can be.
     pub fn time_ms(&self) -> u64 {
         self.time_or_own().now_ms
+    }
+
+    /// The time that orders new versions: see [`ClusterTime::stamp_ms`].
+    pub fn stamp_ms(&self) -> u64 {
+        let StampClock { offset_ms, valid_until_ms, .. } = &self.stamp_clock;
+        let steady_ms = SteadyTime::now().as_millis();
+        if steady_ms < valid_until_ms.load(Ordering::Acquire) {
+            return steady_ms.wrapping_add(offset_ms.load(Ordering::Relaxed));
+        }
+
+        let own_ms = WallTime::now().as_millis();
+        let (known_ms, voters) = self.clocks(own_ms);
+        let stamp_ms = ClusterTime::stamp_ms(own_ms, known_ms, voters);
+        offset_ms.store(stamp_ms.wrapping_sub(steady_ms), Ordering::Relaxed);
+        valid_until_ms.store(steady_ms + STAMP_REFRESH_MS, Ordering::Release);
+        stamp_ms
+    }
+
+    /// Waits until [`Self::stamp_ms`] no longer rests on this node's clock alone. Fails on a node that has started alone.
+    pub async fn wait_for_stamps(&self) -> Result<(), NodeError> {
+        let StampClock { valid_until_ms, is_set, .. } = &self.stamp_clock;
+        if !is_set.load(Ordering::Acquire) {
+            Box::pin(self.wait_for_time()).await?;
+            valid_until_ms.store(0, Ordering::Release);
+            is_set.store(true, Ordering::Release);
+        }
+        Ok(())
     }
 
     /// An upper bound of the cluster's time. A node whose own clock is wrong knows the time only from reports, which lag.

@@ -1,5 +1,5 @@
-//! Whether a node is fit for work that any node can do: calls of objects, timers and jobs. An unfit node still votes and
-//! answers, and gets such work only if no fit node is left.
+//! Decides which node does work that any node can do, such as calls of objects, timers, jobs and the link to a second
+//! site. An unfit node still votes and answers, and gets such work only if no fit node is left.
 
 use std::sync::atomic::Ordering;
 
@@ -7,6 +7,7 @@ use crate::cluster::Cluster;
 use ringfort_base::id::NodeId;
 use ringfort_proto::cluster::member::message::Serving;
 use ringfort_proto::cluster::member::view::Status;
+use ringfort_proto::kv::key::IndexKey;
 
 /// Each has one bit, and one subsystem that sets it.
 #[derive(Debug, Clone, Copy)]
@@ -39,6 +40,35 @@ impl Cluster {
         let peer_status = self.peer_status.borrow();
         let news = peer_status.get(&node).filter(|peer| peer.status == Status::Up).and_then(|peer| peer.news.as_ref());
         news.is_some_and(|news| news.serving == Serving::Yes && !news.alarms.is_impaired())
+    }
+
+    /// The candidates that are up, in the order in which they take work: the fit ones, those that serve, and the rest.
+    /// Nodes that know the same agree on it.
+    pub fn by_fitness(&self, candidates: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        let mut up: Vec<NodeId> = candidates.into_iter().filter(|node| self.is_up(*node)).collect();
+        if up.iter().any(|node| !self.is_fit(*node)) {
+            let serving = self.serving();
+            up.sort_by_cached_key(|node| (!self.is_fit(*node), !serving.contains(node)));
+        }
+        up
+    }
+
+    /// The owners of a key that are up. The first one does the work for it.
+    pub fn live_owners(&self, key: &IndexKey) -> Vec<NodeId> {
+        let view = self.control.view();
+        let owners =
+            view.bucket(key.bucket()).map(|known| view.assignment(key.partition()).write_owners(known.numbers));
+        self.by_fitness(owners.into_iter().flatten())
+    }
+
+    /// The members that are up. The first one does the work that the cluster needs once.
+    pub fn live_members(&self) -> Vec<NodeId> {
+        let state = self.control.state();
+        self.by_fitness(state.members.keys().copied().filter(|node| state.member(*node).is_some()))
+    }
+
+    pub fn works_for_cluster(&self) -> bool {
+        self.live_members().first() == Some(&self.who.node)
     }
 
     /// Whether this node is unfit, and another one can do its work.

@@ -121,6 +121,7 @@ impl View {
             State { audit: state.audit.clone(), access_audit: state.access_audit.clone(), ..State::clone(&self.state) };
         old.sections.trust = state.sections.trust.clone();
         old.sections.history = state.sections.history.clone();
+        old.sections.session_audit = state.sections.session_audit.clone();
         old.invites = state.invites.clone();
         old.sessions = state.sessions.clone();
         let needed = if old == *state { self.needed.min(index) } else { index };
@@ -147,7 +148,8 @@ impl View {
 
     /// How much longer the second site needs this tombstone kept, even if it has received it.
     pub fn tombstone_kept_ms(&self, key: &IndexKey, object: &Object, time: Time) -> u64 {
-        let written_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
+        let stamp_ms = object.top().map_or(0, |(stamp, _)| stamp.0 >> 16);
+        let written_ms = stamp_ms.saturating_sub_signed(self.state.sections.site.clock_offset_ms.min(0));
         if self.linked.contains(&key.bucket()) {
             exchange::tombstone_kept_ms(object, time.now_ms(written_ms))
         } else {
@@ -237,6 +239,12 @@ impl View {
     #[must_use]
     pub fn bucket(&self, id: BucketId) -> Option<Known> {
         self.buckets.get(&id).copied()
+    }
+
+    /// Whether a bucket is shared with a second site.
+    #[must_use]
+    pub fn is_linked(&self, bucket: BucketId) -> bool {
+        self.linked.contains(&bucket)
     }
 }
 

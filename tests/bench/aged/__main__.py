@@ -230,10 +230,7 @@ def resize():
 
 
 PARTS = {part.__name__: part for part in (steady, outage, quiet, resize)}
-PARTS |= {
-    it.__name__: lambda it=it: it(options)
-    for it in (large.history, large.uploads, large.restore, seaweed.s3)
-}
+PARTS |= {it.__name__: lambda it=it: it(options) for it in (large.history, large.uploads, large.restore, seaweed.s3)}
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("binary", type=lambda path: Path(path).resolve())

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use crate::support::console::Browser;
 use crate::support::{Node, Reply, call, command, ended, eventually, ringfort_in};
 
 async fn start(dir: &tempfile::TempDir) -> Node {
@@ -96,6 +97,19 @@ async fn every_change_says_who_made_it_and_from_where() {
     for bad in ["limit=0", "limit=1001", "limit=x", "after=-1", "since=1", "chain=most"] {
         assert_eq!(call(&node.owner(), "GET", &format!("/v1/audit?{bad}"), &[], "").await.problem().0, 400, "{bad}");
     }
+}
+
+#[tokio::test]
+async fn what_a_reader_does_has_a_chain_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = start(&dir).await;
+    Browser::signed_in(&node, "ann", &["app:read"]).await;
+    node.stop();
+
+    let node = start(&dir).await;
+    let sessions = call(&node.owner(), "GET", "/v1/audit?chain=sessions", &[], "").await.json();
+    assert_eq!(sessions["entries"][0]["by"], "ann", "{sessions}");
+    assert!(entries(&node).await.iter().all(|entry| entry["by"] != "ann"));
 }
 
 #[tokio::test]

@@ -182,7 +182,7 @@ async fn guessing_the_current_password_costs_the_waits_of_a_sign_in() {
     assert!(matches!(there, Err(SignInError::TooMany { .. })));
     assert!(node.access.sign_in("ann", secret(PASSWORD), from("10.1.1.1")).await.is_ok());
     let state = node.control.state();
-    assert!(state.audit.entries().any(|entry| entry.what.contains("failed to sign in as `ann`")));
+    assert!(state.sections.session_audit.entries().any(|entry| entry.what.contains("failed to sign in as `ann`")));
     close(opened).await;
 }
 
@@ -348,7 +348,7 @@ async fn a_thousand_wrong_passwords_learn_nothing_and_keep_no_admin_out() {
     assert_speed((0.67..1.5).contains(&(known / unknown)), format!("{known:.1} ms and {unknown:.1} ms"));
 
     let state = node.control.state();
-    let told: Vec<&str> = state.audit.entries().map(|entry| entry.what.as_str()).collect();
+    let told: Vec<&str> = state.sections.session_audit.entries().map(|entry| entry.what.as_str()).collect();
     assert!(told.iter().any(|what| what.starts_with("1 failed to sign in as ")), "{told:?}");
     assert!(told.contains(&"signs in with a password"));
     assert!(told.len() < 20 && !told.iter().any(|what| what.contains("user1") || what.contains("wrong")), "{told:?}");

@@ -205,10 +205,18 @@ async fn no_write_is_lost_to_another_devices_key_a_missing_etag_or_an_ended_call
     assert_eq!(get(&node.owner(), "/v1/kv/readings/late").await.status, 404);
 }
 
-#[tokio::test]
-async fn dev_retries_a_deployment_that_finds_no_quorum() {
+/// The app of `app new`, whose devices may also call the paths of the probe.
+fn new_rooms() -> Vendor {
     let vendor = Vendor::new();
     assert_eq!(vendor.run(&["app", "new", "rooms"]).code, 0);
+    let manifest = fs::read_to_string(vendor.path("rooms/app.toml")).unwrap();
+    vendor.write("rooms/app.toml", manifest.replace("devices = [", "devices = [\"/app/\", "));
+    vendor
+}
+
+#[tokio::test]
+async fn dev_retries_a_deployment_that_finds_no_quorum() {
+    let vendor = new_rooms();
     let source = vendor.path("rooms");
     let arguments = ["--nodes", "3", "--app", source.to_str().unwrap()];
     let cluster = Cluster::start_in(tempfile::tempdir().unwrap(), Command::new(support::BINARY), &arguments).await;
@@ -229,8 +237,7 @@ async fn dev_retries_a_deployment_that_finds_no_quorum() {
 
 #[tokio::test]
 async fn dev_applies_each_change_and_prints_the_log_the_errors_and_a_token() {
-    let vendor = Vendor::new();
-    assert_eq!(vendor.run(&["app", "new", "rooms"]).code, 0);
+    let vendor = new_rooms();
     let command =
         support::command(&vendor.path("rooms"), &["dev", "--app", ".", "--port", &free_ports(18).to_string()]);
     let mut dev = spawn_logged(command, &vendor.path("log"));

@@ -339,3 +339,40 @@ async fn freeze_an_owner_during_calls(later_method: &str) {
     tokio::time::sleep(std::time::Duration::from_secs(6)).await;
     assert_eq!(call_all("read").await, counts);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_puts_of_a_frozen_machine_replace_no_later_value() {
+    let (vendor, cluster, _) = apps::start_cluster().await;
+    vendor.write(
+        "app.js",
+        "export const Door = { move: (me, number) => me.put('latest', me.id, (me.state.number = number)) };",
+    );
+    let owner = cluster.client(0);
+    apply(&owner, vendor.pack_setup("doors", "objects.Door.bucket = 'doors'\nbuckets.latest = {}")).await;
+    let has_moved = async |door: usize, number: u32| {
+        let body = json!({ "class": "Door", "id": door.to_string(), "method": "move", "argument": number });
+        (call(&owner, "POST", "/v1/app/call", &[], body.to_string()).await.status == 200).then_some(())
+    };
+
+    let is_frozen = std::cell::Cell::new(false);
+    let work = (0..24).map(async |door| {
+        while !is_frozen.get() {
+            has_moved(door, 1).await;
+        }
+        eventually("the last call", async || has_moved(door, 2).await).await;
+    });
+    tokio::join!(join_all(work), async {
+        until(&owner, "/v1/kv/latest", "\"23\"", true).await;
+        cluster.signal(2, Signal::STOP);
+        is_frozen.set(true);
+    });
+    cluster.signal(2, Signal::CONT);
+    cluster.ready(2).await;
+
+    for door in 0..24 {
+        until(&cluster.client(2), &format!("/v1/kv/doors/{door}"), "\"out\"", false).await;
+        let path = format!("/v1/kv/latest/{door}?r=3");
+        let read = eventually("all replicas", async || Some(get(&owner, &path).await).filter(|it| it.status == 200));
+        assert_eq!(read.await.json(), 2, "door {door}");
+    }
+}

@@ -168,10 +168,12 @@ async fn the_handler_gets_a_user_with_groups_or_a_device_with_claims() {
     // A claim cannot make a user of a device.
     let claims = json!({ "model": "x2", "user": first });
     let token = site.vendor.factory.token_with_claims("meters", "m-1", None, claims.as_object().unwrap()).unwrap();
-    for url in [site.url.clone(), site.node.url().await] {
-        let seen = get(&client(&url, Some(&token)), "/app/who").await.json();
-        assert_eq!((&seen["claims"]["model"], &seen["user"]), (&json!("x2"), &Value::Null));
-    }
+    let device = client(&site.node.url().await, Some(&token));
+    let seen = get(&device, "/app/who").await.json();
+    assert_eq!((&seen["claims"]["model"], &seen["user"]), (&json!("x2"), &Value::Null));
+
+    assert_eq!(get(&device, "/app/secret").await.status, 403, "a path of the staff");
+    assert_eq!(get(&client(&site.url, Some(&token)), "/app/who").await.status, 403, "the port of the pages");
     assert_eq!(get(&client(&site.url, Some("wrong")), "/app/open/who").await.status, 401);
 }
 

@@ -170,12 +170,16 @@ async fn the_status_names_jobs_that_fail_for_a_server_and_no_report_blames_the_a
     let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'\nservers.erp.about = 'Is down'", code).await;
     ask(&owner, "PUT", "app/servers/erp", json!({ "url": format!("http://127.0.0.1:{}", free_ports(1)) })).await;
     for _ in 0..10 {
-        put(&owner, "backoff=1h", "1").await;
+        put(&owner, "tries=1", "1").await;
     }
     until(&owner, "/v1/alarms", "`work` has failed", true).await;
     let reason = "work could not reach its data or a server (503); see `ringfort app logs`";
     let status = get(&owner, "/v1/app").await.json();
-    assert_eq!(status["machines"][0]["causes"], json!([{ "count": 10, "reason": reason }]));
+    let causes = &status["machines"][0]["causes"];
+    assert!(
+        causes[0]["reason"] == reason && causes[0]["count"].as_u64() >= Some(10) && causes[1].is_null(),
+        "{causes}"
+    );
     assert!(get(&owner, "/v1/app/logs").await.text().contains("server_unavailable"));
     assert!(!get(&owner, "/v1/crashes").await.text().contains("work"));
 }

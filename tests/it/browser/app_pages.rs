@@ -207,7 +207,7 @@ async fn the_lockers_page_follows_a_parcel_and_keeps_staff_and_devices_apart() {
 
     let locker = client(&pages, Some(fs::read_to_string(data.join("hills.token")).unwrap().trim()));
     for (of_staff, of_devices) in [("/app/lockers", "/app/beat"), ("/app/live", "/app/opened")] {
-        assert_eq!(call(&locker, "GET", of_staff, &[], "").await.status, 400);
+        assert_eq!(call(&locker, "GET", of_staff, &[], "").await.status, 403);
         assert_eq!(status_in(&browser, "POST", of_devices).await, 404);
     }
 }

@@ -20,9 +20,8 @@ async fn a_busy_key_forgets_old_idempotency_keys_and_still_knows_recent_ones() {
     for number in 64..70 {
         eventually("an old key to give way", async || (put(number, number).await == 200).then_some(())).await;
     }
-    // Only the node that answered a replaced write knows that it was acknowledged.
-    assert_eq!([put(0, 10).await, put(1, 10).await, put(2, 10).await], [504, 200, 504]);
     for node in 0..3 {
+        assert_eq!(put(node, 10).await, 200, "a write that has been replaced");
         assert_eq!(put(node, 69).await, 200);
     }
     assert_eq!(call(&clients[0], "GET", "/v1/kv/b/k", &[], "").await.text(), "69", "a retry writes nothing");

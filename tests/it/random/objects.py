@@ -47,7 +47,7 @@ STAGES = WAITING, RIPE, PICKED = [], ["ripe"], ["ripe", "picked"]
 class Tree:
     rings: list[int] = dataclasses.field(default_factory=list)
     doubts: set[int] = dataclasses.field(default_factory=set)  # each may show once, at any time
-    last_once: tuple[str, dict] | None = None  # the key and its result
+    last_once: tuple[str, int, dict] | None = None  # the key, its argument and its result
 
     def check(self, rings: list, what: str) -> None:
         sure = [ring for ring in rings if ring not in self.doubts]
@@ -95,16 +95,17 @@ def grow(world, site, name: str, once: str | None, version: str) -> None:
     tree.check(result["rings"], what)
     require(result["version"] == version, f"{what} is of version {result['version']}, not {version}")
     if once:
-        tree.last_once = once, result
+        tree.last_once = once, ring, result
 
 
 def check(site, has_app: bool) -> None:
     for node in site.up() if site.notes["trees"] else []:
         for name, tree in site.notes["trees"].items():
             what = f"the object {name!r:.20} through {node.name}"
-            once, first = tree.last_once
-            again = call(node, name, "grow", "again", once, expect=(200 if has_app else 404,))
+            once, ring, first = tree.last_once
+            again = call(node, name, "grow", ring, once, expect=(200 if has_app else 404,))
             require(not has_app or again["result"] == first, f"{what} answers a repeat with {again}, not {first}")
+            call(node, name, "grow", "another", once, expect=(409 if has_app else 404,))
             tree.check(stored_rings(node, name), what)
         node.ask("GET", "/v1/kv/fruit/rotten", expect=(404,))
     check_timers(site, WAITING)

@@ -11,7 +11,7 @@ from nodes import HOST, PATIENCE, BadAnswer, eventually, parse, require
 from world import AFTER_RESTART, AFTER_RESTORE, AFTER_STEP, TRAITS
 
 TRAITS["pages"] = "the app's pages, `ctx.user`, `ctx.secret` and `ctx.live`"
-PARTS["pages"] = """web = { dir = "pages", public = ["/version.txt"] }
+PARTS["pages"] = """web = { dir = "pages", public = ["/version.txt"], devices = ["/app/"] }
 secrets.gate.about = "Opens the orchard"
 buckets.news = {}
 """, """routes["/app/user"] = (ctx) => Response.json(ctx.user);

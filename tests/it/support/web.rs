@@ -17,6 +17,7 @@ queues.jobs = { to = "app:work" }
 fleets.meters = { keys = ["factory.pem"] }
 secrets.webhook = { about = "Signs the events" }
 web.dir = "dist"
+web.devices = ["/app/who"]
 "#;
 const PUBLIC: &str = r#"["/assets/", "/app/open/"]"#;
 

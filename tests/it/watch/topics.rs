@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use hyper::Method;
 use rustix::process::Signal;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::support::cluster::Cluster;
 use crate::support::watch::{change, done, watch};
-use crate::support::{Ask, call, eventually};
+use crate::support::{call, eventually};
 use ringfort::base::time::WallTime;
 
 const TOPIC: &str = "/v1/kv/b?prefix=room-7/";
@@ -24,13 +23,8 @@ async fn keys_rise_although_the_clock_steps_back_and_a_retry_appends_once() {
         async || keys.push(done(&writer, "POST", TOPIC, keys.len()).await["key"].as_str().unwrap().to_owned());
     append().await;
     assert_eq!(change(&mut subscriber).await["value"], 0);
-    let is_set_back = async || {
-        let receipt = writer
-            .tell(Method::PUT, &format!("/v1/kv/b/clock-{}", WallTime::now().as_millis()), &json!(1))
-            .await
-            .ok()?;
-        (receipt["at"].as_str()? < (WallTime::now() - Duration::from_secs(10)).rfc3339().as_str()).then_some(())
-    };
+    let is_set_back =
+        async || writer.get::<Value>("/v1/alarms").await.ok().filter(|it| it.to_string().contains("clock_skew"));
     cluster.cut("clock=-60@3");
     eventually("the clock is set back", is_set_back).await;
     append().await;

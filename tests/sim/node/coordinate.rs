@@ -22,10 +22,11 @@ use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::causal::{Context, Dot};
 use ringfort_proto::kv::forward;
 use ringfort_proto::kv::forward::Forward;
+use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::object::apply::Outcome;
 use ringfort_proto::kv::object::{Action, Basis, Condition, NewVersion, Object, SeenOp, Stamp, Update, apply};
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::quorum::{Quorum, read, write};
 use ringfort_proto::mutant::Mutant;
 
@@ -57,6 +58,8 @@ impl Node {
         let deadline = io.queue.now() + budget.unwrap_or(BUDGET);
         let owns = assignment.is_owner(self.id, bucket.numbers) && !self.refills;
         match (&reply, owns) {
+            // Without the confirmation, a slow write is forwarded to a second owner.
+            (ReplyTo::Node { .. }, true) if io.next_late_copy.is_some() => {}
             (ReplyTo::Node { node, job }, true) => self.tell(io, *node, *job, Tell::Received),
             (ReplyTo::Node { node, job }, false) => return self.tell(io, *node, *job, Tell::Refused(Why::NotOwner)),
             (_, true) => {}
@@ -75,17 +78,20 @@ impl Node {
         let reads_first = match bucket.kind {
             Kind::Siblings => wanted.replaces_all(),
             Kind::Map => true,
-            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => wanted.keyed,
+            Kind::Lww | Kind::Strong | Kind::Register | Kind::File | Kind::Queue => {
+                wanted.keyed || matches!(reply, ReplyTo::Node { .. })
+            }
         };
         if reads_first || wanted.basis.as_ref().is_some_and(misses) {
             // The device has seen what has not come here, or replaces what the cluster has, or may repeat what was done elsewhere.
             let key = wanted.key;
             let floor = self.floor(io.partition_of[usize::from(key)]);
-            let reply = ReplyTo::Write { wanted: Box::new(wanted), floor, deadline, reply: Box::new(reply) };
+            let read = ReadFirst { began_ms: self.stamp_ms(io) };
+            let reply = ReplyTo::Write { wanted: Box::new(wanted), floor, deadline, read, reply: Box::new(reply) };
             let until = if can_do_without_a_read(bucket) { deadline.min(io.queue.now() + 500_000) } else { deadline };
             return self.begin_read(io, reply, key, false, until);
         }
-        self.mint(io, reply, &wanted, deadline, &view);
+        self.mint(io, reply, &wanted, (deadline, None), &view);
     }
 
     /// What a write waited for is read, or cannot be.
@@ -93,7 +99,7 @@ impl Node {
         &mut self,
         io: &mut Io,
         wanted: &Wanted,
-        (floor, deadline): (u64, Us),
+        (floor, deadline, read): (u64, Us, ReadFirst),
         reply: ReplyTo,
         found: Result<Option<Arc<Object>>, String>,
     ) {
@@ -109,13 +115,15 @@ impl Node {
             Ok(_) => return self.reply(io, &reply, Ended::Failed("no owner any more".to_owned())),
             Err(why) => return self.reply(io, &reply, Ended::Failed(why)),
         };
+        let numbers = bucket.numbers.now;
+        let fixed = read.stamp(bucket.kind, numbers.r + numbers.w <= numbers.n, found.as_deref());
         if let Some(object) = found
             && !self.merge_here(io, wanted.key, &object, (bucket.kind, floor))
         {
             // It was purged meanwhile, perhaps: once more.
             return self.write(io, reply, wanted.clone(), Some(deadline.saturating_sub(io.queue.now())));
         }
-        self.mint(io, reply, wanted, deadline, &view);
+        self.mint(io, reply, wanted, (deadline, fixed), &view);
     }
 
     fn update_of(&self, io: &Io, wanted: &Wanted, reply: &ReplyTo, view: &View) -> Update {
@@ -155,16 +163,38 @@ impl Node {
         let above = self.highest.get(&partition).copied().flatten();
         let now_ms = self.wall_ms(io);
         let memory = self.memory(io);
-        NewVersion { actor: self.actor, counter, now_ms, behind_ms: 0, above, memory }
+        let (stamp_ms, keyed_adds) = (self.stamp_ms(io), KeyedAdds::Noted);
+        NewVersion {
+            actor: self.actor,
+            counter,
+            stamp_ms,
+            fixed: None,
+            now_ms,
+            behind_ms: 0,
+            above,
+            memory,
+            keyed_adds,
+        }
     }
 
     /// The serial owner of a partition: read, decide, hand to the journal, all at once.
-    fn mint(&mut self, io: &mut Io, reply: ReplyTo, wanted: &Wanted, deadline: Us, view: &Arc<View>) {
+    fn mint(
+        &mut self,
+        io: &mut Io,
+        reply: ReplyTo,
+        wanted: &Wanted,
+        (deadline, fixed): (Us, Option<Stamp>),
+        view: &Arc<View>,
+    ) {
         let key = wanted.key;
         let floor = self.floor(io.partition_of[usize::from(key)]);
         let old = self.disk.newest.objects[usize::from(key)].clone();
         let update = self.update_of(io, wanted, &reply, view);
-        let mint = self.next_mint(io, key);
+        let mint = NewVersion { fixed, ..self.next_mint(io, key) };
+        let is_forwarded = matches!(reply, ReplyTo::Node { .. });
+        if update.kind == Kind::Lww && (wanted.keyed || is_forwarded) {
+            self.strand_the_copy(io, wanted.keyed);
+        }
         let (object, dot, stamp, fresh) = match apply::apply(old.as_deref(), &update, mint) {
             Outcome::Applied { object, stamp, .. } => {
                 if let (Basis::Current, Some(old)) = (&update.basis, &old) {
@@ -196,7 +226,7 @@ impl Node {
         let record = if fresh { Record::Object(key, Arc::clone(&object)) } else { Record::Barrier };
         let bucket = &view.buckets[io.bucket_of[usize::from(key)]];
         let assignment = Self::assignment(view, io.partition_of[usize::from(key)]);
-        let wins = (update.kind == Kind::Lww).then_some((stamp, dot));
+        let wins = (update.kind == Kind::Lww && fixed.is_none()).then_some((stamp, dot));
         let rules = assignment.writes(bucket.numbers).map(rule).collect();
         let core = Write::new(self.id, rules, object, wins, io.now_ms(), deadline / 1000);
         if fresh {
@@ -668,8 +698,8 @@ impl Node {
     fn found(&mut self, io: &mut Io, reply: &ReplyTo, found: Result<Option<Arc<Object>>, String>) {
         match reply {
             ReplyTo::Client { client, turn } => self.answer_client(io, *client, Word::Found { turn: *turn, found }),
-            ReplyTo::Write { wanted, floor, deadline, reply } => {
-                self.write_on(io, wanted, (*floor, *deadline), ReplyTo::clone(reply), found);
+            ReplyTo::Write { wanted, floor, deadline, read, reply } => {
+                self.write_on(io, wanted, (*floor, *deadline, *read), ReplyTo::clone(reply), found);
             }
             ReplyTo::Tracker { key: index_key, .. } => self.tracker_found(io, *index_key, found),
             ReplyTo::Program { key: index_key } => self.program_found(io, *index_key, found),

@@ -8,7 +8,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_proto::kv::causal::Dot;
 use ringfort_proto::kv::forward::Forward;
 use ringfort_proto::kv::quorum::read::Read;
-use ringfort_proto::kv::quorum::write::Write;
+use ringfort_proto::kv::quorum::write::{ReadFirst, Write};
 use ringfort_proto::kv::strong::operation::Request;
 use ringfort_proto::kv::strong::proposer::Proposer;
 use ringfort_proto::kv::strong::read::FastRead;
@@ -40,6 +40,7 @@ pub enum ReplyTo {
         floor: u64,
         /// Until when.
         deadline: Us,
+        read: ReadFirst,
         /// Who waits for that.
         reply: Box<ReplyTo>,
     },

@@ -14,6 +14,7 @@ use ringfort_proto::control::{ClusterIdentity, Command, State};
 use ringfort_proto::kv::bucket::{Definition, Kind};
 use ringfort_proto::kv::causal::{Actor, Context};
 use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::map::KeyedAdds;
 use ringfort_proto::kv::map::patch::Patch;
 use ringfort_proto::kv::object::apply::{self, Outcome};
 use ringfort_proto::kv::object::merge::merge;
@@ -148,7 +149,17 @@ impl Site {
         let coordinator = &mut self.machines[rng.below(2) as usize];
         let counter = *coordinator.counters.entry(key.partition()).and_modify(|it| *it += 1).or_insert(1);
         let actor = coordinator.actor.in_bucket(key.bucket());
-        let version = NewVersion { actor, counter, now_ms, behind_ms: 0, above, memory: MEMORY };
+        let version = NewVersion {
+            actor,
+            counter,
+            now_ms,
+            stamp_ms: now_ms,
+            fixed: None,
+            keyed_adds: KeyedAdds::Noted,
+            behind_ms: 0,
+            above,
+            memory: MEMORY,
+        };
         let Outcome::Applied { object, .. } = apply::apply(old.as_ref(), &update, version) else {
             panic!("a write without a condition is refused")
         };

@@ -38,7 +38,7 @@ impl World {
             Fault::PowerCut => self.power_cut(),
             Fault::Pause => self.pause(host),
             Fault::Clock => {
-                self.nodes[host].clock_ms = self.io.rng.below(7_200_000) as i64 - 3_600_000;
+                self.move_clock(host);
                 if self.is_strong || self.has_maps || self.has_files {
                     self.io.faults.hit(Fault::Clock);
                 }
@@ -50,6 +50,17 @@ impl World {
             Fault::LostDisk => self.lose_disk(host),
             Fault::Receiver => self.receiver_fails(),
         }
+    }
+
+    /// Sets one clock up to a day ahead or behind. In most runs, the others are then right.
+    fn move_clock(&mut self, host: usize) {
+        let range_ms = *self.io.rng.pick(&[1000, 60_000, 86_400_000]);
+        let off_ms = self.io.rng.below(2 * range_ms) as i64 - range_ms as i64;
+        if !self.io.reference.has_several_wrong_clocks {
+            self.nodes.iter_mut().for_each(|node| node.clock_ms = 0);
+            self.io.clocks_ms.fill(0);
+        }
+        (self.nodes[host].clock_ms, self.io.clocks_ms[host]) = (off_ms, off_ms);
     }
 
     /// Any of this run's, and every second time one that has not hit yet.

@@ -251,6 +251,7 @@ impl World {
             key: it.to_string(),
             value: Value::Text(it.to_string()),
             job: self.io.rng.chance(500_000).then(jobs::options),
+            committed: None,
         }));
         if self.goes_wrong(300_000) {
             change.wake_at = Some((now_ms + self.io.rng.below(8000)).saturating_sub(2000));

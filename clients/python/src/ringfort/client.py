@@ -150,8 +150,8 @@ class Client:
         self._nodes.ask("DELETE", path_of("kv", bucket, key), "repeat", headers=write_headers(if_match))
 
     def patch(self, bucket: str, key: Key, operations: dict[str, Any], *, strong: bool = False) -> None:
-        """Changes fields in a `map` bucket. A repeated `add` could count twice in a merged field, so a patch in doubt is
-        sent again only if you say that its fields are `strong`."""
+        """Changes fields in a `map` bucket. Below format level 4 a repeated `add` could count twice in a merged field,
+        so a patch in doubt is sent again only if you say that its fields are `strong`."""
         self._write("PATCH", path_of("kv", bucket, key), "repeat" if strong else "once", operations, write_headers())
 
     def update(self, bucket: str, key: Key, change: Callable[[Any], Any], default: Any = None) -> Any:

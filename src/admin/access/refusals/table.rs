@@ -151,7 +151,7 @@ impl Refusals {
                 Some((name, None | Some(Lapse::Blocked))) => (TokenState::Valid, Some(name)),
                 Some((name, Some(Lapse::Expired))) => (TokenState::Expired, Some(name)),
                 Some((name, Some(Lapse::Changed))) => (TokenState::Removed, Some(name)),
-                Some((_, Some(Lapse::TooEarly))) | None => {
+                Some((_, Some(Lapse::TooEarly | Lapse::OtherSite))) | None => {
                     let known = fleet.filter(|name| state.sections.fleets.contains_key(*name));
                     (TokenState::Unknown, known.map(|name| format!("{NAME_PREFIX}{name}").into()))
                 }

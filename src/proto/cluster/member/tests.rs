@@ -531,7 +531,11 @@ fn what_a_node_says_of_itself_reaches_everybody() {
     let told = |news: News| {
         move |world: &World| {
             let mut others = world.nodes.iter().filter(|(id, _)| **id != NodeId(4));
-            others.all(|(_, node)| node.member.as_ref().unwrap().seen(NodeId(4)).unwrap().news.as_ref() == Some(&news))
+            // A peer lets the clock run on when a later record repeats its report.
+            let is_it = |seen: &News| seen.wall_ms >= wall_ms && News { wall_ms, ..seen.clone() } == news;
+            others.all(|(_, node)| {
+                node.member.as_ref().unwrap().seen(NodeId(4)).unwrap().news.as_ref().is_some_and(is_it)
+            })
         }
     };
     world.until(100, told(news.clone()));

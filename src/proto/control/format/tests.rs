@@ -180,3 +180,41 @@ fn a_restored_copy_and_the_buckets_of_an_app_have_these_bytes_and_need_level_fou
     assert!(codec::hex(&bytes).ends_with(&format!("1904016301741a2701{package}010162010162")));
     assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
 }
+
+#[test]
+fn the_sections_from_the_site_clock_to_the_rolled_back_package_have_these_bytes() {
+    use crate::access::audit::{Attribution, Outcome, Via};
+    use crate::site::SiteCommand::FollowClock;
+    use crate::sources::definition::Document;
+    use crate::sources::state::{Put, SourceCommand};
+
+    let source = r#"{"from": "a.csv", "bucket": "b", "every": "1h", "no_header": "id", "skip_footer": 2}"#;
+    let source: Document = serde_json::from_str(source).unwrap();
+    let (definition, task) = (source.parse().unwrap(), source.task("s").unwrap());
+    let put = SourceCommand::put("s".to_owned(), Put { definition, task, secret: None, paused: false, at_ms: 1 });
+    let commands = [Command::Source(put), Command::Site(FollowClock { offset_ms: -3 })];
+    assert!(commands.iter().all(|command| command.level() == Level::FOUR));
+    let stored = postcard::to_stdvec(&commands).unwrap();
+
+    let mut state = begun();
+    state.sections.format = Level::FOUR.format();
+    let [put, _] = postcard::from_bytes::<[Command; 2]>(&stored).unwrap();
+    state.apply(put).unwrap();
+    state.sections.site.clock_offset_ms = -3;
+    state.sections.rolled_back_package = Some([7; 32]);
+    let by = Attribution { name: "u".to_owned(), via: Via::Session, from: None, at_ms: 1 };
+    state.sections.session_audit.push(by, "signs in".to_owned(), None, Outcome::Made);
+    let bytes = postcard::to_stdvec(&state).unwrap();
+    assert_eq!(postcard::from_bytes::<State>(&bytes).unwrap(), state);
+
+    assert_eq!(
+        codec::hex(&stored),
+        "1805017305612e6373760162000000000000000a0080dddb01000108736f757263653a7380dddb01000380dddb010000010102696401\
+         021b0305"
+    );
+    assert!(codec::hex(&bytes).ends_with(
+        "1c01051d5300000000000000000000000000000000000000000000000000000000000000000001010175030001087369676e7320696e\
+         00d40322f75f2601204f307c84e95063c89af456993c82c84e17d9b52cff372082001e090101730102696401021f2007070707070707\
+         07070707070707070707070707070707070707070707070707"
+    ));
+}

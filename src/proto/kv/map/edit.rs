@@ -23,6 +23,8 @@ pub(super) struct Write<'w> {
     pub(super) stamp: Stamp,
     /// The context of the client's read. Later values and elements stay. With `None` the write replaces everything.
     pub(super) seen: Option<&'w Context>,
+    /// Set if its adds are noted: see [`super::retries`].
+    pub(super) request: Option<u64>,
 }
 
 impl Write<'_> {
@@ -48,7 +50,9 @@ impl Field {
         for item in gone {
             if let (Part::Total { sum, .. }, Some(first)) = (&item.part, item.run()) {
                 // No other owner has seen a total of this very write, and the write may begin another.
-                if first != write.dot {
+                if first == write.dot {
+                    self.items.retain(|other| other.dot != write.dot || !matches!(other.part, Part::Added { .. }));
+                } else {
                     self.push(write.item(Part::Reset { first, last: item.dot.counter, sum: *sum }));
                 }
             }
@@ -163,8 +167,7 @@ impl Field {
     fn add(&mut self, amount: i64, (least, most): (Option<i64>, Option<i64>), write: &Write<'_>) -> Result<(), Fault> {
         self.demand(Shape::Counter, Fault::NoCounter, write)?;
         let old = self.sum();
-        let amount = i128::from(amount);
-        match old.saturating_add(amount) {
+        match old.saturating_add(amount.into()) {
             // A merge may have left the counter out of range. An add towards the range is allowed.
             new if i64::try_from(new).is_err() && new.unsigned_abs() > old.unsigned_abs() => {
                 return Err(Fault::Overflow);
@@ -180,7 +183,10 @@ impl Field {
             Some(Part::Total { first, sum }) => (first, sum),
             Some(_) | None => (write.dot.counter, 0),
         };
-        self.push(write.item(Part::Total { first, sum: sum.saturating_add(amount) }));
+        self.push(write.item(Part::Total { first, sum: sum.saturating_add(amount.into()) }));
+        if let Some(request) = write.request {
+            self.push(write.item(Part::Added { request: self.unused_request(request), first, amount }));
+        }
         Ok(())
     }
 

@@ -14,6 +14,7 @@ use serde_json::value::RawValue;
 
 use super::CONTEXT_ACTORS_MAX;
 use super::patch::{self, DEPTH_MAX};
+use super::retries::Side;
 use crate::kv::causal::{Context, Dot};
 use crate::kv::object::Stamp;
 use crate::mutant::Mutant;
@@ -41,6 +42,13 @@ pub(super) enum Part {
         last: u64,
         sum: i128,
     },
+    /// This write added `amount` to the total that began with write number `first`, for a request that may be retried.
+    /// Needs format level 4.
+    Added {
+        request: u64,
+        first: u64,
+        amount: i64,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +74,7 @@ pub(super) struct Field {
 }
 
 impl Item {
-    /// None for an item that only takes something away.
+    /// None for an item that shows nothing itself.
     pub(super) fn shape(&self) -> Option<Shape> {
         match &self.part {
             Part::Value(json) if json == "{}" => Some(Shape::Map),
@@ -75,7 +83,7 @@ impl Item {
             Part::Value(_) => Some(Shape::Plain),
             Part::Element(_) => Some(Shape::Set),
             Part::Total { .. } => Some(Shape::Counter),
-            Part::Taken { .. } | Part::Reset { .. } => None,
+            Part::Taken { .. } | Part::Reset { .. } | Part::Added { .. } => None,
         }
     }
 
@@ -146,7 +154,7 @@ impl Field {
             let Part::Total { sum, .. } = item.part else { return None };
             Some(sum.saturating_sub(resets.get(&item.run()?).map_or(0, |(_, sum)| *sum)))
         };
-        self.items.iter().filter_map(counted).fold(base, i128::saturating_add)
+        self.items.iter().filter_map(counted).fold(base, i128::saturating_add).saturating_sub(self.counted_twice())
     }
 
     /// The elements of the base in their order, then the others sorted.
@@ -160,7 +168,7 @@ impl Field {
                 Part::Taken { of, element } if Some(*of) == base.map(|(dot, _)| dot) => {
                     taken.extend([element.as_str()])
                 }
-                Part::Value(_) | Part::Taken { .. } | Part::Total { .. } | Part::Reset { .. } => {}
+                Part::Value(_) | Part::Taken { .. } | Part::Total { .. } | Part::Reset { .. } | Part::Added { .. } => {}
             }
         }
         let mut all = base.map(|(_, list)| elements_of(list)).unwrap_or_default();
@@ -215,11 +223,10 @@ impl Field {
         if context.parts() <= CONTEXT_ACTORS_MAX { context } else { Context::new() }
     }
 
-    pub(super) fn merge((one, seen): (Self, &Context), (mut other, seen_there): (Self, &Context)) -> Self {
-        let is_news = |item: &Item, context: &Context| !context.covers(item.dot) || Mutant::MergeRevivesAnItem.is_on();
-        let mut items = one.items;
-        items.retain(|item| is_news(item, seen_there) || other.items.binary_search(item).is_ok());
-        items.extend(other.items.into_iter().filter(|item| is_news(item, seen)));
+    pub(super) fn merge((one, seen): (Self, Side<'_>), (mut other, seen_there): (Self, Side<'_>)) -> Self {
+        let kept = one.items.iter().filter(|item| !seen_there.has_removed(item, &other.items));
+        let added = other.items.iter().filter(|item| !seen.has_removed(item, &one.items));
+        let mut items: Vec<Item> = kept.chain(added).cloned().collect();
         items.sort();
         items.dedup();
         let mut pairs: Vec<_> = one

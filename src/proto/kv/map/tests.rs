@@ -58,6 +58,9 @@ impl Owner {
         let mint = NewVersion {
             actor: self.actor,
             counter: self.counter,
+            stamp_ms: self.now_ms,
+            fixed: None,
+            keyed_adds: super::KeyedAdds::Noted,
             now_ms: self.now_ms,
             behind_ms: 0,
             above: None,
@@ -290,6 +293,53 @@ fn the_latest_named_operations_count_once_and_none_is_refused_for_their_number()
     };
     (0..300).chain(300 - 256..300).for_each(|name| owner.apply(&named(name, 1)).unwrap());
     assert_eq!((owner.shows(), owner.apply(&named(299, 2))), (json!({ "n": 300 }), Err(Refusal::OpReused)));
+}
+
+/// Two owners that have each applied this request.
+fn applied_twice(json: &Value) -> [Owner; 2] {
+    let request = Update { op: OpId(1), keyed: true, op_until_ms: Some(1000), ..update(operations(json)) };
+    [1, 2].map(|node| {
+        let mut owner = Owner::new(node);
+        owner.apply(&request).unwrap();
+        owner
+    })
+}
+
+#[test]
+fn an_add_that_two_owners_applied_counts_once_for_ever() {
+    let [mut a, b] = applied_twice(&json!({ "n": { "add": 5 } }));
+    assert_eq!(a.hear(&b).shows(), json!({ "n": 5 }));
+
+    // The record forgets the key, and the same request is then a new one.
+    a.object.ops.clear();
+    a.patch(json!({ "n": { "add": 1 } }));
+    let again = update(operations(&json!({ "n": { "add": 5 } })));
+    a.apply(&Update { op: OpId(1), keyed: true, op_until_ms: Some(1000), ..again }).unwrap();
+    assert_eq!(a.hear(&b).shows(), json!({ "n": 11 }));
+}
+
+#[test]
+fn the_other_copy_of_a_write_does_not_undo_a_later_one() {
+    let [mut a, mut b] = applied_twice(&json!({ "n": { "add": 5 }, "name": { "set": 1 }, "tags": { "put": [7] } }));
+    a.now_ms -= 900;
+    a.patch(json!({ "n": { "remove": true }, "name": { "remove": true }, "tags": { "remove": [7] } }));
+    let shown = b.hear(&a).shows();
+    assert_eq!((shown["n"].as_i64().unwrap_or(0), &shown["name"], &shown["tags"]), (0, &Value::Null, &json!([])));
+}
+
+#[test]
+fn a_note_is_stored_in_these_bytes_and_an_older_site_gets_none() {
+    let [noted, _] = applied_twice(&json!({ "n": { "add": 5 } }));
+    let mut plain = Owner::new(1);
+    plain.patch(json!({ "n": { "add": 5 } }));
+    assert_eq!(
+        codec::hex(&postcard::to_stdvec(&noted.object).unwrap()),
+        "0101feffffffffffffffff010100020083bc80cfe88192df7fe2eeb392f484d0a0ce0180808080b89a95c9010000106170706c696361\
+         74696f6e2f6a736f6e077b226e223a357d01feffffffffffffffff010180808080b89a95c901010000004d010200000001016e028080\
+         8080b89a95c90101feffffffffffffffff010103010a80808080b89a95c90101feffffffffffffffff010105d4dd908487cbfe941e01\
+         0a0180808080b89a95c90100010101feffffffffffffffff010180808080b89a95c9019acbfbd7b89da88de901e807010100000100"
+    );
+    assert_eq!(super::without_notes(noted.object).siblings, plain.object.siblings);
 }
 
 #[test]

@@ -78,8 +78,7 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
         return Outcome::Refused(refusal);
     }
     let dot = Dot { actor: mint.actor, counter: mint.counter };
-    let highest = old.siblings.iter().map(|sibling| sibling.stamp).max();
-    let stamp = Stamp::after(mint.now_ms, highest.or(mint.above));
+    let stamp = stamp_of(old, update, mint);
     let read = match &update.basis {
         Basis::Read(Some(read)) => read.clone(),
         Basis::Read(None) | Basis::Current => old.context.clone(),
@@ -90,7 +89,11 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     }
     // A push would reserve room for four, and an import has a hundred thousand objects in memory.
     siblings.reserve_exact(1);
-    siblings.push(written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms)));
+    if update.kind == Kind::Lww && old.top() > Some((stamp, dot)) {
+        siblings.clone_from(&old.siblings);
+    } else {
+        siblings.push(written(update, dot, stamp, mint.now_ms.saturating_add(mint.behind_ms)));
+    }
     siblings.sort_by_key(|sibling| sibling.dot);
     let mut context = old.context.clone();
     context.merge(&read);
@@ -100,13 +103,23 @@ pub fn apply(old: Option<&Object>, update: &Update, mint: NewVersion) -> Outcome
     Outcome::Applied { object: Object { context, siblings, ops }, context: answer, stamp }
 }
 
+fn stamp_of(old: &Object, update: &Update, mint: NewVersion) -> Stamp {
+    let highest = old.top().map(|(stamp, _)| stamp);
+    let fixed = if let Condition::OlderThan(stamp) = update.condition { Some(stamp) } else { mint.fixed };
+    match fixed {
+        Some(stamp) if highest.is_some() => stamp,
+        Some(stamp) => stamp.max(Stamp::after(0, mint.above)),
+        None => Stamp::after(mint.stamp_ms, highest.or(mint.above)),
+    }
+}
+
 /// Mints an `lww` write again under a new dot, above both `above` and the local winner. The local winner may have
 /// replaced the write already, but the write is still in flight, so it may be ordered later.
 #[must_use]
 pub fn remint(old: &Object, update: &Update, above: Stamp, mint: NewVersion) -> (Object, Context, Stamp) {
     let dot = Dot { actor: mint.actor, counter: mint.counter };
     let highest = old.top().map_or(above, |(stamp, _)| stamp.max(above));
-    let stamp = Stamp::after(mint.now_ms, Some(highest));
+    let stamp = Stamp::after(mint.stamp_ms, Some(highest));
     let mut context = old.context.clone();
     context.add_run(dot);
     let seen = seen_op(update, dot, stamp, digest(update), &context);
@@ -140,6 +153,9 @@ fn refuse(old: &Object, update: &Update, mint: NewVersion) -> Option<Refusal> {
     let lww = update.kind == Kind::Lww;
     let condition = match &update.condition {
         Condition::None => None,
+        Condition::OlderThan(limit) => {
+            old.top().is_some_and(|(stamp, _)| stamp >= *limit).then_some(Refusal::ConditionFailed)
+        }
         Condition::Absent | Condition::Matches(_) if lww => Some(Refusal::ConditionOnLww),
         Condition::Absent => old.live(now_ms).next().is_some().then_some(Refusal::ConditionFailed),
         Condition::Matches(etags) => {
@@ -159,7 +175,7 @@ fn is_flooded(old: &Object, memory: Memory) -> bool {
 }
 
 /// The old siblings that stay: those that the writer has not read under any of their dots. None stay in an `lww`
-/// bucket, where the new stamp is above every old one. Expired values stay like tombstones; the context covers them
+/// bucket, which has one version. Expired values stay like tombstones; the context covers them
 /// anyway.
 fn kept(old: &Object, kind: Kind, read: &Context) -> Vec<Sibling> {
     match kind {

@@ -33,8 +33,7 @@ pub fn merge(a: &Object, b: &Object, kind: Kind) -> Object {
     context.merge(&b.context);
     let ops = operations(a, b);
     let mut siblings = match kind {
-        // Stamps never contradict contexts and are the simplest order to agree on. So a copy that another owner applies
-        // late counts as a new write. Users who cannot accept that need a `siblings` bucket.
+        // Stamps are the simplest order to agree on.
         Kind::Lww => {
             let both = a.siblings.iter().chain(&b.siblings);
             both.max_by_key(|sibling| (sibling.stamp, sibling.dot)).cloned().into_iter().collect()

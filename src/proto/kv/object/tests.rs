@@ -31,6 +31,9 @@ fn mint(node: u64, counter: u64) -> NewVersion {
     NewVersion {
         actor: Actor { node: NodeId(node), incarnation: Incarnation(node * 7) },
         counter,
+        stamp_ms: 1000 + counter,
+        fixed: None,
+        keyed_adds: crate::kv::map::KeyedAdds::Noted,
         now_ms: 1000 + counter,
         behind_ms: 0,
         above: None,
@@ -103,8 +106,8 @@ fn two_clients_that_read_merge_and_write_a_hundred_times_leave_two_siblings() {
 
 #[test]
 fn the_last_writer_wins_whatever_the_clock_says() {
-    let (one, _) = applied(None, &put(Kind::Lww, "a", 1), NewVersion { now_ms: 9_000_000, ..mint(1, 1) });
-    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), NewVersion { now_ms: 5, ..mint(1, 2) });
+    let (one, _) = applied(None, &put(Kind::Lww, "a", 1), NewVersion { stamp_ms: 9_000_000, ..mint(1, 1) });
+    let (two, _) = applied(Some(&one), &put(Kind::Lww, "b", 2), NewVersion { stamp_ms: 5, ..mint(1, 2) });
     assert_eq!(texts(&two), ["b"]);
     assert!(two.siblings[0].stamp > one.siblings[0].stamp);
 }
@@ -205,7 +208,11 @@ fn siblings_and_remembered_operations_are_bounded() {
 fn keyed_at(object: &Object, kind: Kind, number: u64, now_ms: u64) -> Outcome {
     let op_until_ms = Some(now_ms + 600_000);
     let update = Update { keyed: true, basis: Basis::Current, op_until_ms, ..put(kind, "x", number.into()) };
-    apply(Some(object), &update, NewVersion { now_ms, memory: Memory { now_ms, ..MEMORY }, ..mint(1, number) })
+    apply(
+        Some(object),
+        &update,
+        NewVersion { now_ms, stamp_ms: now_ms, memory: Memory { now_ms, ..MEMORY }, ..mint(1, number) },
+    )
 }
 
 #[test]
@@ -319,10 +326,10 @@ proptest! {
 
 #[test]
 fn what_is_minted_on_nothing_stands_above_what_was_purged_there() {
-    let above = |stamp| NewVersion { now_ms: 5, above: Some(Stamp(stamp)), ..mint(1, 1) };
+    let above = |stamp| NewVersion { stamp_ms: 5, above: Some(Stamp(stamp)), ..mint(1, 1) };
     let stamp_of = |old: Option<&Object>, mint| applied(old, &put(Kind::Lww, "a", 1), mint).0.siblings[0].stamp;
     assert_eq!(stamp_of(None, above(9 << 16)), Stamp((9 << 16) + 1), "the clock is behind");
     assert_eq!(stamp_of(None, above(3 << 16)), Stamp(5 << 16));
-    let (old, _) = applied(None, &put(Kind::Lww, "b", 2), NewVersion { now_ms: 4, ..mint(1, 1) });
+    let (old, _) = applied(None, &put(Kind::Lww, "b", 2), NewVersion { stamp_ms: 4, ..mint(1, 1) });
     assert_eq!(stamp_of(Some(&old), above(9 << 16)), Stamp(5 << 16), "of what is there all is known");
 }

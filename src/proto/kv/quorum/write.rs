@@ -5,7 +5,7 @@
 //! write from a fast clock. The new write must beat it before the client gets `ok`. So the coordinator mints again,
 //! above the highest stamp that a quorum reported. Every earlier acked write is on at least one owner of that quorum.
 //! Any stamp that is still higher belongs to a concurrent write, which may win. So a write is minted at most twice,
-//! however many clients write the key.
+//! however many clients write the key. A write that a second owner may apply too takes another way: see [`ReadFirst`].
 //!
 //! The write enters the local journal first, but goes to the other owners without waiting for the sync. So every answer
 //! other than `ok` is `unknown`. `failed` means that no owner can have the write, and the driver decides that before it
@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::kv::bucket::Kind;
 use crate::kv::causal::Dot;
 use crate::kv::object::{Object, Stamp};
 use crate::kv::quorum::{Owners, Quorum, owners_of};
@@ -31,6 +32,26 @@ const SILENT_MS: u64 = 1_000;
 /// The same before the answer. It outlasts an election: an owner that lacks the coordinator's view holds the merge
 /// until a leader sends that view.
 pub(crate) const QUORUM_WAIT_MS: u64 = 2_000;
+
+/// The quorum read before an `lww` write that several owners may apply: one with an idempotency key, or a forwarded one.
+///
+/// One copy of such a write may be acked while another is slow or cut off. That one must not replace what is written
+/// after the ack. A copy is made only if its read found no other, so the read began before the ack. The copy therefore
+/// takes the time from before its read, exceeds only what the read found, and is never minted again.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadFirst {
+    /// The time that orders versions, when the read began.
+    pub began_ms: u64,
+}
+
+impl ReadFirst {
+    /// The write's stamp. `None` if the bucket's reads can miss an acked write, or the bucket is no `lww` bucket.
+    #[must_use]
+    pub fn stamp(self, kind: Kind, is_weak: bool, found: Option<&Object>) -> Option<Stamp> {
+        let highest = found.and_then(Object::top).map(|(stamp, _)| stamp);
+        (kind == Kind::Lww && !is_weak && !Mutant::RaiseALateCopy.is_on()).then(|| Stamp::after(self.began_ms, highest))
+    }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {

@@ -261,6 +261,11 @@ impl State {
         let holds = match condition {
             Condition::None => true,
             Condition::Absent => present.is_none(),
+            // A deletion keeps its stamp only among the operations.
+            Condition::OlderThan(limit) => {
+                let stamps = self.value.iter().map(|value| value.stamp).chain(self.ops.iter().map(|seen| seen.stamp));
+                stamps.max() < Some(*limit)
+            }
             Condition::Matches(etags) => {
                 present.map(etag).is_some_and(|own| etags.iter().any(|it| it == "*" || *it == own))
             }

@@ -1,0 +1,173 @@
+//! Delivers the puts that a turn has committed: its method's writes to other buckets and queues.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use parking_lot::Mutex;
+
+use super::{Objects, ResolvedObject};
+use ringfort_base::codec::{self, Blob};
+use ringfort_base::message::without_outcome;
+use ringfort_engine::wire::truncate;
+use ringfort_kv::requests::WriteOptions;
+use ringfort_proto::app::put_order::Commit;
+use ringfort_proto::app::row::{Put, Value};
+use ringfort_proto::app::turn::Turn;
+use ringfort_proto::control::format::Level;
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::apply::Refusal;
+use ringfort_proto::kv::object::{Action, Stamp};
+use ringfort_proto::kv::strong::operation::etag;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::join::join_all;
+
+/// The rounds of a put whose key other writers keep changing. After that it waits in the backlog.
+const PUT_TRIES: usize = 8;
+/// The delivery retry interval while a single bucket is restored. It is fixed, because such a restore does not record
+/// its start time.
+const BUCKET_RESTORE_RETRY_MS: u64 = 30_000;
+
+pub(super) fn content_of(value: &Value) -> Result<(String, Vec<u8>), String> {
+    let (content_type, body) = match value {
+        Value::Json(json) => ("application/json", json.get().into()),
+        Value::Text(text) => ("text/plain;charset=UTF-8", text.as_str().into()),
+        Value::Base64(text) => ("application/octet-stream", codec::from_base64(text).ok_or("a put is damaged")?),
+    };
+    Ok((content_type.to_owned(), body))
+}
+
+impl Objects {
+    /// The delay before the next delivery attempt, or `None` unless all these puts wait for a restore. Each attempt
+    /// writes the row, so the delay grows with the restore's duration.
+    pub(super) fn restore_retry_delay_ms(&self, puts: &[Put]) -> Option<u64> {
+        let view = self.control.view();
+        if puts.is_empty() || puts.iter().any(|put| view.check_open(&put.bucket).is_ok()) {
+            return None;
+        }
+
+        let elapsed_ms = self.cluster.time_ms().saturating_sub(view.state.sections.restored_ms);
+        Some(if view.state.is_being_restored() { elapsed_ms / 4 } else { BUCKET_RESTORE_RETRY_MS })
+    }
+
+    /// Delivers puts concurrently, and returns the indexes of the delivered ones with the first error. Puts for the
+    /// same key or job group are delivered in order, and stop at their first failure.
+    pub(super) async fn deliver_all(
+        &self,
+        object: &ResolvedObject,
+        turn: &Turn,
+    ) -> (BTreeSet<usize>, Result<(), String>) {
+        let mut sequences = BTreeMap::<_, Vec<_>>::new();
+        for (index, put) in turn.row().out.iter().enumerate() {
+            sequences.entry((&put.bucket, put.group().unwrap_or(&put.key))).or_default().push((index, put));
+        }
+
+        let arrived = &Mutex::new(BTreeSet::new());
+        let sequences = sequences.values().map(|sequence| async move {
+            for (index, put) in sequence {
+                self.deliver(object, turn, (*index, put)).await?;
+                arrived.lock().insert(*index);
+            }
+            Ok(())
+        });
+        let outcome = join_all(sequences).await.into_iter().collect();
+        (std::mem::take(&mut arrived.lock()), outcome)
+    }
+
+    async fn deliver(&self, object: &ResolvedObject, turn: &Turn, (index, put): (usize, &Put)) -> Result<(), String> {
+        let Put { bucket, key, value, job, .. } = put;
+        let manifest = &object.package.manifest;
+        // A client with write access could forge a row, so deliver only to buckets that some version of the app was
+        // allowed to write.
+        let is_allowed = if !manifest.buckets.contains_key(bucket) {
+            self.control.state().sections.app_site.outputs.contains(bucket)
+        } else if job.is_some() {
+            manifest.is_queue(bucket)
+        } else {
+            manifest.accepts_puts(bucket)
+        };
+        if !is_allowed {
+            return Err(format!("app.toml allows no puts into bucket `{}`", truncate(bucket, 64).escape_debug()));
+        }
+        self.control.view().check_open(bucket).map_err(without_outcome)?;
+
+        let (content_type, body) = content_of(value)?;
+        if let Some(options) = job {
+            let once = format!("object {key}");
+            let put = self.job_queues.put(bucket, options, (content_type, &body), Some(once.as_bytes()), None);
+            return put.await.map(drop).map_err(|error| format!("queue `{bucket}`: {}", without_outcome(error)));
+        }
+
+        let action = Action::Put { content_type, body: Blob(body.into()), ttl_ms: None };
+        self.put_in_order(object, turn, (index, put), action).await.map_err(without_outcome)
+    }
+
+    /// Follows the steps of [`ringfort_proto::app::put_order`].
+    async fn put_in_order(
+        &self,
+        object: &ResolvedObject,
+        turn: &Turn,
+        (index, put): (usize, &Put),
+        action: Action,
+    ) -> Result<(), NodeError> {
+        let key = Key::new(put.key.as_str().into())?;
+        let write = async |options| self.keys.put(&put.bucket, key.clone(), action.clone(), options).await.map(drop);
+        let older_than = |stamp| WriteOptions { if_older_than: Some(stamp), ..WriteOptions::default() };
+        let view = self.control.view();
+        if view.state.level() < Level::FOUR {
+            return write(WriteOptions::default()).await;
+        }
+
+        let bucket = view.named(&put.bucket)?;
+        let commit = put.committed.filter(|commit| commit.is_comparable(bucket.id, view.state.sections.restored_ms));
+        let is_late = commit.is_some() && turn.is_late(index);
+        let mut options = commit.map(|commit| older_than(commit.stamp));
+        for _ in 0..PUT_TRIES {
+            let is_refused = match options.take() {
+                None => false,
+                Some(options) => match write(options).await {
+                    Err(NodeError::Refused(Refusal::ConditionFailed)) => true,
+                    // Another owner of an `lww` key may have a higher stamp.
+                    Err(NodeError::OutcomeUnknown { acked_by }) if !acked_by.is_empty() => false,
+                    result => return result,
+                },
+            };
+
+            let found = self.keys.read_key(&IndexKey::new(bucket.id, &key), None).await?;
+            let top = found.and_then(|object| object.top());
+            let now_ms = self.keys.stamp_ms(&view, bucket.id);
+            let is_superseded = match (commit, top) {
+                (Some(commit), Some((stamp, _))) => commit.is_superseded_by(stamp, now_ms),
+                // A read shows no deletion of a strong key, but the condition has met it.
+                _ => is_refused,
+            };
+            if is_late && is_superseded {
+                return Ok(());
+            }
+
+            let row = self.keys.strong().read(&object.key).await?;
+            if row.map(|row| etag(row.dot)).as_ref() != turn.etag() {
+                return Err(Refusal::ConditionFailed.into());
+            }
+            options = Some(if bucket.definition.kind.is_strong() {
+                let if_match = top.map(|(_, dot)| vec![etag(dot)]);
+                WriteOptions { if_absent: if_match.is_none(), if_match, ..WriteOptions::default() }
+            } else {
+                older_than(Stamp::after(now_ms, top.map(|(stamp, _)| stamp)))
+            });
+        }
+        Err(NodeError::Busy)
+    }
+
+    /// Fixes the order of a method's puts. A bucket that a restore keeps closed has yet to get its values.
+    pub(super) fn stamp_puts(&self, puts: &mut [Put]) {
+        let view = self.control.view();
+        for put in puts.iter_mut().filter(|put| put.job.is_none() && view.state.level() >= Level::FOUR) {
+            let Ok(bucket) = view.check_open(&put.bucket).and_then(|()| view.named(&put.bucket)) else { continue };
+
+            // An object can commit several times in a millisecond.
+            let now = Stamp::after(self.keys.stamp_ms(&view, bucket.id), None);
+            let mut last = self.last_put_stamp.lock();
+            *last = if last.0 >> 16 == now.0 >> 16 { Stamp(last.0 + 1) } else { now };
+            put.committed = Some(Commit { bucket: bucket.id, stamp: *last });
+        }
+    }
+}

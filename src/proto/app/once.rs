@@ -1,0 +1,101 @@
+//! How an object remembers a call with a `once` key. The key belongs to its caller and its argument.
+//!
+//! ```text
+//! #KEY(16)ARGUMENT(8)   hashes in base64url: of method, caller and key; of the argument
+//! METHOD/KEY            a key that stands for any caller and argument
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+use crate::queue::id::JobId;
+use ringfort_base::{checksum, codec};
+
+/// Whose a `once` key is, and for which argument. Sent between nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnceScope {
+    caller: [u8; 16],
+    argument: [u8; 6],
+}
+
+impl OnceScope {
+    /// `argument` is JSON. Its spaces and the order of its fields do not count.
+    #[must_use]
+    pub fn new(caller: &[u8], argument: Option<&str>) -> Self {
+        let text = argument.unwrap_or_default();
+        let canonical = serde_json::from_str(text).map(|mut value: serde_json::Value| {
+            value.sort_all_objects();
+            value.to_string()
+        });
+        let [a, b, c, d, e, f, ..] = checksum::sha256_16(&[canonical.as_deref().unwrap_or(text).as_bytes()]);
+        Self { caller: checksum::sha256_16(&[caller]), argument: [a, b, c, d, e, f] }
+    }
+}
+
+/// The `once` key of one call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OnceKey {
+    /// What the row stores.
+    pub stored: String,
+    /// The length of its part that does not depend on the argument.
+    key_bytes: usize,
+    /// The key without a scope, as a row from before format level 4 may have it.
+    unscoped: Option<String>,
+}
+
+/// How a remembered call relates to a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Repeat {
+    SameArgument,
+    OtherArgument,
+}
+
+impl OnceKey {
+    #[must_use]
+    pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
+        let unscoped = format!("{method}/{once}");
+        let Some(OnceScope { caller, argument }) = scope else {
+            return Self { key_bytes: unscoped.len(), stored: unscoped, unscoped: None };
+        };
+
+        let hash = checksum::sha256_16(&[&caller, unscoped.as_bytes()]);
+        let key = format!("#{}", codec::base64url(hash.split_at(12).0));
+        // A job's key has no scope, and no other caller may get its result.
+        let unscoped = JobId::parse(once).is_none().then_some(unscoped);
+        Self { key_bytes: key.len(), stored: key + &codec::base64url(&argument), unscoped }
+    }
+
+    /// `None` if `remembered` is another key.
+    #[must_use]
+    pub fn compare(&self, remembered: &str) -> Option<Repeat> {
+        if remembered == self.stored || self.unscoped.as_deref() == Some(remembered) {
+            return Some(Repeat::SameArgument);
+        }
+        let has_argument = self.key_bytes < self.stored.len();
+        (has_argument && remembered.get(..self.key_bytes) == self.stored.get(..self.key_bytes))
+            .then_some(Repeat::OtherArgument)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{OnceKey, OnceScope, Repeat};
+
+    fn key(caller: &str, argument: &str) -> OnceKey {
+        OnceKey::new("book", "1", Some(OnceScope::new(caller.as_bytes(), Some(argument))))
+    }
+
+    #[test]
+    fn a_key_belongs_to_its_caller_and_its_argument() {
+        let first = key("van-1", r#"{"a":1,"b":2}"#).stored;
+
+        assert_eq!(key("van-1", r#"{ "b": 2, "a": 1 }"#).compare(&first), Some(Repeat::SameArgument));
+        assert_eq!(key("van-1", r#"{"a":2,"b":2}"#).compare(&first), Some(Repeat::OtherArgument));
+        assert_eq!(key("van-2", r#"{"a":1,"b":2}"#).compare(&first), None);
+    }
+
+    #[test]
+    fn a_key_from_before_the_update_still_counts() {
+        assert_eq!(key("van-1", "1").compare("book/1"), Some(Repeat::SameArgument));
+        assert_eq!(OnceKey::new("book", "1", None).compare("book/12"), None);
+    }
+}

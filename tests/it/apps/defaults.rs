@@ -1,0 +1,142 @@
+//! The safe defaults of an app: `once` keys, outages of its servers, compressed bodies, the site's own values and bound tokens.
+
+use std::io::Read;
+
+use flate2::Compression;
+use flate2::read::GzEncoder;
+use serde_json::{Value, json};
+
+use crate::support::api::{ask, get};
+use crate::support::apps::{Vendor, apply, ctx, set, start_app};
+use crate::support::objects::{self, until};
+use crate::support::queues::{put, until_drained};
+use crate::support::receiver::Receiver;
+use crate::support::sources::server_that_says;
+use crate::support::{call, client, eventually};
+
+fn gzip(plain: &[u8]) -> Vec<u8> {
+    let mut packed = Vec::new();
+    GzEncoder::new(plain, Compression::fast()).read_to_end(&mut packed).unwrap();
+    packed
+}
+
+#[tokio::test]
+async fn a_once_key_belongs_to_its_caller_and_its_argument() {
+    let (vendor, node, _owner) = objects::start("").await;
+    let url = node.url().await;
+    let add = async |device: &str, argument: Value| {
+        ctx(&vendor.device(&url, device), json!(["call", "Counter", "shared", "add", argument, { "once": "1" }])).await
+    };
+
+    assert_eq!(add("m-1", json!({ "kwh": 10 })).await, 1);
+    assert_eq!(add("m-2", json!({ "kwh": 10 })).await, 2);
+    assert_eq!(add("m-1", json!({ "kwh": 10 })).await, 1);
+    assert_eq!(add("m-1", json!({ "kwh": 1000 })).await["code"], "idempotency_key_reused");
+
+    for (name, count) in [("erp", 3), ("crm", 4)] {
+        let program = node.client(name, &["data"]).await;
+        assert_eq!(ctx(&program, json!(["call", "Counter", "shared", "add", 0, { "once": "1" }])).await, count);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_outlast_the_outage_of_a_server_in_their_order() {
+    let code = "export async function work({ value }, ctx) {
+          const response = await ctx.fetch('erp', '', { method: 'POST', body: [{ id: value }] });
+          if (!response.ok) throw new Error('refused');
+        }";
+    let (_vendor, _node, owner) = start_app("queues.q.to = 'app:work'\nservers.erp = {}", code).await;
+    let erp = Receiver::start().await;
+    erp.answer_with(502);
+    ask(&owner, "PUT", "app/servers/erp", json!({ "url": erp.url })).await;
+    for job in ["first", "second"] {
+        put(&owner, "group=g&tries=1", job).await;
+    }
+
+    eventually("three runs", async || (erp.requests().len() >= 3).then_some(())).await;
+    erp.answer_with(200);
+    until_drained(&owner).await;
+    let mut sent: Vec<_> = erp.requests().into_iter().map(|(_, body)| body).collect();
+    sent.dedup();
+    assert_eq!(sent, [r#"[{"id":"first"}]"#, r#"[{"id":"second"}]"#]);
+
+    erp.answer_with(500);
+    put(&owner, "tries=1", "wrong").await;
+    until(&owner, "/v1/queue/q/dead", "refused", true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compressed_requests_and_responses_reach_the_app_plain() {
+    let code = "export default {
+          fetch: async (request, ctx) => new Response(await request.text() + await (await ctx.fetch('erp', '')).text()),
+        };";
+    let (_vendor, _node, owner) = start_app("servers.erp = {}", code).await;
+    let body = gzip(b" and a price");
+    let head = format!("HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\n\r\n", body.len());
+    let url = server_that_says([head.as_bytes(), &body].concat()).await;
+    ask(&owner, "PUT", "app/servers/erp", json!({ "url": url })).await;
+    let send = async |coding, body: Vec<u8>| call(&owner, "POST", "/app/", &[("content-encoding", coding)], body).await;
+
+    assert_eq!(send("gzip", gzip(b"a reading")).await.text(), "a reading and a price");
+    assert_eq!(send("gzip", b"a reading".to_vec()).await.problem(), (400, "bad_encoding".to_owned()));
+    assert_eq!(send("br", b"a reading".to_vec()).await.problem(), (415, "bad_encoding".to_owned()));
+    assert_eq!(send("gzip", gzip(&vec![0; 1 << 20])).await.status, 413);
+}
+
+#[tokio::test]
+async fn an_update_keeps_the_address_and_the_schedule_that_the_site_has_changed() {
+    let setup = |port: u16, every: &str| {
+        format!(
+            "buckets.rows = {{}}\nsources.s = {{ from = 'http://127.0.0.1:{port}/a.csv', bucket = 'rows', every = '{every}' }}"
+        )
+    };
+    let (vendor, _node, owner) = start_app(&setup(1, "1h"), "export default {};").await;
+    let own = json!({ "from": "http://127.0.0.1:2/own.csv", "bucket": "rows", "every": "2h" });
+    assert_eq!(ask(&owner, "PUT", "sources/s", own).await.status, 200);
+
+    for (version, declared, in_force) in [("2", "1h", "2h"), ("3", "3h", "3h")] {
+        let plan = apply(&owner, vendor.pack_setup(version, &setup(3, declared))).await;
+        assert!(plan["notes"].to_string().contains("keeps this site's address"), "{plan}");
+        let source = get(&owner, "sources/s").await.to_string();
+        assert!(source.contains("/own.csv") && source.contains(&format!(r#""every":"{in_force}""#)), "{source}");
+    }
+}
+
+#[tokio::test]
+async fn the_address_of_a_version_that_was_rolled_back_is_not_the_sites_own() {
+    let setup = |file: &str| {
+        format!(
+            "buckets.rows = {{}}\nsources.s = {{ from = 'http://127.0.0.1:1/{file}', bucket = 'rows', every = '1h' }}"
+        )
+    };
+    let (vendor, _node, owner) = start_app(&setup("first"), "export default {};").await;
+    apply(&owner, vendor.pack_setup("2", &setup("wrong"))).await;
+    assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
+
+    apply(&owner, vendor.pack_setup("3", &setup("right"))).await;
+    assert!(get(&owner, "sources/s").await.to_string().contains("/right"));
+}
+
+#[tokio::test]
+async fn a_bound_token_works_only_at_its_site() {
+    let (mut vendor, node, owner) = objects::start("").await;
+    vendor.factory.site = Some("north".to_owned());
+    let device = client(&node.url().await, Some(&vendor.factory.token("meters", "m-1", None).unwrap()));
+    let status = async || call(&device, "POST", "/app/ctx", &[], r#"["get", "out", "a"]"#).await.status;
+
+    assert_eq!(status().await, 401);
+    for (name, expected) in [("north", 200), ("south", 401)] {
+        set(&owner, "site_name", name).await;
+        assert_eq!(status().await, expected, "{name}");
+    }
+}
+
+#[test]
+fn an_app_with_pages_and_fleets_is_packed_only_with_the_paths_of_its_devices() {
+    let vendor = Vendor::new();
+    vendor.write("app.js", "export default { fetch: () => new Response() };");
+    vendor.write("app.toml", "name = 'a'\nversion = '1'\nfleets.meters = {}\n[web]\n");
+
+    let refused = vendor.run(&["app", "pack", "--unsigned"]);
+    assert!(refused.code == 65 && refused.err.contains("devices = ["), "{refused:?}");
+}
