@@ -22,6 +22,7 @@ use ringfort_http::{body, lines};
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
+use ringfort_proto::sources::definition::TableOptions;
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::drill;
 use ringfort_transfer::export;
@@ -94,6 +95,10 @@ pub async fn import(
         separator: parse_separator(&query)?,
         sheet: query.text("sheet")?.filter(|sheet| !sheet.is_empty()).map(str::to_owned),
         skip_lines: parse_skip_lines(&query)?,
+        table: TableOptions {
+            no_header: query.text("no_header")?.map(str::to_owned),
+            skip_footer: query.number("skip_footer")?,
+        },
     };
 
     let body = body::stream(body, IMPORT_STALL_TIMEOUT);
@@ -228,6 +233,18 @@ const IMPORT_PARAMETERS: &[Parameter] = &[
         "skip_lines",
         "Lines above the header; by default they are detected, and 0 turns that off",
         ParameterType::Other(|| json!({ "type": "integer", "minimum": 0, "maximum": u32::MAX })),
+        "0",
+    ),
+    parameter::query(
+        "no_header",
+        "The names of the columns of a table without a header, separated by commas",
+        ParameterType::TextUpTo(4096),
+        "id,name",
+    ),
+    parameter::query(
+        "skip_footer",
+        "Rows at the end that are no data. With it, no row is rejected as a possible total, comment or footer",
+        ParameterType::Other(|| json!({ "type": "integer", "minimum": 0, "maximum": 50 })),
         "0",
     ),
 ];

@@ -100,6 +100,12 @@ pub struct ImportArguments {
     /// Lines above the header; 0 takes the first line as the header [default: title lines are detected]
     #[arg(long, value_name = "COUNT")]
     pub skip_lines: Option<u32>,
+    /// The file has no header, and these are its columns, such as id,name
+    #[arg(long, value_name = "NAMES")]
+    pub no_header: Option<String>,
+    /// Rows at the end that are no data; all others are then data [default: a doubtful row is rejected]
+    #[arg(long, value_name = "COUNT")]
+    pub skip_footer: Option<u32>,
     /// Where rows that are not stored are written, with the reason of each [default: FILE.rejected.csv]
     #[arg(long, value_name = "FILE")]
     pub rejected: Option<PathBuf>,
@@ -200,6 +206,8 @@ pub async fn upload(client: &Client, arguments: &ImportArguments, file: ImportFi
             ("separator", arguments.separator.as_deref()),
             ("sheet", arguments.sheet.as_deref()),
             ("skip_lines", arguments.skip_lines.map(|lines| lines.to_string()).as_deref()),
+            ("no_header", arguments.no_header.as_deref()),
+            ("skip_footer", arguments.skip_footer.map(|rows| rows.to_string()).as_deref()),
             ("existing", arguments.resume.then_some("keep")),
         ],
     );

@@ -39,6 +39,7 @@ use ringfort_runtime::lease::LeaseWatch;
 use ringfort_runtime::{Runtime, worker};
 
 mod archive;
+mod body;
 mod columns;
 mod digits;
 mod drift;
@@ -51,7 +52,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 pub mod text;
-mod totals;
 mod unpack;
 mod values;
 mod workbook;
@@ -549,7 +549,15 @@ pub fn is_unicode_text(mut file: &File) -> io::Result<bool> {
 /// For the fuzzer: parses a file without a node. Panics if a row's value is not valid JSON.
 pub fn read_all(bytes: &[u8], format: Format, key: Option<&str>) {
     let key_name = key.map(str::to_owned);
-    let shape = ParseOptions { format, key: key_name, encoding: None, separator: None, sheet: None, skip_lines: None };
+    let shape = ParseOptions {
+        format,
+        key: key_name,
+        encoding: None,
+        separator: None,
+        sheet: None,
+        skip_lines: None,
+        table: Default::default(),
+    };
     if format == Format::Ndjson {
         let _refused = wrapper::find_nested_key(|| Ok(bytes), key);
     }

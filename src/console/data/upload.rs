@@ -13,6 +13,7 @@ use crate::data::imports::Imports;
 use crate::page::{Answer, Page, Section, Visit};
 use crate::upload::{Fields, Upload};
 use crate::{data, page, show};
+use ringfort_proto::sources::definition::TableOptions;
 
 use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::problem::Problem;
@@ -118,6 +119,9 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
     let Ok(skip_lines) = given("skip_lines").map(str::parse).transpose() else {
         return Err("The lines above the header must be a number, such as 2. Nothing was changed.");
     };
+    let Ok(skip_footer) = given("skip_footer").map(str::parse).transpose() else {
+        return Err("The rows of the footer must be a number, such as 1. Nothing was changed.");
+    };
     let shape = ParseOptions {
         format,
         key: given("key").map(str::to_owned),
@@ -125,6 +129,7 @@ fn options(fields: &Fields) -> Result<ImportOptions, &'static str> {
         separator: None,
         sheet: given("sheet").map(str::to_owned),
         skip_lines,
+        table: TableOptions { no_header: given("no_header").map(str::to_owned), skip_footer },
     };
     Ok(ImportOptions { shape, existing: ExistingRow::Replace })
 }

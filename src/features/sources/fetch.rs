@@ -17,7 +17,7 @@ use ringfort_base::checksum::Running;
 use ringfort_base::{compressed, release};
 use ringfort_net::call::{self, Endpoint};
 use ringfort_net::client::Response;
-use ringfort_proto::sources::definition::{Definition, Mode};
+use ringfort_proto::sources::definition::Definition;
 use ringfort_proto::sources::guard::Trouble;
 use ringfort_proto::sources::state::{FileHash, Source};
 use ringfort_runtime::disk::DataDisk;
@@ -197,7 +197,7 @@ async fn download(
             return Err(Failure { retry_after, ..refusal(status) });
         }
     }
-    if source.definition.mode == Mode::Mirror && !response.is_delimited() {
+    if !response.is_delimited() {
         return Err(Failure::new(Trouble::NoLength, "let it send Content-Length or chunks"));
     }
     let text = |name| response.head.headers.get(name).and_then(|value| value.to_str().ok());

@@ -164,13 +164,23 @@ impl Attempt<'_> {
         let mut surveyed = self.sources.imports.survey(file, options).await?;
         let keys = surveyed.take_keys();
         let is_mirror = definition.mode == Mode::Mirror;
-        let (comparison, last_page) = if is_mirror { self.compare(&keys, &facts).await? } else { Default::default() };
+        let (comparison, last_page) = if is_mirror { self.compare(&keys).await? } else { Default::default() };
         // Any other file ends an approval, so that a file which comes back by accident is checked again.
         self.memory.approved.take_if(|approved| *approved != hash);
         let is_approved = self.memory.approved.is_some();
-        let objection = comparison.objection(definition.max_removed).filter(|_| is_mirror && !is_approved);
+        let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
+        let objection = if is_mirror {
+            Comparison { lost_newline, ..comparison }.objection(definition.max_removed)
+        } else {
+            lost_newline.then_some(Trouble::LastLineCut)
+        };
+        let objection = objection.filter(|_| !is_approved);
         self.memory.held = objection.map(|_| hash);
-        let lacks = format!("the file lacks {} of {} rows", comparison.vanished, comparison.keys);
+        let lacks = if is_mirror {
+            format!("the file lacks {} of {} rows", comparison.vanished, comparison.keys)
+        } else {
+            format!("the file has {} rows", keys.rows)
+        };
         if let Some(trouble) = objection.filter(|trouble| !trouble.stores_rows()) {
             return Err(Failure::public(trouble, lacks));
         }
@@ -202,10 +212,8 @@ impl Attempt<'_> {
     }
 
     /// Also returns the last page of the keys that the file lacks.
-    async fn compare(&self, file: &FileKeys, facts: &Facts) -> Result<(Comparison, Vec<Key>), NodeError> {
-        let lost_newline = self.memory.ends_in_newline && facts.ends_in_newline() == Some(false);
-        let mut comparison =
-            Comparison { rows: file.rows, rejected: file.rejected, lost_newline, ..Comparison::default() };
+    async fn compare(&self, file: &FileKeys) -> Result<(Comparison, Vec<Key>), NodeError> {
+        let mut comparison = Comparison { rows: file.rows, rejected: file.rejected, ..Comparison::default() };
         let view = self.sources.control.view();
         let bucket = match view.named(&self.source.definition.bucket) {
             Err(NodeError::NoSuchBucket { .. }) => return Ok((comparison, Vec::new())),
@@ -282,5 +290,6 @@ fn shape(definition: &Definition, head: &[u8]) -> Result<ParseOptions, Failure> 
         separator: definition.separator,
         sheet: definition.sheet.clone(),
         skip_lines: definition.skip_lines,
+        table: definition.table.clone(),
     })
 }

@@ -1,4 +1,4 @@
-//! What can go wrong in a run, and the rules that keep a mirror from following a broken file.
+//! What can go wrong in a run, and the rules that keep a source from following a broken file.
 
 use serde::{Deserialize, Serialize};
 
@@ -35,7 +35,7 @@ impl Trouble {
             Self::NotReady => "the cluster cannot take the import now",
             Self::Denied => "the server refuses or redirects the request",
             Self::TooLarge => "the file is larger than 1 GiB",
-            Self::NoLength => "the server sends no length, so a mirror cannot tell a whole file from a cut-off one",
+            Self::NoLength => "the server sends no length, so a whole file cannot be told from a cut-off one",
             Self::CutOff => "the download broke off, so nothing was stored",
             Self::WebPage => "a web page came in place of the file, so nothing was stored",
             Self::Unreadable => "the file cannot be imported, so nothing was stored",

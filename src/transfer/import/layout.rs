@@ -4,6 +4,7 @@
 //! A first row that fits the rows below it is the header. Any other layout is taken only if the sample leaves no doubt,
 //! because a wrong guess stores wrong data without an error.
 
+mod headless;
 mod subheads;
 
 use std::collections::BTreeSet;
@@ -37,7 +38,7 @@ pub struct Sample<'t> {
     pub line: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Layout {
     pub separator: u8,
     /// Lines of the sample above the header.
@@ -56,6 +57,7 @@ struct Record {
     line: u64,
     fields: Vec<String>,
     begins_quoted: bool,
+    follows_blank_line: bool,
     /// The reader removed a space after each separator.
     is_spaced: bool,
 }
@@ -84,12 +86,13 @@ impl Record {
         self.is_spaced || self.fields.iter().skip(1).any(|field| field.starts_with(' '))
     }
 
-    /// Whether the row could be a header: it has two or more distinct names, and no number or missing value. Only its
-    /// first columns may be unnamed.
+    /// Whether the row could be a header: it has two or more distinct names, no missing value, and no number outside a
+    /// series. Only its first columns may be unnamed.
     fn could_be_header(&self) -> bool {
         let mut names = (0..self.width()).map(|index| self.field(index)).skip_while(|name| name.is_empty());
         let mut seen = BTreeSet::new();
-        names.all(|name| !is_missing(name) && !is_number(name) && seen.insert(name)) && seen.len() > 1
+        let has_series = headless::has_series(self);
+        names.all(|name| !is_missing(name) && (has_series || !is_number(name)) && seen.insert(name)) && seen.len() > 1
     }
 
     /// Whether a column has a name in this row, and only numbers in the rows below.
@@ -114,7 +117,7 @@ pub fn is_number(field: &str) -> bool {
 }
 
 impl Sample<'_> {
-    /// Parses the first rows of the sample. Omits legend lines, and a last row that may be cut off.
+    /// Parses the first rows of the sample. Omits a last row that may be cut off.
     fn records(self, separator: u8) -> Vec<Record> {
         let Ok(mut table) = CsvReader::with_header(self.text, separator, 1) else { return Vec::new() };
         let mut records = Vec::<Record>::new();
@@ -122,12 +125,6 @@ impl Sample<'_> {
         while records.len() <= SAMPLE_ROWS
             && let Ok(Some(row)) = table.next_row()
         {
-            // The header is not known yet, so a field of any earlier row may be a column name.
-            let is_column = |name: &str| records.iter().any(|row| row.fields.iter().any(|field| field == name));
-            if table.detect_legend(records.last().map_or(0, Record::width), is_column) {
-                continue;
-            }
-
             let fields = table.fields();
             let begins_quoted = fields.begins_quoted();
             let is_spaced = table.is_spaced();
@@ -135,6 +132,7 @@ impl Sample<'_> {
                 line: self.line + row.line - 1,
                 fields: fields.iter().map(str::to_owned).collect(),
                 begins_quoted,
+                follows_blank_line: row.follows_blank_line,
                 is_spaced,
             });
         }
@@ -183,6 +181,7 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
     } else {
         find_irregular_layout(sample, separators, is_single_column, shape)?
     };
+    let is_regular = other.is_none();
     let mut layout = match other {
         Some(layout) => layout,
         None => Layout { separator: first?, ..Layout::default() },
@@ -193,12 +192,15 @@ pub fn find(sample: Sample<'_>, separator: Option<u8>, shape: &ParseOptions) -> 
     let margin = margins.min().unwrap_or(0);
     // Earlier releases stored a single empty column under the name "" if another column was the key. Keep doing so, for
     // compatibility.
-    let keeps_margin = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && other.is_none();
+    let keeps_margin = margin == 1 && shape.key.is_some() && shape.sheet.is_none() && is_regular;
     layout.margin = if keeps_margin { 0 } else { margin };
-    if other.is_none() && !first_fits {
+    if is_regular && !first_fits {
         layout.unnamed_columns = unnamed_columns(&records, shape);
     }
 
+    if shape.skip_lines.is_none() && !layout.lacks_first_name {
+        headless::check(&records)?;
+    }
     layout.subheads = Subheads::find(&records, shape.skip_lines.is_none())?;
     Ok(layout)
 }
@@ -319,8 +321,8 @@ fn find_irregular_layout(
     } else {
         None
     };
-    if let Some(Candidate { layout, is_certain: true }) = header {
-        return Ok(Some(layout));
+    if let Some(Candidate { layout, is_certain: true }) = &header {
+        return Ok(Some(layout.clone()));
     }
 
     // Check for a header that lacks its first name. A sheet cannot have one, because each name is above its own column.
@@ -357,7 +359,6 @@ fn find_irregular_layout(
 }
 
 /// A possible header: a row of names whose width matches the rows below it.
-#[derive(Clone, Copy)]
 struct Candidate {
     layout: Layout,
     is_certain: bool,
@@ -405,6 +406,10 @@ fn count_filled_fields(line: Sample<'_>, separator: u8) -> usize {
 fn header_certainty(above: &[usize], records: &[Record], is_single_column: bool) -> Option<bool> {
     let (header, rows) = records.split_first()?;
     let width = header.width();
+    // A footer below an empty line may be longer than a short table.
+    let is_footer = |at: &usize| rows.get(*at..).is_some_and(|rest| rest.iter().all(|row| !row.fits(width)));
+    let footer_at = rows.iter().position(|row| row.follows_blank_line).filter(|at| *at > 1).filter(is_footer);
+    let rows = rows.get(..footer_at.unwrap_or(rows.len()))?;
     let names = header.filled_count();
     let fitting = rows.iter().filter(|row| row.fits(width)).count();
     let titles = above.iter().filter(|filled| **filled > 0).count();

@@ -8,11 +8,11 @@ use std::path::Path;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::import::body::Body;
 use crate::import::columns::{KeyPart, ROW_NUMBER};
-use crate::import::layout::{Layout, SKIP_ADVICE, Sample};
+use crate::import::layout::{SKIP_ADVICE, Sample};
 use crate::import::table::{CsvReader, Fields};
 use crate::import::text::{Encoding, TextReader, ZIP_MAGIC, content_error};
-use crate::import::totals::NonDataRows;
 use crate::import::values::JsonSplitter;
 use crate::import::{columns, exported, layout, table, wrapper};
 use ringfort_base::codec::Blob;
@@ -20,6 +20,7 @@ use ringfort_base::compressed;
 use ringfort_base::limits::{EXPORTED_LINE_BYTES_MAX, IMPORT_ROW_BYTES_MAX, VALUE_BYTES_MAX};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::kv::object::Action;
+use ringfort_proto::sources::definition::TableOptions;
 
 const IMPORT_COLUMNS_MAX: usize = 1024;
 /// Limits the total size of the column names. They go into the control state, which every node holds in memory.
@@ -76,6 +77,7 @@ pub struct ParseOptions {
     pub sheet: Option<String>,
     /// The number of lines above the header. By default, title lines are skipped if they are unambiguous.
     pub skip_lines: Option<u32>,
+    pub table: TableOptions,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,7 +111,7 @@ pub struct Rows<R> {
 }
 
 enum Source<R> {
-    Table { table: CsvReader<TextReader<R>>, header: Header, totals: Box<NonDataRows> },
+    Table { table: Body<TextReader<R>>, header: Header },
     Keyed { values: JsonSplitter<TextReader<R>>, key: String },
     Exported { values: JsonSplitter<TextReader<R>>, is_first: bool },
 }
@@ -120,11 +122,8 @@ struct Header {
     key: Vec<KeyPart>,
     /// Notes about the layout, for the report.
     notes: Vec<String>,
-    layout: Layout,
-    /// The file begins with comment lines, so more of them may stand between its rows.
-    has_comments: bool,
-    /// The user did not give `skip_lines`, so rows of totals are detected too.
-    may_guess: bool,
+    /// Empty columns left of the table.
+    margin: usize,
     /// The number of fields in the header row, including empty ones. `None` for a sheet, whose values are always
     /// aligned.
     fields: Option<usize>,
@@ -138,6 +137,11 @@ impl<R: Read> Rows<R> {
         let (text, skipped) = open_text(from, shape)?;
         let source = match (shape.format, &shape.key) {
             (Format::Csv, _) => open_table(text, shape)?,
+            (Format::Ndjson, _) if shape.table != TableOptions::default() => {
+                return Err(content_error(
+                    "`no_header` and `skip_footer` apply only to a table, and this file is JSON".to_owned(),
+                ));
+            }
             (Format::Ndjson, Some(key)) => match key.split_once(wrapper::ARRAY_PATH_SEPARATOR) {
                 Some((path, key)) => Source::Keyed {
                     values: JsonSplitter::open_nested_array(text, IMPORT_ROW_BYTES_MAX, path),
@@ -154,8 +158,8 @@ impl<R: Read> Rows<R> {
 
     /// Notes for the report about the layout, and about the rows read so far.
     pub fn notes(&self) -> Vec<String> {
-        let Source::Table { header, totals, .. } = &self.source else { return Vec::new() };
-        header.notes.iter().cloned().chain(totals.notes()).collect()
+        let Source::Table { header, table } = &self.source else { return Vec::new() };
+        header.notes.iter().cloned().chain(table.notes()).collect()
     }
 
     /// The names of a table's columns; none for JSON.
@@ -174,10 +178,12 @@ impl<R: Read> Rows<R> {
     /// The next row that is not empty. An error means that the rest of the file is unreadable.
     pub fn next_row(&mut self) -> io::Result<Option<Row>> {
         let read = match &mut self.source {
-            Source::Table { table, header, totals } => next_data_row(table, header, totals)?,
-            Source::Keyed { values, .. } | Source::Exported { values, .. } => values.next_value()?,
+            Source::Table { table, header } => table.next_row(&header.columns)?,
+            Source::Keyed { values, .. } | Source::Exported { values, .. } => {
+                values.next_value()?.map(|row| (row, None))
+            }
         };
-        let Some(table::RowInfo { line, is_too_long }) = read else { return Ok(None) };
+        let Some((table::RowInfo { line, is_too_long, .. }, doubt)) = read else { return Ok(None) };
         self.count += 1;
 
         let entry = match &mut self.source {
@@ -186,7 +192,10 @@ impl<R: Read> Rows<R> {
                 let mib = if is_exported { EXPORTED_LINE_BYTES_MAX } else { IMPORT_ROW_BYTES_MAX } >> 20;
                 Err((1, format!("the row has more than {mib} MiB; is a line end or a closing quote missing?")))
             }
-            Source::Table { table, header, .. } => table_entry(header, table.fields(), self.count),
+            Source::Table { table, header } => match doubt {
+                Some(doubt) => Err((1, doubt.reason())),
+                None => table_entry(header, table.fields(), self.count),
+            },
             Source::Keyed { values, key } => keyed_entry(key, values.text(), self.count),
             Source::Exported { values, is_first } => {
                 if std::mem::take(is_first) {
@@ -226,30 +235,6 @@ pub(super) fn open_text<R: Read>(from: R, shape: &ParseOptions) -> io::Result<(T
     Ok((text, skipped))
 }
 
-/// Reads the next row that is neither a comment nor a total.
-fn next_data_row(
-    table: &mut CsvReader<impl BufRead>,
-    header: &Header,
-    totals: &mut NonDataRows,
-) -> io::Result<Option<table::RowInfo>> {
-    while let Some(row) = table.next_row()? {
-        let is_legend =
-            table.detect_legend(header.columns.len(), |name| header.columns.iter().any(|column| column == name));
-        let fields = table.fields();
-        let may_be_comment = header.has_comments || fields.len() < header.columns.len();
-        if let Some(comment) = fields.get(0).filter(|first| is_legend || may_be_comment && first.starts_with("# ")) {
-            totals.record_comment(row.line, comment);
-            continue;
-        }
-
-        let is_header = header.may_guess && totals.detect_repeated_header(row.line, fields, &header.columns);
-        if row.is_too_long || !(is_header || totals.detect_total(row.line, fields, header.may_guess)) {
-            return Ok(Some(row));
-        }
-    }
-    Ok(None)
-}
-
 fn check_value_sizes(entry: Entry) -> Result<Entry, Rejection> {
     let sizes = entry.values.iter().map(|value| match value {
         Action::Put { body, .. } => body.0.len(),
@@ -283,6 +268,11 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
     let skipped = shape.skip_lines.unwrap_or(0).max(named.is_some().into());
     layout::skip_lines(&mut text, skipped - u32::from(named.is_some()), shape)?;
     let separator = shape.separator.or(named);
+
+    shape.table.check().map_err(content_error)?;
+    if let Some(names) = &shape.table.no_header {
+        return open_headless_table(text, names, (separator, u64::from(skipped) + 1), shape);
+    }
 
     let (head, is_whole) = text.sample()?;
     let sample = Sample { text: head, is_whole, line: u64::from(skipped) + 1 };
@@ -339,19 +329,38 @@ fn open_table<R: Read>(mut text: TextReader<R>, shape: &ParseOptions) -> io::Res
     let key = columns::key_parts(shape.key.as_deref(), &columns)?;
     let fields = shape.sheet.is_none().then_some(table.fields().len());
 
-    if let Some(first) = columns.first().filter(|first| layout::is_number(first)) {
-        notes.push(format!(
-            "the header begins with `{first}`; if that is a value, add a header row, because this row was not stored"
-        ));
-    }
-    notes.extend(layout.subheads.notes());
+    notes.extend(layout.subheads.note());
     for _ in 0..layout.subheads.rows {
         table.next_row()?;
     }
 
-    let may_guess = shape.skip_lines.is_none();
-    let header = Header { columns, key, notes, layout, has_comments: comments > 0, may_guess, fields, has_bom };
-    Ok(Source::Table { table, header, totals: Box::default() })
+    let header = Header { columns, key, notes, margin: layout.margin, fields, has_bom };
+    Ok(Source::Table { table: Body::new(table, shape.table.skip_footer, layout.subheads.doubtful_lines), header })
+}
+
+/// Opens a table whose first row, at `line`, is data. `names` are its columns, separated by commas.
+fn open_headless_table<R: Read>(
+    mut text: TextReader<R>,
+    names: &str,
+    (separator, line): (Option<u8>, u64),
+    shape: &ParseOptions,
+) -> io::Result<Source<R>> {
+    let columns: Vec<String> = names.split(',').map(|name| name.trim().to_owned()).collect();
+    check_header(&columns)?;
+    let key = columns::key_parts(shape.key.as_deref(), &columns)?;
+
+    let has_bom = text.has_bom();
+    let table = match (&shape.sheet, separator) {
+        (Some(_), _) => CsvReader::from_sheet(text, line),
+        (None, Some(separator)) => CsvReader::with_header(text, separator, line)?,
+        (None, None) => {
+            let separator = table::detect_separator(text.sample()?.0, line)?;
+            CsvReader::with_header(text, separator, line)?
+        }
+    };
+    // A row with more values than names is rejected, also in a sheet.
+    let header = Header { fields: Some(columns.len()), columns, key, notes: Vec::new(), margin: 0, has_bom };
+    Ok(Source::Table { table: Body::new(table, shape.table.skip_footer, Vec::new()), header })
 }
 
 /// Parses the `sep=;` line that some programs write before the header. Returns the separator and the line's length.
@@ -396,7 +405,7 @@ pub fn check_header(columns: &[String]) -> io::Result<()> {
 /// A row as one JSON object of strings in header order.
 fn table_entry(header: &Header, fields: &Fields, number: u64) -> Result<Entry, Rejection> {
     let columns = &header.columns;
-    let margin = header.layout.margin;
+    let margin = header.margin;
     let width = margin + columns.len();
     let width_mismatch =
         |at: usize| (to_u64(at) + 1, format!("the row has {} fields, the header {width}", fields.len()));

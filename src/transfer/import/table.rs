@@ -9,8 +9,6 @@ use crate::import::text::content_error;
 use ringfort_base::limits::IMPORT_ROW_BYTES_MAX;
 
 pub const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// How many consecutive lines of a legend may be remarks that explain no column, such as a copyright notice.
-const LEGEND_REMARKS_MAX: u8 = 3;
 
 /// How many rows are examined to detect the separator and the layout.
 pub const SAMPLE_ROWS: usize = 50;
@@ -26,10 +24,6 @@ pub struct CsvReader<R> {
     is_spaced: bool,
     /// `line` counts the rows of a sheet, ignoring line breaks in cells.
     is_sheet: bool,
-    /// An empty row lies above the one that was read last.
-    follows_blank_line: bool,
-    /// How many more remarks the current legend may have. `None` outside a legend.
-    legend_remarks_left: Option<u8>,
     fields: Fields,
 }
 
@@ -86,21 +80,12 @@ pub struct RowInfo {
     pub line: u64,
     /// The row exceeds the size limit, and its fields were dropped.
     pub is_too_long: bool,
+    pub follows_blank_line: bool,
 }
 
 impl<R: BufRead> CsvReader<R> {
     pub fn new(from: R, separator: u8, line: u64) -> Self {
-        Self {
-            from,
-            separator,
-            line,
-            after_cr: false,
-            is_spaced: false,
-            is_sheet: false,
-            follows_blank_line: false,
-            legend_remarks_left: None,
-            fields: Fields::default(),
-        }
+        Self { from, separator, line, after_cr: false, is_spaced: false, is_sheet: false, fields: Fields::default() }
     }
 
     /// Reads a sheet that was converted to CSV. `row` is the sheet's row number at which `from` begins.
@@ -130,40 +115,22 @@ impl<R: BufRead> CsvReader<R> {
         &self.fields
     }
 
+    /// Exchanges the fields of the row that was read last, so that no row needs an allocation.
+    pub fn swap_fields(&mut self, other: &mut Fields) {
+        std::mem::swap(&mut self.fields, other);
+    }
+
     /// Reads the next row that has any text. Fails if its quotes leave the end of the row unclear.
     pub fn next_row(&mut self) -> io::Result<Option<RowInfo>> {
+        let mut follows_blank_line = false;
         loop {
             let row = self.read_row()?;
             // Skip rows of only separators, which spreadsheets leave for cleared cells, or of only spaces.
             if row.is_none_or(|row| row.is_too_long) || !self.fields.text.trim_ascii().is_empty() {
-                return Ok(row);
+                return Ok(row.map(|row| RowInfo { follows_blank_line, ..row }));
             }
-            self.follows_blank_line = true;
+            follows_blank_line = true;
         }
-    }
-
-    /// Whether the row that was read last belongs to a legend, a text that explains the columns. A legend begins below
-    /// an empty line with `COLUMN: a sentence`, and continues with such lines and a few other sentences. Call this once
-    /// per row, because it tracks where the legend ends.
-    pub fn detect_legend(&mut self, columns: usize, is_column: impl Fn(&str) -> bool) -> bool {
-        let follows_blank_line = std::mem::take(&mut self.follows_blank_line);
-        let remarks_left = self.legend_remarks_left.take();
-        if self.fields.len() >= columns || !(follows_blank_line || remarks_left.is_some()) {
-            return false;
-        }
-
-        let first = self.fields.get(0).unwrap_or_default();
-        let is_sentence = first.split_whitespace().count() > 2 && !first.contains(['\t', ';', '|']);
-        let has_values = self.fields.iter().skip(1).any(|field| !field.starts_with(' '));
-        if !is_sentence || has_values {
-            return false;
-        }
-
-        self.legend_remarks_left = match first.split_once(": ") {
-            Some((name, _)) if is_column(name) => Some(LEGEND_REMARKS_MAX),
-            _ => remarks_left.and_then(|left| left.checked_sub(1)),
-        };
-        self.legend_remarks_left.is_some()
     }
 
     fn read_row(&mut self) -> io::Result<Option<RowInfo>> {
@@ -180,7 +147,7 @@ impl<R: BufRead> CsvReader<R> {
                     return Err(content_error(format!("line {quoted_at}: a quote is opened and never closed")));
                 }
                 self.fields.end_field();
-                return Ok(first_line.map(|line| RowInfo { line, is_too_long }));
+                return Ok(first_line.map(|line| RowInfo { line, is_too_long, follows_blank_line: false }));
             }
 
             let mut used = 0;
@@ -235,7 +202,7 @@ impl<R: BufRead> CsvReader<R> {
             }
             if is_row_complete {
                 self.fields.end_field();
-                return Ok(first_line.map(|line| RowInfo { line, is_too_long }));
+                return Ok(first_line.map(|line| RowInfo { line, is_too_long, follows_blank_line: false }));
             }
         }
     }
@@ -307,7 +274,7 @@ mod tests {
         let text = format!("a{}\nb,c\n", ",".repeat(IMPORT_ROW_BYTES_MAX));
         let mut table = CsvReader::new(text.as_bytes(), b',', 1);
 
-        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 1, is_too_long: true }));
-        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 2, is_too_long: false }));
+        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 1, is_too_long: true, follows_blank_line: false }));
+        assert_eq!(table.next_row().unwrap(), Some(RowInfo { line: 2, is_too_long: false, follows_blank_line: false }));
     }
 }

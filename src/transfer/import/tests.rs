@@ -13,7 +13,15 @@ mod workbooks;
 const NOW_MS: u64 = 1_800_000_000_000;
 
 fn shape(format: Format, key: Option<&str>) -> ParseOptions {
-    ParseOptions { format, key: key.map(str::to_owned), encoding: None, separator: None, sheet: None, skip_lines: None }
+    ParseOptions {
+        format,
+        key: key.map(str::to_owned),
+        encoding: None,
+        separator: None,
+        sheet: None,
+        skip_lines: None,
+        table: Default::default(),
+    }
 }
 
 /// Gives a few bytes at a time.
@@ -128,7 +136,8 @@ fn a_bad_row_costs_itself_and_its_line_is_right() {
 fn a_header_that_is_none_is_refused_with_the_reason() {
     let refused = |file: &str| csv(file.as_bytes()).unwrap_err();
     assert!(refused("").contains("there is none"));
-    assert!(refused("1,b,1\n1,2,3\n").starts_with("columns 1 and 3 of the header row have the same name, `1`; if the"));
+    assert!(refused("1,b,1\n1,2,3\n").starts_with("line 1 looks like data"));
+    assert!(refused("1,b,1\nx,y,z\n").starts_with("columns 1 and 3 of the header row have the same name, `1`; if the"));
     assert!(refused("a;b,c\n1;2,3\n").contains("2 with `,`, 2 with `;`"));
     assert!(
         refused("Inventory of 2024\n1;a\n2;b\n").starts_with("line 1 has one column, and the rows below it have 2")

@@ -116,7 +116,7 @@ impl<R: BufRead> JsonSplitter<R> {
 
     fn read_line(&mut self) -> io::Result<Option<RowInfo>> {
         self.text.clear();
-        let mut row = RowInfo { line: self.line, is_too_long: false };
+        let mut row = RowInfo { line: self.line, is_too_long: false, follows_blank_line: false };
         let mut is_empty = true;
         loop {
             let chunk = self.from.fill_buf()?;
@@ -173,7 +173,7 @@ impl<R: BufRead> JsonSplitter<R> {
                     break;
                 }
 
-                row.get_or_insert(RowInfo { line: self.line, is_too_long: false });
+                row.get_or_insert(RowInfo { line: self.line, is_too_long: false, follows_blank_line: false });
                 self.text.push(*byte);
                 match byte {
                     _ if escaped => escaped = false,

@@ -249,7 +249,8 @@ async fn what_does_not_arrive_whole_stores_nothing_and_says_why() {
         format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{file}\r\n0\r\n\r\n", file.len());
     define(&site.client, "chunked", &server_that_says(chunked).await, Value::Null).await;
     define(&site.client, "add", &says("").await, json!({ "mode": "add" })).await;
-    for name in ["chunked", "add", "s5", "s6"] {
+    assert_fails(&settled(&site.client, "add", 1).await, "sends no length");
+    for name in ["chunked", "s5", "s6"] {
         let source = settled(&site.client, name, 1).await;
         assert_eq!((counts(&source), &source["failure"]), ([5, 0, 0, 0, 0], &Value::Null), "{name}");
     }
@@ -273,6 +274,23 @@ async fn a_scheduled_run_skips_an_unchanged_file_and_a_run_by_hand_does_not() {
     }
     assert_eq!(counts(&order(&site.client, "url", "run", Value::Null).await), [0, 1, 0, 4, 0]);
     assert_eq!(get(&site.client, "kv/url/own").await, 1);
+}
+
+#[tokio::test]
+async fn a_source_that_is_no_mirror_holds_a_cut_file_back_and_a_restore_keeps_its_table_options() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", "a,129910\nTotal,129910\n");
+    let options = json!({ "mode": "add", "no_header": "id,price", "skip_footer": 1 });
+    assert_eq!(counts(&create(&site.client, "s", &site.nginx.url("s.csv"), options).await), [1, 0, 0, 0, 0]);
+
+    assert!(site.offer("a,5\nb,12").await["failure"].is_string());
+    assert_eq!(get(&site.client, "kv/s/a").await, json!({ "id": "a", "price": "129910" }));
+
+    let restored = Node::start(&site.dir.path().join("restored")).await;
+    let backup = call(&site.client, "GET", "/v1/backup", &[], "").await.body;
+    assert_eq!(call(&restored.owner(), "POST", "/v1/restore", &[], backup).await.status, 200);
+    let source = get(&restored.owner(), "sources/s").await.to_string();
+    assert!(source.contains(r#""no_header":"id,price""#) && source.contains(r#""skip_footer":1"#), "{source}");
 }
 
 #[tokio::test]

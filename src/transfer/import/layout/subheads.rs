@@ -12,12 +12,12 @@ const BODY_ROWS_MIN: usize = 3;
 /// The labels in the first column of a row of units, in lower case.
 const UNIT_LABELS: [&str; 6] = ["unit", "units", "einheit", "einheiten", "unité", "unités"];
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Subheads {
     /// How many rows directly below the header are certainly part of it.
     pub rows: usize,
-    /// The line of a row that may be part of the header, but is read as data.
-    suspect: Option<u64>,
+    /// The lines of the rows that may be part of the header, or data.
+    pub doubtful_lines: Vec<u64>,
 }
 
 fn is_word(field: &str) -> bool {
@@ -61,22 +61,16 @@ impl Subheads {
         let has_no_key = |row: &Record| matches!(row.field(0), "" | "[0]");
 
         let mut rows = 0;
-        if may_guess && index == 0 && is_units {
+        if index == 0 && is_units {
             rows = 1 + top.iter().skip(1).take_while(|row| is_heading(row) && has_no_key(row)).count();
         }
-        Ok(Self { rows, suspect: top.iter().skip(rows).find(|row| is_heading(row)).map(|row| row.line) })
+        let doubtful_lines = top.iter().skip(rows).filter(|row| is_heading(row)).map(|row| row.line).collect();
+        Ok(Self { rows, doubtful_lines })
     }
 
-    pub fn notes(self) -> impl Iterator<Item = String> {
-        let left_out = (self.rows > 0).then(|| {
-            format!(
-                "the header has {} rows with that of the units, and only the first was read; `--skip-lines` keeps \
-                 the others as data",
-                self.rows + 1
-            )
-        });
-        let suspect =
-            self.suspect.map(|line| format!("line {line} has words above columns of numbers, but it was read as data"));
-        left_out.into_iter().chain(suspect)
+    pub fn note(&self) -> Option<String> {
+        (self.rows > 0).then(|| {
+            format!("the header has {} rows with that of the units, and only the first was read", self.rows + 1)
+        })
     }
 }

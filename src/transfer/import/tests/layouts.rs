@@ -3,6 +3,7 @@
 use super::{csv, read, shape};
 use crate::import::is_web_page;
 use crate::import::rows::{Format, ParseOptions, Rows, too_few_valid_message};
+use ringfort_proto::sources::definition::TableOptions;
 
 fn skipping(lines: u32) -> ParseOptions {
     ParseOptions { skip_lines: Some(lines), ..shape(Format::Csv, None) }
@@ -143,7 +144,7 @@ fn words_above_numbers_are_left_out_named_or_refused() {
 
     let offline = format!("name,vac,pac,pdc\nm0,off,off,off\n{READINGS}");
     assert_eq!(csv(offline.as_bytes()).unwrap().len(), 6);
-    assert!(notes(&offline)[0].starts_with("line 2 has words above"));
+    assert!(csv(offline.as_bytes()).unwrap()[0].starts_with("2 1: this row may be a part of the header"));
 
     let site = format!(
         "Source,Place,Latitude,Longitude,Version\nSurvey,7,40.5,-108.5,v3\nYear,Month,Day,Watts,\n{}",
@@ -159,7 +160,10 @@ fn a_short_table_is_found_between_its_title_and_its_legend() {
         "\ng: the light on the plane\nh: the sun, in degrees\nt: the air at 2 m\n\nMade by a survey, 2001-2021\n";
     let rows = csv(format!("{title}time,g,h,t\n{READINGS}{READINGS}{legend}").as_bytes()).unwrap();
 
-    assert_eq!(rows.len(), 10, "{rows:?}");
+    assert_eq!(
+        rows.iter().map(|row| row.contains("may be a footer")).collect::<Vec<_>>(),
+        [[false; 10].as_slice(), &[true; 4]].concat()
+    );
     assert_eq!(rows[0], r#"9 1={"time":"1","g":"2","h":"3","t":"4"}"#);
 }
 
@@ -181,8 +185,26 @@ fn the_second_header_of_two_joined_files_is_left_out() {
 }
 
 #[test]
-fn a_header_that_may_be_data_is_named() {
-    assert!(notes("1001,Berlin,3.5\n1002,Bonn,4.5\n")[0].starts_with("the header begins with `1001`"));
+fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
+    let hex = "9f3ac01e-aa,x\nb7c9e2f0-1c,y\n";
+    for file in ["1001,Berlin\n1002,Bonn\n", "M-0001,Works\nM-0002,Plant 2\n", "a,2026-12-01\nb,2026-12-02\n", hex] {
+        assert!(csv(file.as_bytes()).unwrap_err().starts_with("line 1 looks like data"), "{file}");
+
+        let table = TableOptions { no_header: Some("id, name".to_owned()), skip_footer: None };
+        let rows = read(file.as_bytes(), &ParseOptions { table, ..shape(Format::Csv, None) }).unwrap();
+        assert!(rows.len() == 2 && rows[0].starts_with("1 ") && rows[0].contains(r#","name":"#), "{rows:?}");
+    }
+    assert!(csv(b"4711\n4712\n").is_err() && csv(b"4711,7\n").is_err());
+    assert_eq!(read(b"site,7\na,1\n", &skipping(0)).unwrap(), [r#"2 a={"site":"a","7":"1"}"#]);
+    assert_eq!(csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);
+}
+
+#[test]
+fn a_header_of_hours_is_found_below_a_title() {
+    let prices = |zone| format!("Zone {zone};  91,01;  92,02;  90,03;  94,04;  95,05;\n");
+    let file = format!("Operator;Issued;;Prices\n\n;1;2;3;4;5;\n{}{}{}", prices("A"), prices("B"), prices("C"));
+    let rows = csv(file.as_bytes()).unwrap();
+    assert!(rows.len() == 3 && rows[0].starts_with(r#"4 Zone A={"":"Zone A","1":"#), "{rows:?}");
 }
 
 #[test]

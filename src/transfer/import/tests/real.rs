@@ -5,6 +5,7 @@ use std::io::Write;
 use super::{csv, read, shape};
 use crate::import::Survey;
 use crate::import::rows::{Format, ParseOptions};
+use ringfort_proto::sources::definition::TableOptions;
 
 fn keyed(key: &str) -> ParseOptions {
     shape(Format::Csv, Some(key))
@@ -26,7 +27,7 @@ fn comment_lines_are_skipped_however_many_and_however_padded() {
         ["# Sites\n", "# Sites,\n#,\n,\n", "\"# of March, 2026\",\n# in a, b, c\n\n", &"# a note\n".repeat(60)]
     {
         let line = comments.lines().count() + 2;
-        let rows = csv(format!("{comments}{table}# the end\n").as_bytes()).unwrap();
+        let rows = csv(format!("{comments}{table}").as_bytes()).unwrap();
         assert_eq!(
             (rows.len(), rows[0].clone()),
             (2, format!(r#"{line} a={{"id":"a","site":"north"}}"#)),
@@ -39,8 +40,6 @@ fn comment_lines_are_skipped_however_many_and_however_padded() {
     let list = b"# blocked\nserial\nA1\n";
     assert!(csv(list).unwrap_err().contains("`--skip-lines 0` or `--skip-lines 1`"));
     assert_eq!(read(list, &keyed("serial")).unwrap(), [r#"3 A1={"serial":"A1"}"#]);
-    let (rows, notes) = imported("id,n\na,1\n# a note\nb,2\n", shape(Format::Csv, None)).unwrap();
-    assert!(rows.len() == 2 && notes.starts_with("line 3 (`# a note`) is a comment"), "{notes}");
     let unclear = csv(format!("# Sites\n# north,south\n{table}").as_bytes()).unwrap_err();
     assert!(unclear.contains("`--skip-lines 1` or `--skip-lines 2`"), "{unclear}");
 }
@@ -97,25 +96,28 @@ fn a_key_is_several_columns_or_the_number_of_the_row() {
 }
 
 #[test]
-fn a_total_is_left_out_if_it_is_a_sum_and_named_either_way() {
-    let outcome =
-        |file: &str| imported(file, shape(Format::Csv, None)).map(|(rows, notes)| (rows.len(), notes)).unwrap();
-    let left_out =
-        "line 4 (`Summe:`) has the sum of the rows above it, so it was left out; `--skip-lines` keeps such rows";
-    let key = "the keys are from the first column, `id`; `--key` chooses another";
-    assert_eq!(outcome("id;kg\na;1,5\nb;2,25\nSumme:;3,75\n"), (2, format!("{left_out}; {key}")));
-    assert_eq!(outcome("id,n\na,2\nb,2\nSubtotal,4\nc,4\nd,5\nSubtotal,9\nGrand Total,13\n").0, 4);
-    for data in [
-        "brand,id\nShell,1\nAral,2\nTotal,3\n",
-        "brand,n,city\na,4,Bonn\nb,6,Ulm\nTotal,10,Essen\n",
-        "of,n\nused,30\nfree,70\ntotal,100\n",
+fn a_row_that_may_be_no_data_is_rejected_until_the_footer_is_named() {
+    for (last, what) in [
+        ("Summe:;3,75;", "a total"),
+        ("total;100;", "a total"),
+        ("# 2 Pump;7;x", "a comment"),
+        ("Created with a meter app;;", "a footer"),
+        ("\nExported;2027-01-05;", "a footer"),
     ] {
-        assert_eq!(outcome(data).0, 3, "{data}");
+        let file = format!("id;kg;site\na;1,5;x\nb;2,25;y\n{last}\n");
+        let rows = csv(file.as_bytes()).unwrap();
+        assert!(rows.len() == 3 && rows[2].contains(&format!("1: this row may be {what};")), "{rows:?}");
+
+        for (skip_footer, stored) in [(0, 3), (1, 2), (9, 0)] {
+            let table = TableOptions { no_header: None, skip_footer: Some(skip_footer) };
+            let rows = read(file.as_bytes(), &ParseOptions { table, ..shape(Format::Csv, None) }).unwrap();
+            assert!(rows.len() == stored && rows.iter().all(|row| row.contains("={")), "{rows:?}");
+        }
     }
-    let as_it_is = ParseOptions { skip_lines: Some(0), ..shape(Format::Csv, None) };
-    assert_eq!(imported("id,n\na,2\nb,2\nTotal,4\n", as_it_is).unwrap().0.len(), 3);
-    let (rows, notes) = outcome("limit,n\nsingle,1\ndaily,2\ntotal,100\n");
-    assert!(rows == 3 && notes.starts_with("line 4 (`total`) may be a total"), "{notes}");
+
+    for data in ["brand,n,city\na,4,Bonn\nTotal,10,Essen\n", "name,phone\nA B,1\nC D,\nE F,2\nG H,\n"] {
+        assert!(csv(data.as_bytes()).unwrap().iter().all(|row| row.contains("={")), "{data}");
+    }
 }
 
 #[test]

@@ -80,16 +80,18 @@ fn declaring(mut zip: Vec<u8>, size: u32) -> Vec<u8> {
 #[test]
 fn errors_name_the_rows_of_the_sheet() {
     let header = text("id") + &text("n");
-    let tall = text("a\nb");
+    let (tall, last) = (text("a\nb"), text("z"));
     let rows = format!(
         r#"<row r="2">{header}</row><row>{tall}<c><v>1e300</v></c></row><row r="7"><c><v>-0</v></c></row>
-           <row><c/><c t="e"><v>#N/A</v></c></row><row><c><v>1.0000000000000002</v></c><c t="e"><v>#N/A</v></c></row>"#
+           <row><c/><c t="e"><v>#N/A</v></c></row><row><c><v>1.0000000000000002</v></c><c t="e"><v>#N/A</v></c></row>
+           <row>{last}<c><v>2</v></c></row>"#
     );
     let expected = [
         "3 a\nb={\"id\":\"a\\nb\",\"n\":\"1E300\"}",
         r#"7 0={"id":"0","n":""}"#,
         "8 1: the key is empty; a key has 1 to 1024 bytes",
         r##"9 1={"id":"1","n":"#N/A"}"##,
+        r#"10 z={"id":"z","n":"2"}"#,
     ];
     assert_eq!(rows_of(&workbook(&rows, &[])).unwrap(), expected);
 }

@@ -1,0 +1,189 @@
+//! Reads the rows below a table's header. A row that may be a total, a comment or a footer is marked as doubtful, and the
+//! import rejects it: storing it and leaving it out could both be wrong.
+
+use std::collections::VecDeque;
+use std::io::{self, BufRead};
+
+use crate::import::table::{CsvReader, Fields, RowInfo};
+use ringfort_proto::sources::definition::FOOTER_ROWS_MAX;
+
+/// The labels of a total row, in lower case and without a colon.
+const TOTAL_LABELS: [&str; 20] = [
+    "total",
+    "totals",
+    "grand total",
+    "subtotal",
+    "sum",
+    "summe",
+    "summa",
+    "gesamt",
+    "gesamtsumme",
+    "gesamtergebnis",
+    "zwischensumme",
+    "totaal",
+    "totale",
+    "total général",
+    "suma",
+    "razem",
+    "итого",
+    "合计",
+    "合計",
+    "总计",
+];
+const LABEL_BYTES_MAX: usize = 24;
+
+/// What a row may be instead of data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Doubt {
+    Total,
+    Comment,
+    Footer,
+    Heading,
+}
+
+impl Doubt {
+    pub fn reason(self) -> String {
+        let what = match self {
+            Self::Total => "a total",
+            Self::Comment => "a comment",
+            Self::Footer => "a footer",
+            Self::Heading => "a part of the header",
+        };
+        format!("this row may be {what}; say how many rows at the end are no data, even if none (`--skip-footer`)")
+    }
+}
+
+pub struct Body<R> {
+    table: CsvReader<R>,
+    /// Rows that were read to find the end of the file.
+    ahead: VecDeque<(RowInfo, Fields)>,
+    current: Fields,
+    /// The user has said how many rows at the end are no data, so all others are.
+    skip_footer: Option<usize>,
+    /// The lines that have words above columns of numbers.
+    headings: Vec<u64>,
+    /// The fewest values that a row of data has had.
+    fewest_values: usize,
+    is_in_footer: bool,
+    /// The line of the first repeated header, as in two files that were joined.
+    repeated_header: Option<u64>,
+}
+
+fn values(fields: &Fields) -> impl Iterator<Item = &str> {
+    fields.iter().map(str::trim).filter(|field| !field.is_empty())
+}
+
+/// Whether a row's only text is the label of a total.
+fn may_be_total(fields: &Fields) -> bool {
+    let mut values = values(fields);
+    let label = values.next().filter(|first| first.len() <= LABEL_BYTES_MAX).unwrap_or_default();
+    label.starts_with(char::is_alphabetic)
+        && TOTAL_LABELS.contains(&label.trim_end_matches([':', ' ']).to_lowercase().as_str())
+        && values.all(|value| !value.chars().all(char::is_alphabetic))
+}
+
+impl<R: BufRead> Body<R> {
+    pub fn new(table: CsvReader<R>, skip_footer: Option<u32>, headings: Vec<u64>) -> Self {
+        Self {
+            table,
+            ahead: VecDeque::new(),
+            current: Fields::default(),
+            skip_footer: skip_footer.map(|rows| rows as usize),
+            headings,
+            fewest_values: usize::MAX,
+            is_in_footer: false,
+            repeated_header: None,
+        }
+    }
+
+    pub fn separator(&self) -> u8 {
+        self.table.separator()
+    }
+
+    /// The fields of the row that was returned last.
+    pub fn fields(&self) -> &Fields {
+        &self.current
+    }
+
+    pub fn notes(&self) -> Option<String> {
+        self.repeated_header.map(|line| format!("line {line} repeats the header, so it was left out"))
+    }
+
+    pub fn next_row(&mut self, columns: &[String]) -> io::Result<Option<(RowInfo, Option<Doubt>)>> {
+        while let Some(row) = self.advance()? {
+            let is_header = self.current.iter().map(|field| field.trim_start_matches('\u{feff}')).eq(columns);
+            if columns.len() > 1 && is_header {
+                self.repeated_header.get_or_insert(row.line);
+            } else {
+                return Ok(Some((row, self.doubt(row, columns.len())?)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Makes the next row above the footer the current one.
+    fn advance(&mut self) -> io::Result<Option<RowInfo>> {
+        let footer_rows = self.skip_footer.unwrap_or(0);
+        if footer_rows == 0 && self.ahead.is_empty() {
+            let row = self.table.next_row()?;
+            self.table.swap_fields(&mut self.current);
+            return Ok(row);
+        }
+
+        let has_row = self.read_ahead(footer_rows)?.is_some();
+        let Some((row, fields)) = self.ahead.pop_front().filter(|_| has_row) else { return Ok(None) };
+        self.current = fields;
+        Ok(Some(row))
+    }
+
+    /// The row that lies this far beyond the next one.
+    fn read_ahead(&mut self, index: usize) -> io::Result<Option<&Fields>> {
+        while self.ahead.len() <= index
+            && let Some(row) = self.table.next_row()?
+        {
+            let mut fields = Fields::default();
+            self.table.swap_fields(&mut fields);
+            self.ahead.push_back((row, fields));
+        }
+        Ok(self.ahead.get(index).map(|(_, fields)| fields))
+    }
+
+    fn doubt(&mut self, row: RowInfo, columns: usize) -> io::Result<Option<Doubt>> {
+        Ok(if self.skip_footer.is_some() || row.is_too_long {
+            None
+        } else if self.current.get(0).is_some_and(|first| first.starts_with("# ")) {
+            Some(Doubt::Comment)
+        } else if may_be_total(&self.current) {
+            Some(Doubt::Total)
+        } else if self.headings.contains(&row.line) {
+            Some(Doubt::Heading)
+        } else {
+            self.is_in_footer = self.is_in_footer || self.begins_footer(row, columns)?;
+            self.is_in_footer.then_some(Doubt::Footer)
+        })
+    }
+
+    /// Whether the file ends with rows that are emptier than all above, and begin with a sentence or below an empty line.
+    fn begins_footer(&mut self, row: RowInfo, columns: usize) -> io::Result<bool> {
+        let count = values(&self.current).count();
+        let fewest = self.fewest_values;
+        self.fewest_values = fewest.min(count);
+        if count >= fewest || fewest == usize::MAX {
+            return Ok(false);
+        }
+
+        let is_sentence = count == 1 && values(&self.current).all(|text| text.contains(' '));
+        let stands_apart = row.follows_blank_line && count < columns;
+        if !is_sentence && !stands_apart {
+            return Ok(false);
+        }
+        for index in 0..FOOTER_ROWS_MAX as usize {
+            match self.read_ahead(index)? {
+                None => return Ok(true),
+                Some(fields) if values(fields).count() >= fewest => break,
+                Some(_) => {}
+            }
+        }
+        Ok(false)
+    }
+}
