@@ -87,11 +87,12 @@ impl HubClient {
     pub fn probe(&self) -> Result<String, String> {
         self.call(Method::GET, Bytes::new())?;
 
-        // The port of the hub's pages takes check-ins too, but serves no files.
+        // The port of the pages of a hub on 0.5.0 takes check-ins too, but serves no files.
         let files = self.at("v1/files/offers?limit=1");
         let head = files.exchange(Method::GET, Bytes::new(), CHECK_IN_TIMEOUT, RESPONSE_BYTES_MAX, &mut io::sink());
         let head @ Parts { status, .. } = &head.map_err(|why| self.failure(&why))?;
-        if *status != StatusCode::OK {
+        // Only the port of the API knows this path, even if it refuses the site.
+        if is_block_page(head) || ![StatusCode::OK, StatusCode::FORBIDDEN].contains(status) {
             let advice = if is_block_page(head) { BLOCKED } else { WRONG_PORT };
             return Err(format!("{} takes check-ins, but answers {status} for files; {advice}", self.address()));
         }
@@ -100,12 +101,19 @@ impl HubClient {
 
     /// A failed download leaves its beginning in the data directory, for the next call.
     pub fn download(&self, kind: OfferKind, file: &OfferFile, bytes_max: u64, data: &Path) -> Result<File, String> {
-        let server = &self.at(&format!("v1/files/offers/{}", file.key.replace('+', "%2B")));
         let mut partial = Partial::open(data, kind, &file.sha256)?;
-        let download =
-            Download { server, url: &server.url, redirects: Redirects::Refuse, bytes_max, silence_max: SILENCE_MAX };
+        let mut download = |path: &str| {
+            let server = &self.at(&format!("{path}{}", file.key.replace('+', "%2B")));
+            Download { server, url: &server.url, redirects: Redirects::Refuse, bytes_max, silence_max: SILENCE_MAX }
+                .run(&mut partial.file)
+        };
 
-        let head = match download.run(&mut partial.file) {
+        // The hub of 0.5.0 refuses the first path, and lets every site read its bucket.
+        let result = match download("app/offered-file?key=") {
+            Err(DownloadError::Refused(head)) if head.status == StatusCode::FORBIDDEN => download("v1/files/offers/"),
+            result => result,
+        };
+        let head = match result {
             Ok(()) => return partial.finish(),
             Err(DownloadError::Refused(head)) => head,
             Err(DownloadError::Broken(why) | DownloadError::Failed(why)) => {
@@ -154,7 +162,8 @@ fn likely_cause(status: StatusCode) -> &'static str {
     match status.as_u16() {
         _ if status.is_redirection() => ": a site follows no redirect, so `hub_url` must be the final address",
         400 => ": check whether `hub_url` must begin with https",
-        401 | 403 => ": it does not accept the token in `hub_url`; ask your vendor for a new one",
+        401 => ": it does not accept the token in `hub_url`; ask your vendor for a new one",
+        403 => ": `hub_url` needs the token of a site, and the port of the hub's API, not that of its pages",
         404 => ": no hub runs at that address",
         409 => ": the token in `hub_url` belongs to a site of another name",
         _ => "",

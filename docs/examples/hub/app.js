@@ -356,6 +356,19 @@ async function checkIn(ctx, site, request) {
   return Response.json({ hub: 1, request: open && { id: open.id, reason: open.reason }, ...offers });
 }
 
+/**
+ * A site gets only the files of its own channel.
+ * @type {(ctx: Ringfort.Context, site: string, key: string) => Promise<Response>}
+ */
+async function offeredFile(ctx, site, key) {
+  const channel = (await readSite(ctx, site))?.channel;
+  const entries = (await readChannels(ctx)).entries.filter((entry) => key.startsWith(filePrefix(entry)));
+  // The files of 1.0.0-rc.1 begin like those of 1.0.0.
+  const longest = Math.max(...entries.map((entry) => filePrefix(entry).length));
+  const isOffered = entries.some((entry) => entry.channel === channel && filePrefix(entry).length === longest);
+  return isOffered ? ctx.file("offers", key) : refuse(403, "This site's channel has no such file.");
+}
+
 /** @type {(ctx: Ringfort.Context, site: string, channel: string, report: Hub.Report) => Promise<object>} */
 async function chooseOffers(ctx, site, channel, report) {
   const { summary } = report;
@@ -370,9 +383,10 @@ async function chooseOffers(ctx, site, channel, report) {
     const running = entry.kind === "app" ? summary.app?.version : summary.releases[0];
     const isUpgrade = running === undefined || compare(entry.version, running) > 0;
     const mayStep = !entry.from || (running !== undefined && compare(running, entry.from) >= 0);
-    const isCandidate = entry.channel === channel && isUpgrade && mayStep && !offers[entry.kind];
+    const isCandidate = isUpgrade && mayStep && !offers[entry.kind];
 
-    // The hub learns from a site that runs or has rolled back a version of any channel.
+    // A site of another channel has no say about a version.
+    if (entry.channel !== channel) continue;
     const standing = standingOf(site, entry, report);
     const file = isCandidate ? await findFile(ctx, entry, summary.target) : null;
     if (!file && !standing.runs && !standing.hasRolledBack && !standing.hasPassed) continue;
@@ -820,9 +834,8 @@ export default {
   async fetch(request, ctx) {
     const { pathname, searchParams: query } = new URL(request.url);
     if (ctx.device) {
-      return pathname === "/app/check-in"
-        ? checkIn(ctx, ctx.device.id, request)
-        : refuse(403, "A site may only check in.");
+      if (pathname === "/app/check-in") return checkIn(ctx, ctx.device.id, request);
+      return offeredFile(ctx, ctx.device.id, query.get("key") ?? "");
     }
 
     const [noun, encodedName, ...rest] = pathname.split("/").slice(2);

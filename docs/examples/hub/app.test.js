@@ -72,6 +72,8 @@ export default {
       ["PUT", "/v1/files/inbox/north/1.zip"],
       ["DELETE", "/v1/files/inbox/north/1.zip"],
       ["PUT", "/v1/files/offers/app-shop-9.0.0.tar.gz"],
+      ["GET", "/v1/files/offers/app-shop-9.0.0.tar.gz"],
+      ["GET", "/app/offered-file?key=app-shop-9.0.0.tar.gz"],
       ["GET", "/v1/kv/sites/north"],
       ["GET", "/v1/documents/channels"],
     ]) {

@@ -48,7 +48,7 @@ impl FakeHub {
                 let mut stream = BufReader::new(listener.accept().await.unwrap().0);
                 let mut head = String::new();
                 while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
-                if head.starts_with("GET /v1/files/") {
+                if head.starts_with("GET /app/offered-file?") {
                     downloads.lock().push(stream.into_inner());
                     continue;
                 }

@@ -226,6 +226,7 @@ async fn without_a_hub_the_list_of_releases_brings_the_offer() {
     let site = updatable_site(&hub, "north").await;
 
     // The hub's bucket serves as any web server.
+    assert_eq!(cli::run(&hub.node, &["fleet", "set", "sites", "--read", "offers"]).code, 0);
     let list =
         json!({ "schema": 1, "releases": [{ "version": "9.0.0", "assets": [{ "name": TARGET, "url": "file" }] }] });
     for (key, file) in
