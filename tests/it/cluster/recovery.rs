@@ -209,8 +209,9 @@ async fn a_machine_without_a_vote_that_was_restarted_follows_the_recovery() {
         Some(status["control"].clone())
     };
     let voters: Vec<usize> = eventually("three voters", async || {
-        let ids: Vec<usize> = serde_json::from_value(control(&cluster, 0).await?["voters"].clone()).unwrap();
-        (ids.len() == 3).then(|| ids.iter().map(|id| id - 1).collect())
+        let members = cluster.owner(0).ask(Method::GET, "/v1/members").await.ok()?;
+        let voters: Vec<usize> = (0..4).filter(|node| members["members"][node]["voter"] == true).collect();
+        (voters.len() == 3).then_some(voters)
     })
     .await;
     let (survivor, learner) = (voters[0], (0..4).find(|node| !voters.contains(node)).unwrap());
