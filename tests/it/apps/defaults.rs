@@ -90,7 +90,7 @@ async fn an_update_keeps_the_address_and_the_schedule_that_the_site_has_changed(
             "buckets.rows = {{}}\nsources.s = {{ from = 'http://127.0.0.1:{port}/a.csv', bucket = 'rows', every = '{every}' }}"
         )
     };
-    let (vendor, _node, owner) = start_app(&setup(1, "1h"), "export default {};").await;
+    let (vendor, _node, owner) = start_app(&setup(1, "1h"), "export default { fetch() {} };").await;
     let own = json!({ "from": "http://127.0.0.1:2/own.csv", "bucket": "rows", "every": "2h" });
     assert_eq!(ask(&owner, "PUT", "sources/s", own).await.status, 200);
 
@@ -109,7 +109,7 @@ async fn the_address_of_a_version_that_was_rolled_back_is_not_the_sites_own() {
             "buckets.rows = {{}}\nsources.s = {{ from = 'http://127.0.0.1:1/{file}', bucket = 'rows', every = '1h' }}"
         )
     };
-    let (vendor, _node, owner) = start_app(&setup("first"), "export default {};").await;
+    let (vendor, _node, owner) = start_app(&setup("first"), "export default { fetch() {} };").await;
     apply(&owner, vendor.pack_setup("2", &setup("wrong"))).await;
     assert_eq!(call(&owner, "POST", "/v1/app/rollback", &[], "").await.status, 200);
 
