@@ -48,6 +48,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::{Runtime, worker};
 
 pub mod alarms;
+mod archives;
 mod delivery;
 mod driver;
 mod queue;
@@ -95,6 +96,8 @@ pub struct Objects {
     inputs: Semaphore,
     alarms: Mutex<alarms::Counts>,
     last_put_stamp: Mutex<Stamp>,
+    /// Held while this node proposes a bucket for archives.
+    archives_proposal: Arc<Semaphore>,
 }
 
 /// An object's key, bucket and format, resolved against one version of the app.
@@ -135,6 +138,7 @@ impl Objects {
             inputs: Semaphore::new(TOTAL_INPUT_BYTES_MAX),
             alarms: Mutex::default(),
             last_put_stamp: Mutex::new(Stamp(0)),
+            archives_proposal: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -210,10 +214,7 @@ impl Objects {
         if is_of_job || self.control.state().level() < Level::FOUR {
             return None;
         }
-
-        let mut owner = caller.idempotency_scope();
-        owner.extend(caller.outer_token.into_iter().flat_map(|id| format!("#{id}").into_bytes()));
-        Some(OnceScope::new(&owner, argument.as_deref()))
+        Some(OnceScope::new(&caller.idempotency_scope(), argument.as_deref()))
     }
 
     /// Like [`Self::call`], for a job of the app.

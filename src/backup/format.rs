@@ -10,6 +10,7 @@
 //! {"key":"a","value":1}
 //! {"versions":{"highest_ms":1797768000000}}                         format 4; the time of its highest version
 //! {"refused":{"register":"devices"}}                                format 2; then its refused states, as values
+//! {"archives":{}}                                                   format 5; then its objects' older keys, as values
 //! {"file":{"key":"a.img","size":70000,"sha256":"…",…}}              format 3; in place of a value
 //! {"bytes":"…"}                                                     the next 64 KiB of that file, in base64
 //! {"abandoned":{}}                                                  that file was deleted or replaced; ignore it
@@ -45,8 +46,10 @@ use ringfort_proto::sources;
 /// The newest format. Format 2 adds fleets, documents, sinks and further kinds of bucket, and
 /// format 3 adds files and the app,
 /// and allows gaps in the numbers of a document's versions. Format 4 adds `versions`, `app_outputs`, and a
-/// bucket's `partition_by` and `left_out`.
-pub const FORMAT: u32 = 4;
+/// bucket's `partition_by` and `left_out`. Format 5 adds `archives`.
+pub const FORMAT: u32 = 5;
+/// The format of a backup without archives, which a cluster below format level 4 can restore.
+pub const FORMAT_WITHOUT_ARCHIVES: u32 = 4;
 
 /// A line must hold the largest object that merging replicas can produce, in base64.
 const LINE_BYTES_MAX: u64 = 2 * MERGED_BYTES_MAX as u64;
@@ -154,6 +157,8 @@ pub enum Part {
     Refused {
         register: String,
     },
+    /// Separates the rows of an app's objects from the archives of their `once` keys, which follow.
+    Archives {},
     File(FileHead),
     /// The next bytes of the current file, in base64.
     Bytes(String),

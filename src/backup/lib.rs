@@ -167,8 +167,9 @@ impl Backups {
 
     /// Writes the start of a backup: the header, users and settings, fleets and the app's package.
     async fn begin_file(&self, state: &State, at_ms: u64) -> Result<Writer, NodeError> {
+        let has_archives = state.visible_buckets().any(|(_, bucket)| state.archives_of(bucket.id).is_some());
         let head = BackupHeader {
-            format: format::FORMAT,
+            format: if has_archives { format::FORMAT } else { format::FORMAT_WITHOUT_ARCHIVES },
             release: release::own().to_owned(),
             cluster: self.cluster.who.cluster.to_string(),
             node: self.cluster.who.name.clone(),
@@ -306,6 +307,10 @@ impl Backups {
                     let Ok(writer) = saved else { break };
                     let head = Part::Refused { register: name.clone() };
                     saved = save_bucket(writer, head, rows_of(refused), None, &output).await;
+                }
+                if let Some(archives) = state.archives_of(bucket.id) {
+                    let Ok(writer) = saved else { break };
+                    saved = save_bucket(writer, Part::Archives {}, rows_of(archives), None, &output).await;
                 }
             }
 

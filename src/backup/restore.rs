@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::claim::Claim;
-use crate::format::SavedConfiguration;
+use crate::format::{FORMAT_WITHOUT_ARCHIVES, SavedConfiguration};
 use crate::progress::{Job, Step};
 use crate::{Backups, refusal_error};
 use contents::{Contents, Upload};
@@ -31,7 +31,7 @@ use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingRow;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::control::replace::staging_bucket;
-use ringfort_proto::control::{Command, Refused, restore};
+use ringfort_proto::control::{Command, Refused, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_runtime::admission::Permit;
 use ringfort_runtime::caller::Caller;
@@ -85,7 +85,7 @@ pub struct RestoreReport {
 }
 
 impl RestoreReport {
-    /// Adds a note if the backup removed secret parameters from the address of a source or sink.
+    /// Adds a note if the backup removed secret parameters from the address of a source, sink or task.
     fn note_removed_secrets(&mut self, what: &str, address: &str) {
         let names = ringfort_base::redact::removed_parameters(address).join("`, `");
         if !names.is_empty() {
@@ -127,8 +127,8 @@ impl RestoreOptions {
     }
 
     fn check(&self) -> Result<(), NodeError> {
-        if self.bucket.is_some() && (self.hold_app || !self.without.is_empty()) {
-            return Err(refusal_error("only the restore of a whole backup can leave buckets out or hold the app"));
+        if self.bucket.is_some() && !self.without.is_empty() {
+            return Err(refusal_error("only the restore of a whole backup can leave buckets out"));
         }
 
         if self.bucket.is_some() && self.promote {
@@ -147,6 +147,19 @@ impl RestoreOptions {
             return Err(refusal_error("this name is reserved for restores"));
         }
         check_bucket_name(called).map_err(|error| NodeError::Control(Refused::BadName(error.to_string())))
+    }
+
+    /// Refuses to set objects back under a running app, because they may number their puts.
+    fn check_objects_are_held(&self, state: &State) -> Result<(), NodeError> {
+        let is_held = self.hold_app || state.sections.app_site.is_held;
+        let objects = self.target().filter(|name| !is_held && state.holds_objects(name));
+        let Some((objects, output)) = objects.zip(state.bucket_open_to_puts()) else { return Ok(()) };
+
+        Err(refusal_error(format!(
+            "the objects in `{objects}` would count on from the backup, so their puts could overwrite newer values, as \
+             in bucket `{output}`; add `--hold-app`, advance their counters if they number their puts, and then run \
+             `ringfort app start`"
+        )))
     }
 
     fn makes_copy(&self) -> bool {
@@ -222,6 +235,7 @@ impl Backups {
         let (file, mut contents, job) = worker::block("reading a backup", read).await?;
 
         self.control.group.catch_up().await?;
+        options.check_objects_are_held(&self.control.state())?;
         let (options, replaced) = options.staged(&self.control.state());
         if let Some(name) = &replaced {
             for section in contents.buckets.iter_mut().filter(|it| options.includes_bucket(&it.head.name)) {
@@ -257,7 +271,8 @@ impl Backups {
 
         let names = wanted.into_iter().map(|head| head.name).collect();
         let marker = restore::marker_of(options.target());
-        if replaced.is_some() || (options.makes_copy() && !has_definitions) {
+        let has_archives = contents.head.as_ref().is_some_and(|head| head.format > FORMAT_WITHOUT_ARCHIVES);
+        if replaced.is_some() || has_archives || (options.makes_copy() && !has_definitions) {
             // The level cannot be lowered, so a restore that is refused anyway must not raise it.
             self.check_restorable(&options).await?;
             self.control.require_level(caller, Level::FOUR).await?;
@@ -348,11 +363,11 @@ impl Restore {
                 backups.restore_access(caller, contents, report).await?;
             }
             backups.restore_documents(caller, Arc::clone(file), report).await?;
-        } else if claim.is_resumed && backups.control.state().sections.app.current().is_some() {
-            if options.hold_app {
+        } else if backups.control.state().sections.app.current().is_some() {
+            if options.hold_app && claim.replaced.is_none() {
                 backups.hold_app(caller, report).await?;
             }
-            report.kept.push("the app".to_owned());
+            report.kept.extend(claim.is_resumed.then(|| "the app".to_owned()));
         }
         self.create_buckets().await
     }
@@ -441,7 +456,13 @@ impl Restore {
         match (&claim.replaced, rejected_rows(&rows).first()) {
             (None, _) => runtime.block_on(claim.finish(&last_filled))?,
             (Some(_), None) if client.is_closed() => return Err(NodeError::Unknown),
-            (Some(name), None) => runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?,
+            (Some(name), None) => {
+                // The app has run on the old content until now.
+                if self.options.hold_app && backups.control.state().sections.app.current().is_some() {
+                    runtime.block_on(backups.hold_app(caller, report))?;
+                }
+                runtime.block_on(Box::pin(self.switch(name, &last_filled, report)))?;
+            }
             (Some(_), Some(first)) => {
                 let why = format!("{} keys cannot be stored, the first in {first}", rows.rejected);
                 return Err(NodeError::Unsuitable(why));
@@ -464,6 +485,7 @@ impl Restore {
             }
             backups.control.recheck_access(caller)?;
             if backups.control.state().source(name).is_err() {
+                report.note_removed_secrets(&format!("task {name}"), task.definition.call.as_deref().unwrap_or(""));
                 backups.tasks.restore(caller, name, task).await?;
             }
         }

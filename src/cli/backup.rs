@@ -71,7 +71,7 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "BUCKET", conflicts_with = "bucket")]
     pub without: Vec<String>,
     /// Run none of the app's code until `ringfort app start`
-    #[arg(long, conflicts_with_all = ["bucket", "without_app"])]
+    #[arg(long, conflicts_with = "without_app")]
     pub hold_app: bool,
     /// Leave the app out, as when its signature is refused
     #[arg(long)]

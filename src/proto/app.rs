@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::control::secret::Secret;
+use ringfort_base::id::BucketId;
 
+pub mod archive;
 pub mod call;
 pub mod once;
 pub mod put_order;
@@ -173,6 +175,8 @@ pub enum AppCommand {
         package: PackageId,
         buckets: DeclaredBuckets,
     },
+    /// Adds the internal bucket for the [`archive`]s of a bucket's objects. Needs format level 4.
+    StartArchives(BucketId),
 }
 
 /// Requests about the app between nodes. Variants are appended, never reordered.
@@ -235,6 +239,7 @@ impl AppCommand {
             Self::Hold(false) => "starts the app".to_owned(),
             Self::AddOutputs(_) => "records the buckets that the app's objects fill".to_owned(),
             Self::Declare { .. } => "records the buckets that the app declares".to_owned(),
+            Self::StartArchives(_) => "adds a bucket for the `once` keys of the app's objects".to_owned(),
             Self::SetAlarms(_) => "sets alarms of the app".to_owned(),
         }
     }

@@ -120,7 +120,8 @@ impl Caller {
             (None, _) => String::new(),
         };
         // The discriminant of `via` is safe to store: the audit log's hash chain already requires it to be stable.
-        [&[self.via as u8], self.name.as_bytes(), device.as_bytes()].concat()
+        let token = self.outer_token.map(|id| format!("#{id}")).unwrap_or_default();
+        [&[self.via as u8], self.name.as_bytes(), device.as_bytes(), token.as_bytes()].concat()
     }
 
     /// Whether this caller may access only a part of the data.

@@ -162,6 +162,13 @@ impl Objects {
                     };
                     turn.on_read(row_and_etag(value.as_ref()), now_ms())
                 }
+                Step::ReadArchive => turn.on_archive_read(self.read_archive(&object, turn.row()).await?, now_ms()),
+                Step::WriteArchive(action, condition) => {
+                    let Some(etag) = Box::pin(self.write_archive(&object, action, condition)).await else {
+                        return Ok(());
+                    };
+                    turn.on_archive_written(etag, now_ms())
+                }
                 Step::Run { wake_at } => {
                     let Some(outcome) = self.run_method(&object, call, &turn, wake_at, &mut just_read).await? else {
                         step = Step::Read;

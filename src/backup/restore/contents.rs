@@ -193,7 +193,7 @@ impl Contents {
                 self.undelivered = start..line.end;
                 self.undelivered_feeds.insert((change.sink, change.bucket));
             }
-            Part::File(_) | Part::Bytes(_) | Part::Refused { .. } | Part::Abandoned {} => {
+            Part::File(_) | Part::Bytes(_) | Part::Refused { .. } | Part::Archives {} | Part::Abandoned {} => {
                 self.extend_last_bucket(line.end)
             }
             Part::Version(_) | Part::End(_) => {}

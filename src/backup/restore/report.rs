@@ -7,8 +7,8 @@ use super::copy::COPY_NOTE;
 use super::{Restore, RestoreReport};
 use ringfort_proto::control::State;
 
-const OLD_OBJECTS_WARNING: &str = "the app's objects are as old as the backup; if they number their puts, they will \
-    overwrite newer values in buckets that did not come from it, so advance their counters first";
+const OLD_OBJECTS_NOTE: &str = "the app's objects are as old as the backup; if they number their puts, advance their \
+    counters before they put into a bucket with newer values";
 
 impl Restore {
     pub(super) fn complete_report(&self, report: &mut RestoreReport) {
@@ -23,7 +23,7 @@ impl Restore {
         }
 
         if self.options.target().is_some() && report.buckets.iter().any(|name| state.holds_objects(name)) {
-            report.notes.push(OLD_OBJECTS_WARNING.to_owned());
+            report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
         if state.is_restored_copy() {
             report.is_copy = true;
@@ -38,8 +38,8 @@ impl Restore {
             report.notes.extend(missing_secrets_note(&contents.access.settings, &self.backups.control.state()));
         }
         let lacks_values = !options.without.is_empty() || contents.buckets.iter().any(|it| it.head.left_out);
-        if !contents.app.is_empty() && lacks_values {
-            report.notes.push(OLD_OBJECTS_WARNING.to_owned());
+        if lacks_values && self.backups.control.state().app_buckets().is_some_and(|it| !it.of_objects.is_empty()) {
+            report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
 
         for BucketSection { head, .. } in contents.selected_buckets(options) {

@@ -16,11 +16,13 @@ use crate::progress::Job;
 use crate::{Backups, refusal_error};
 use ringfort_base::sort;
 use ringfort_base::time::WallTime;
-use ringfort_proto::control::Bucket;
+use ringfort_proto::app::AppCommand;
+use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Action;
 use ringfort_proto::queue::row::Row;
 use ringfort_proto::register::refused_bucket;
+use ringfort_runtime::caller::Caller;
 use ringfort_runtime::error::NodeError;
 use ringfort_transfer::import::storing::ImportWriter;
 use ringfort_transfer::import::{RowError, exported};
@@ -133,6 +135,9 @@ impl<'f> Cursor<'f> {
                     let states = backups.control.state().buckets.get(&refused_bucket(bucket.id)).cloned();
                     storing.switch_bucket(states.ok_or(NodeError::Unknown)?)
                 }
+                Line::Part(part) if matches!(*part, Part::Archives {}) => {
+                    storing.switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
+                }
                 Line::Part(_) => Ok(()),
             }
         })?;
@@ -168,6 +173,11 @@ impl<'f> Cursor<'f> {
         })?;
         log(page)
     }
+}
+
+async fn start_archives(backups: &Backups, objects: &Bucket) -> Result<Bucket, NodeError> {
+    backups.control.submit(&Caller::local(), Command::App(AppCommand::StartArchives(objects.id))).await?;
+    backups.control.state().archives_of(objects.id).cloned().ok_or(NodeError::BucketGone)
 }
 
 fn store_value(storing: &mut ImportWriter, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {

@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
+use ringfort_base::redact;
 use ringfort_proto::tasks::definition::Document;
 use ringfort_proto::tasks::state::Task;
 
-/// A task without its ledger.
+/// A task without its ledger, and without the secret parameters of its URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedTask {
     pub definition: Document,
@@ -19,6 +20,11 @@ pub struct SavedTask {
 impl SavedTask {
     #[must_use]
     pub fn of(task: &Task, paused_by_app: bool) -> Self {
-        Self { definition: task.definition.document(), paused: task.paused, fence: task.fence, paused_by_app }
+        let mut definition = task.definition.document();
+        definition.call = definition.call.as_deref().map(redact::secret_parameters);
+
+        // Without its secret, each call would fail.
+        let paused = task.paused || definition.call != task.definition.call;
+        Self { definition, paused, fence: task.fence, paused_by_app }
     }
 }

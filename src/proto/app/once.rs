@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 use crate::queue::id::JobId;
 use ringfort_base::{checksum, codec};
 
+/// The length of `#KEY`.
+const SCOPED_KEY_BYTES: usize = 17;
+
 /// Whose a `once` key is, and for which argument. Sent between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceScope {
@@ -49,7 +52,34 @@ pub enum Repeat {
     OtherArgument,
 }
 
+/// A remembered key in the compact form of an [`archive`](super::archive). This is a stored format.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Fingerprint {
+    key: [u8; 12],
+    argument: [u8; 4],
+}
+
+impl Fingerprint {
+    pub(super) fn of(stored: &str) -> Self {
+        let has_scope = !stored.contains('/');
+        let (key, argument) = stored.split_at_checked(SCOPED_KEY_BYTES).filter(|_| has_scope).unwrap_or((stored, ""));
+
+        let [key @ .., _, _, _, _] = checksum::sha256_16(&[key.as_bytes()]);
+        let [a, b, c, d, ..] = checksum::sha256_16(&[argument.as_bytes()]);
+        Self { key, argument: [a, b, c, d] }
+    }
+
+    /// `None` if `remembered` is another key.
+    pub(super) fn compare(self, remembered: Self) -> Option<Repeat> {
+        let repeat = if self.argument == remembered.argument { Repeat::SameArgument } else { Repeat::OtherArgument };
+        (self.key == remembered.key).then_some(repeat)
+    }
+}
+
 impl OnceKey {
+    /// The stored length of a key with a scope.
+    pub(super) const SCOPED_BYTES: usize = SCOPED_KEY_BYTES + 8;
+
     #[must_use]
     pub fn new(method: &str, once: &str, scope: Option<OnceScope>) -> Self {
         let unscoped = format!("{method}/{once}");
@@ -62,6 +92,11 @@ impl OnceKey {
         // A job's key has no scope, and no other caller may get its result.
         let unscoped = JobId::parse(once).is_none().then_some(unscoped);
         Self { key_bytes: key.len(), stored: key + &codec::base64url(&argument), unscoped }
+    }
+
+    /// Each form in which an archive may hold this key.
+    pub(super) fn fingerprints(&self) -> Vec<Fingerprint> {
+        self.unscoped.iter().chain([&self.stored]).map(|stored| Fingerprint::of(stored)).collect()
     }
 
     /// `None` if `remembered` is another key.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::archive::ArchiveRef;
 use super::put_order::Commit;
 use crate::queue::id::Tag;
 use crate::queue::options::JobOptions;
@@ -62,6 +63,9 @@ pub struct Row {
     /// The last calls with a `once` key, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub done: Vec<CompletedCall>,
+    /// Where the calls before those are. Needs format level 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub archive: Option<ArchiveRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<TimerFailure>,
 }
@@ -100,8 +104,41 @@ pub struct CompletedCall {
 }
 
 impl CompletedCall {
-    fn bytes(&self) -> usize {
-        DEDUP_OVERHEAD_BYTES + self.once.len() + self.result.get().len()
+    pub(super) fn bytes(&self) -> usize {
+        Retention::bytes_of(self.once.len(), self.result.get())
+    }
+}
+
+/// Decides which calls an object still remembers. It must be given them in order, the newest first.
+pub(super) struct Retention {
+    /// The present time, if the object is removed.
+    removed_ms: Option<u64>,
+    later_ms: u64,
+    age_ms: u64,
+    bytes: usize,
+    count: usize,
+}
+
+impl Retention {
+    pub(super) fn new(row: &Row, now_ms: u64) -> Self {
+        Self { removed_ms: row.state.is_none().then_some(now_ms), later_ms: now_ms, age_ms: 0, bytes: 0, count: 0 }
+    }
+
+    /// What a call counts towards [`DEDUP_BYTES_MAX`].
+    pub(super) fn bytes_of(key_bytes: usize, result: &str) -> usize {
+        DEDUP_OVERHEAD_BYTES + key_bytes + result.len()
+    }
+
+    pub(super) fn keeps(&mut self, at_ms: u64, bytes: usize) -> bool {
+        if self.removed_ms.is_some_and(|now_ms| at_ms.saturating_add(DEDUP_AFTER_REMOVAL_MS) <= now_ms) {
+            return false;
+        }
+
+        let gap_ms = std::mem::replace(&mut self.later_ms, at_ms).saturating_sub(at_ms);
+        self.age_ms += gap_ms.min(DEDUP_GAP_MS_MAX);
+        self.bytes += bytes;
+        self.count += 1;
+        self.count <= DEDUP_ENTRIES_MIN || (self.bytes <= DEDUP_BYTES_MAX && self.age_ms < DEDUP_WINDOW_MS)
     }
 }
 
@@ -148,7 +185,7 @@ impl Row {
 
     /// Encodes the row. Returns `None` if it holds nothing worth keeping, so that its key can be deleted.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
-        let is_needed = self.state.is_some() || !self.out.is_empty() || !self.done.is_empty();
+        let is_needed = self.state.is_some() || !self.out.is_empty() || !self.done.is_empty() || self.archive.is_some();
         is_needed.then(|| serde_json::to_vec(self).unwrap_or_default())
     }
 
@@ -158,24 +195,29 @@ impl Row {
         waits && self.due.is_some_and(|due| due > now_ms + 2 * BACKOFF_MS_MAX)
     }
 
+    /// When a removed object must forget its calls.
+    fn forget_at(&self, now_ms: u64) -> Option<u64> {
+        if self.state.is_some() {
+            return None;
+        }
+        match (self.done.last(), &self.archive) {
+            (Some(last), _) => Some(last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS)),
+            // A turn deletes an expired archive after its write. The next timer is needed only if that fails.
+            (None, Some(archive)) => {
+                Some(archive.at.saturating_add(DEDUP_AFTER_REMOVAL_MS).max(now_ms + DELIVERY_BACKOFF_MS_MAX))
+            }
+            (None, None) => None,
+        }
+    }
+
     /// Prunes the remembered `once` calls, and recomputes `due` and the [`STUCK_ALARM`] alarm.
     pub(super) fn prune_and_reschedule(&mut self, now_ms: u64, delivery_pause_ms: Option<u64>) {
-        self.done.retain(|done| self.state.is_some() || done.at.saturating_add(DEDUP_AFTER_REMOVAL_MS) > now_ms);
-        let mut bytes = 0;
-        let mut age_ms = 0;
-        let mut later_ms = now_ms;
-        let kept = self.done.iter().rev().take_while(|done| {
-            bytes += done.bytes();
-            age_ms += std::mem::replace(&mut later_ms, done.at).saturating_sub(done.at).min(DEDUP_GAP_MS_MAX);
-            bytes <= DEDUP_BYTES_MAX && age_ms < DEDUP_WINDOW_MS
-        });
-        self.done.drain(..self.done.len().saturating_sub(kept.count().max(DEDUP_ENTRIES_MIN)));
+        let mut retention = Retention::new(self, now_ms);
+        self.done.reverse();
+        self.done.retain(|done| retention.keeps(done.at, done.bytes()));
+        self.done.reverse();
 
-        let forget = self
-            .done
-            .last()
-            .filter(|_| self.state.is_none())
-            .map(|last| last.at.saturating_add(DEDUP_AFTER_REMOVAL_MS));
+        let forget = self.forget_at(now_ms);
         let delivery_ms = delivery_pause_ms.unwrap_or(0).clamp(DELIVERY_GRACE_MS, BACKOFF_MS_MAX);
         let deliver = (!self.out.is_empty()).then_some(now_ms + delivery_ms);
         let has_due_timer = self.wake_at.is_some_and(|at| at <= now_ms);

@@ -6,6 +6,7 @@
 //! 2. Run the method on a copy of the state. It has no effect but its [`Change`].
 //! 3. Write state, timer and puts as one row, under the ETag. After a conflict, begin again.
 //! 4. Deliver the puts, respond, and clear them. If this node dies first, the row is due, and a timer delivers them.
+//! 5. Move the row's `once` keys to the object's [`archive`](super::archive), if it has collected enough of them.
 //!
 //! A call may begin with the row in the local replica instead of step 1. The write's condition then proves that the row
 //! was current. If the call writes nothing, a read must confirm the row before the response.
@@ -20,6 +21,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::archive::{Archive, ArchiveRef, Maintenance, ROW_CALLS_MAX};
 use super::once::{OnceKey, OnceScope, Repeat};
 use super::row::{CompletedCall, Json, Put, Row, TimerFailure};
 use crate::kv::object::{Action, Condition};
@@ -68,6 +70,8 @@ pub enum Step {
     Read,
     /// Like [`Self::Read`], to check the local row on which a response depends.
     Confirm,
+    /// Read the object's archive. A copy with the ETag that [`Turn::row`] names needs no quorum.
+    ReadArchive,
     /// Deliver the puts in [`Turn::row`].
     Deliver,
     /// Run the method on [`Turn::row`], with `wake_at` as the object's current timer.
@@ -75,6 +79,8 @@ pub enum Step {
         wake_at: Option<u64>,
     },
     Write(Action, Condition),
+    /// The turn may end instead, as it must below format level 4. The row then keeps all its keys.
+    WriteArchive(Action, Condition),
     End,
 }
 
@@ -104,6 +110,8 @@ enum Phase {
     /// The change is being written and its puts delivered. Holds the method's result until then.
     Committing(Json),
     Answered,
+    /// The archive is being written. Holds the time of its newest call, or `None` for its deletion.
+    Archiving(Option<u64>),
 }
 
 #[derive(Debug)]
@@ -119,6 +127,8 @@ pub struct Turn {
     is_unconfirmed: bool,
     job: Option<RunningJob>,
     once_scope: Option<OnceScope>,
+    /// `None` until it is read.
+    archive: Option<Archive>,
     /// Why the puts of earlier turns are still in the row.
     blocked: Option<String>,
     /// See [`Turn::set_restore_delay`].
@@ -149,6 +159,7 @@ impl Turn {
             is_unconfirmed: false,
             job: None,
             once_scope: None,
+            archive: None,
             blocked: None,
             restore_pause_ms: None,
             new_puts: 0,
@@ -214,6 +225,7 @@ impl Turn {
         }
 
         self.is_dirty = false;
+        self.archive = None;
         self.blocked = None;
         self.restore_pause_ms = None;
 
@@ -255,7 +267,7 @@ impl Turn {
     /// Whether the response is decided. Any further write only records deliveries or a failure.
     #[must_use]
     pub fn is_answered(&self) -> bool {
-        matches!(self.phase, Phase::Answered)
+        matches!(self.phase, Phase::Answered | Phase::Archiving(_))
     }
 
     /// Removes the delivered puts at these indexes. Call this before [`Self::on_delivered`], so that a partial failure
@@ -296,14 +308,45 @@ impl Turn {
         self.run_or_finish(now_ms)
     }
 
+    fn needs_archive(&self) -> bool {
+        match &self.trigger {
+            Trigger::Call { once: Some(_), .. } => {
+                self.row.archive.is_some() || self.row.done.len() + 1 >= ROW_CALLS_MAX
+            }
+            Trigger::Timer => self.row.archive.is_some() && self.row.state.is_none(),
+            Trigger::Call { once: None, .. } | Trigger::Wake => false,
+        }
+    }
+
+    /// Handles the result of [`Step::ReadArchive`]: the stored value with its ETag, if the key exists.
+    pub fn on_archive_read(&mut self, found: Option<(Blob, String)>, now_ms: u64) -> Step {
+        self.archive = Some(Archive::new(found));
+        self.run_or_finish(now_ms)
+    }
+
+    /// `None` unless the object remembers the call's `once` key.
+    fn response_to_repeat(&self, now_ms: u64) -> Option<Result<Json, Refusal>> {
+        let once = self.once_key().filter(|_| !Mutant::ForgetAOnceKey.is_on())?;
+        let found = match self.row.done.iter().find_map(|done| Some((once.compare(&done.once)?, done))) {
+            Some((repeat, done)) => Ok((repeat, done.result.clone())),
+            None => self.archive.as_ref()?.find(&self.row, &once, now_ms).transpose()?,
+        };
+
+        Some(match found {
+            Ok((Repeat::SameArgument, result)) => Ok(result),
+            Ok((Repeat::OtherArgument, _)) => Err(Refusal::OnceReused),
+            Err(_) => Err(Refusal::Unreadable),
+        })
+    }
+
     /// Requests the method run, or finishes the turn if the call is a repeat, no timer is due, or the method cannot
     /// run.
     fn run_or_finish(&mut self, now_ms: u64) -> Step {
-        let once = self.once_key().filter(|_| !Mutant::ForgetAOnceKey.is_on());
-        match once.and_then(|once| self.row.done.iter().find_map(|done| Some((once.compare(&done.once)?, done)))) {
-            Some((Repeat::SameArgument, done)) => return self.finish(Ok(done.result.clone()), now_ms),
-            Some((Repeat::OtherArgument, _)) => return self.finish(Err(Refusal::OnceReused), now_ms),
-            None => {}
+        if self.archive.is_none() && self.needs_archive() {
+            return Step::ReadArchive;
+        }
+        if let Some(response) = self.response_to_repeat(now_ms) {
+            return self.finish(response, now_ms);
         }
 
         let exists = self.row.state.is_some();
@@ -374,7 +417,8 @@ impl Turn {
             }
         }
         let seed = wake_at.and(seed);
-        self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, failure };
+        let archive = old.archive.take();
+        self.row = Row { due: old.due, alarms, format: self.format, state, wake_at, seed, out, done, archive, failure };
         self.answer = Mutant::AnswerBeforeTheCommit.is_on().then(|| Ok(result.clone()));
         self.phase = Phase::Committing(result);
         self.write(now_ms)
@@ -414,7 +458,7 @@ impl Turn {
     pub fn on_written(&mut self, etag: String, now_ms: u64) -> Step {
         self.etag = Some(etag);
         self.is_unconfirmed = false;
-        let Phase::Committing(result) = &mut self.phase else { return Step::End };
+        let Phase::Committing(result) = &mut self.phase else { return self.maintain_archive(now_ms) };
         if self.new_puts > 0 {
             return Step::Deliver;
         }
@@ -422,7 +466,33 @@ impl Turn {
         self.finish(Ok(result), now_ms)
     }
 
-    /// Handles a [`Step::Write`] whose condition failed. The turn restarts, unless its response is already decided.
+    /// The last step of a turn that has written its row.
+    fn maintain_archive(&mut self, now_ms: u64) -> Step {
+        match self.archive.take().map(|archive| archive.maintenance(&self.row, now_ms)) {
+            // An unreadable archive is never overwritten. Calls that need it are refused.
+            None | Some(Ok(Maintenance::None) | Err(_)) => Step::End,
+            Some(Ok(Maintenance::DropReference)) => {
+                self.row.archive = None;
+                self.write(now_ms)
+            }
+            Some(Ok(Maintenance::Write { action, condition, newest_ms })) => {
+                self.phase = Phase::Archiving(newest_ms);
+                Step::WriteArchive(action, condition)
+            }
+        }
+    }
+
+    /// Handles a successful [`Step::WriteArchive`].
+    pub fn on_archive_written(&mut self, etag: String, now_ms: u64) -> Step {
+        let Phase::Archiving(newest_ms) = self.phase else { return Step::End };
+        self.row.archive = newest_ms.map(|at| ArchiveRef { etag, at });
+        if self.row.archive.is_some() {
+            self.row.done.clear();
+        }
+        self.write(now_ms)
+    }
+
+    /// Handles a write whose condition failed. The turn restarts, unless its response is already decided.
     pub fn on_conflict(&mut self) -> Step {
         if self.is_answered() {
             return Step::End;
@@ -451,8 +521,11 @@ impl Turn {
         }
 
         self.answer = Some(answer);
-        self.phase = Phase::Answered;
-        if self.is_dirty { self.write(now_ms) } else { Step::End }
+        match std::mem::replace(&mut self.phase, Phase::Answered) {
+            _ if self.is_dirty => self.write(now_ms),
+            Phase::Committing(_) => self.maintain_archive(now_ms),
+            Phase::Preparing | Phase::Confirming(_) | Phase::Answered | Phase::Archiving(_) => Step::End,
+        }
     }
 
     fn write(&mut self, now_ms: u64) -> Step {

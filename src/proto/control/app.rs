@@ -1,10 +1,12 @@
 //! Applies the commands that deploy an app and roll it back.
 
+use crate::app::archive::archives_bucket;
 use crate::app::row::ALARMS_INDEX;
 use crate::app::{
     App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX,
     SINK_JOB_PREFIX, Server, VERSIONS_MAX,
 };
+use crate::cluster::ring::layout::Layout;
 use crate::control::format::Level;
 use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
@@ -81,6 +83,7 @@ impl State {
                 all.insert(package, buckets);
                 Ok(Applied::Changed)
             }
+            AppCommand::StartArchives(objects) => self.add_archives_bucket(objects),
             AppCommand::SetServer { name, server } => self.set_server(name, server),
             AppCommand::SetSecret { name, value } => self.set_secret(name, value),
             AppCommand::SetAlarms(mut alarms) => {
@@ -128,6 +131,14 @@ impl State {
             bucket.definition.kind == Kind::Strong && self.schema(bucket.id).indexes.contains_key(ALARMS_INDEX)
         };
         self.sections.app.current().is_some() && self.buckets.get(name).is_some_and(is_of_class)
+    }
+
+    /// A bucket of the app into which its objects can put values.
+    #[must_use]
+    pub fn bucket_open_to_puts(&self) -> Option<&String> {
+        let declared = self.app_buckets()?;
+        let takes_puts = |bucket: &Bucket| matches!(bucket.definition.kind, Kind::Lww | Kind::Siblings | Kind::Strong);
+        declared.all.difference(&declared.of_objects).find(|name| self.buckets.get(*name).is_some_and(takes_puts))
     }
 
     /// Refuses to fill a bucket of the app's objects from a file.
@@ -228,6 +239,35 @@ impl State {
         self.add_bucket(BUCKET.to_owned(), definition.clone());
         self.add_chunks_bucket(id, &definition);
         Applied::Made
+    }
+
+    /// The bucket with the older `once` keys of a bucket's objects, if any of them has been busy.
+    #[must_use]
+    pub fn archives_of(&self, objects: BucketId) -> Option<&Bucket> {
+        self.buckets.get(&archives_bucket(objects))
+    }
+
+    fn add_archives_bucket(&mut self, objects: BucketId) -> Result<Applied, Refused> {
+        if self.archives_of(objects).is_some() {
+            return Ok(Applied::Unchanged);
+        }
+        let bucket =
+            self.buckets.values().find(|bucket| bucket.id == objects && bucket.definition.kind == Kind::Strong);
+        let bucket = bucket.ok_or_else(|| Reason::NotFound.because("the bucket of these objects no longer exists"))?;
+
+        self.add_bucket(archives_bucket(objects), bucket.definition.clone());
+        Ok(Applied::Made)
+    }
+
+    /// The bucket of archives, as it must be when the objects' bucket gets this definition. Changes only `layout`.
+    pub(super) fn archives_bucket_for(
+        &self,
+        objects: BucketId,
+        definition: &Definition,
+        layout: &mut Layout,
+    ) -> Result<Option<(String, Bucket)>, Refused> {
+        let Some(archives) = self.archives_of(objects) else { return Ok(None) };
+        Ok(Some((archives_bucket(objects), archives.redefined(definition.clone(), layout)?)))
     }
 
     /// Activates the last version of `app`. Pauses the jobs that it no longer declares, and resumes those that it

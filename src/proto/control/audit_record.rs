@@ -274,9 +274,11 @@ fn app_action(command: &AppCommand) -> Action {
         AppCommand::SetServer { server: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: Some(_), .. } => Action::Change,
         AppCommand::SetSecret { value: None, .. } => Action::Remove,
-        AppCommand::Prepare | AppCommand::Declare { .. } | AppCommand::AddOutputs(_) | AppCommand::SetAlarms(_) => {
-            Action::Internal
-        }
+        AppCommand::Prepare
+        | AppCommand::Declare { .. }
+        | AppCommand::AddOutputs(_)
+        | AppCommand::SetAlarms(_)
+        | AppCommand::StartArchives(_) => Action::Internal,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Applies the commands that change buckets.
 
+use crate::app::archive::archives_bucket;
 use crate::cluster::ring::layout::Layout;
 use crate::cluster::ring::numbers::Numbers;
 use crate::control::rejection::Reason;
@@ -108,11 +109,12 @@ impl State {
         let strong = self.strong_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         let refused = self.refused_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         let chunks = self.chunks_bucket_for(bucket.id, &changed.definition, &mut layout)?;
+        let archives = self.archives_bucket_for(bucket.id, &changed.definition, &mut layout)?;
         if changed == *bucket && refused.is_none() {
             return Ok(Applied::Unchanged);
         }
         self.layout = layout;
-        self.buckets.extend(strong.into_iter().chain(refused).chain(chunks).chain([(name.clone(), changed)]));
+        self.buckets.extend([strong, refused, chunks, archives, Some((name.clone(), changed))].into_iter().flatten());
         self.let_log_follow(&name);
         self.settle();
         Ok(Applied::Changed)
@@ -206,6 +208,7 @@ impl State {
     pub(super) fn remove_parts_of(&mut self, id: BucketId) {
         self.buckets.remove(&presence::rows_bucket(id));
         self.buckets.remove(&chunks_bucket(id));
+        self.buckets.remove(&archives_bucket(id));
         self.remove_register(id);
         self.remove_schema(id);
         self.sections.stamp_floors.remove(&id);

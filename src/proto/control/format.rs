@@ -72,7 +72,7 @@ impl Command {
             self,
             Self::BeginBranch { .. }
                 | Self::Restore(_)
-                | Self::App(AppCommand::Declare { .. })
+                | Self::App(AppCommand::Declare { .. } | AppCommand::StartArchives(_))
                 | Self::Site(SiteCommand::FollowClock { .. })
                 | Self::Source(SourceCommand::PutTable { .. })
         ) {

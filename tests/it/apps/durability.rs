@@ -195,6 +195,18 @@ async fn a_backup_of_format_4_keeps_job_ids_versions_and_puts_of_earlier_version
     assert_eq!(get(&owner, "queue/old/jobs?group=b").await["jobs"].as_array().unwrap().len(), 1);
 }
 
+/// The file has a counter after 200 calls with the keys 1 to 200. It is never regenerated.
+#[tokio::test]
+async fn a_backup_of_format_5_keeps_archived_once_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = restored(&dir.path().join("data"), "", include_bytes!("../../fixtures/backup-5.gz").to_vec()).await;
+
+    for once in [1, 200, 201] {
+        let document = json!({ "class": "Counter", "id": "busy", "method": "add", "once": once.to_string() });
+        assert_eq!(ask(&node.owner(), "POST", "app/call", document).await.json()["result"], once);
+    }
+}
+
 #[tokio::test]
 async fn a_backlog_is_delivered_after_a_rollback_and_drains_through_its_own_object() {
     let (vendor, _node, owner) = start_app(ACCOUNTS, BANK).await;

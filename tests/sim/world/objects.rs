@@ -10,11 +10,12 @@ use super::{ROUGH, World};
 use crate::check::{Promise, Violation};
 use crate::history;
 use crate::io::host_of;
+use ringfort_base::codec::Blob;
 use ringfort_base::id::OpId;
 use ringfort_proto::app::row::{Json, Put, Row, Value};
 use ringfort_proto::app::turn::{Change, Refusal, Step, Trigger, Turn};
 use ringfort_proto::due::{self, Cursor};
-use ringfort_proto::kv::object::Object;
+use ringfort_proto::kv::object::{Action, Condition, Object};
 use ringfort_proto::kv::strong::operation::{Operation, Outcome, etag};
 use ringfort_proto::kv::strong::proposer::End;
 use ringfort_proto::queue::id::Tag;
@@ -77,6 +78,8 @@ struct Actor {
 pub struct Objects {
     actors: BTreeMap<usize, Actor>,
     cursors: BTreeMap<usize, Cursor>,
+    /// Each object's archive with its ETag.
+    archives: BTreeMap<usize, (Blob, String)>,
     /// Puts whose state was seen in a row. Each run of a method has a put of its own.
     committed: BTreeSet<u128>,
     delivered: BTreeSet<u128>,
@@ -155,6 +158,14 @@ impl World {
                     actor.is_doubtful = true;
                     break self.send_strong(client, actor.key, Operation::Write { action, condition, name: None });
                 }
+                Some(Step::ReadArchive) => {
+                    let archive = self.objects.archives.get(&actor.key).cloned();
+                    actor.next = Some(actor.turn.on_archive_read(archive, now_ms));
+                }
+                Some(Step::WriteArchive(action, condition)) => {
+                    let etag = self.write_archive(actor.key, action, &condition);
+                    actor.next = etag.map(|etag| actor.turn.on_archive_written(etag, now_ms));
+                }
                 Some(Step::Deliver) => {
                     let Some(outcome) = self.deliver(client, &mut actor) else { break };
                     actor.turn.remove_delivered(&(0..std::mem::take(&mut actor.arrived)).collect());
@@ -166,6 +177,21 @@ impl World {
             }
         }
         self.objects.actors.insert(client, actor);
+    }
+
+    /// Returns the new ETag, unless the condition fails.
+    fn write_archive(&mut self, key: usize, action: Action, condition: &Condition) -> Option<String> {
+        let expected = if let Condition::Matches(etags) = condition { etags.first() } else { None };
+        if expected != self.objects.archives.get(&key).map(|(_, etag)| etag) {
+            return None;
+        }
+
+        self.next_op += 1;
+        self.objects.archives.remove(&key);
+        if let Action::Put { body, .. } = action {
+            self.objects.archives.insert(key, (body, self.next_op.to_string()));
+        }
+        Some(self.next_op.to_string())
     }
 
     fn goes_wrong(&mut self, per_million: u32) -> bool {

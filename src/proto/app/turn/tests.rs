@@ -18,6 +18,9 @@ fn turn(
 ) -> (bool, Option<Refusal>) {
     let mut turn = Turn::new(trigger, 1);
     let mut step = turn.on_read(stored.as_deref().map(|bytes| (bytes, String::new())), now_ms);
+    if matches!(step, Step::ReadArchive) {
+        step = turn.on_archive_read(None, now_ms);
+    }
     let runs = matches!(step, Step::Run { .. });
     if runs {
         step = turn.on_method_result(outcome, now_ms);

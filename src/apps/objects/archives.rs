@@ -1,0 +1,94 @@
+//! Reads and writes the archives in which busy objects keep their older `once` keys. See
+//! [`ringfort_proto::app::archive`].
+
+use std::sync::Arc;
+
+use super::{Objects, ResolvedObject, unavailable};
+use ringfort_base::codec::Blob;
+use ringfort_base::id::BucketId;
+use ringfort_control::consensus::Consensus;
+use ringfort_kv::requests::WriteOptions;
+use ringfort_proto::app::AppCommand;
+use ringfort_proto::app::call::ObjectError;
+use ringfort_proto::app::row::Row;
+use ringfort_proto::control::{Bucket, Command};
+use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::kv::object::{Action, Condition, Update};
+use ringfort_proto::kv::strong::operation::etag;
+use ringfort_runtime::error::NodeError;
+use ringfort_runtime::worker;
+
+fn archive_key(archives: &Bucket, object: &ResolvedObject) -> Result<IndexKey, NodeError> {
+    Ok(IndexKey::new(archives.id, &Key::new(object.key.user_key().to_vec())?))
+}
+
+impl Objects {
+    /// Returns the value and its ETag, if the object has an archive.
+    pub(super) async fn read_archive(
+        &self,
+        object: &ResolvedObject,
+        row: &Row,
+    ) -> Result<Option<(Blob, String)>, ObjectError> {
+        let objects = object.key.bucket();
+
+        // Another node may have added the bucket a moment ago.
+        if row.archive.is_some() && self.control.state().archives_of(objects).is_none() {
+            Box::pin(self.control.group.catch_up()).await.map_err(unavailable)?;
+        }
+        let Some(key) = self.control.state().archives_of(objects).map(|archives| archive_key(archives, object)) else {
+            return Ok(None);
+        };
+        let key = key.map_err(unavailable)?;
+
+        let local = self.keys.strong().read_local(&key).flatten();
+        let value = match (local, &row.archive) {
+            (Some(local), Some(known)) if etag(local.dot) == known.etag => Some(local),
+            _ => Box::pin(self.keys.strong().read(&key)).await.map_err(unavailable)?,
+        };
+        Ok(value.and_then(|value| Some((value.live(0)?.1.clone(), etag(value.dot)))))
+    }
+
+    /// Returns the new ETag. Without one the keys stay in the row, and the object's next call tries again.
+    pub(super) async fn write_archive(
+        &self,
+        object: &ResolvedObject,
+        action: Action,
+        condition: Condition,
+    ) -> Option<String> {
+        let state = self.control.state();
+        let Some(archives) = state.archives_of(object.key.bucket()) else {
+            self.propose_archives(object.key.bucket());
+            return None;
+        };
+
+        let written = async {
+            let key = archive_key(archives, object)?;
+            let update = self.keys.update_of(archives, &key, action, WriteOptions::default())?;
+            self.keys.write_strong_despite_a_full_log(&key, Update { condition, ..update }).await
+        };
+        match written.await {
+            Ok((_, etag)) => Some(etag),
+            Err(error) => {
+                tracing::debug!(%error, "an object's keys were not archived");
+                None
+            }
+        }
+    }
+
+    /// Adds the bucket in the background, so that no call waits for the control group.
+    fn propose_archives(&self, objects: BucketId) {
+        let command = Command::App(AppCommand::StartArchives(objects));
+        if self.control.state().level() < command.level() {
+            return;
+        }
+        let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else { return };
+
+        let control = Arc::clone(&self.control);
+        worker::spawn("object archives", async move {
+            if let Err(error) = control.group.propose(command).await {
+                tracing::debug!(%error, "the bucket for the archives of objects was not added");
+            }
+            drop(permit);
+        });
+    }
+}

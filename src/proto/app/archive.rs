@@ -1,0 +1,182 @@
+//! The older `once` keys of a busy object. Each call rewrites the object's row, so the row keeps only a few keys. The
+//! others move to an archive: one strong key with the object's id in an internal bucket, which is rewritten once in
+//! [`ROW_CALLS_MAX`] calls.
+//!
+//! 1. Before its commit, a turn reads the archive.
+//! 2. After its response, it writes the archive with the row's calls, under the ETag of step 1.
+//! 3. It writes the row without these calls, and with the archive's new ETag.
+//!
+//! An archive thus holds only committed calls, and all that the row has dropped. So any version from the one that the
+//! row names onwards serves a lookup, and a turn may stop between any two steps.
+//!
+//! ```text
+//! [version: u8][postcard: entries, the newest first][crc32c]
+//! ```
+
+use serde::{Deserialize, Serialize};
+
+use super::once::{Fingerprint, OnceKey, Repeat};
+use super::row::{Json, Retention, Row};
+use crate::kv::object::{Action, Condition};
+use ringfort_base::codec::{self, Blob, DecodeError};
+use ringfort_base::id::BucketId;
+
+/// The calls that a row collects before they move. With fewer the archive is rewritten too often, and with more the row
+/// grows too large. It exceeds the sixteen calls that every object keeps, so an idle object has no archive.
+pub const ROW_CALLS_MAX: usize = 20;
+const VERSION: u8 = 1;
+const CONTENT_TYPE: &str = "application/octet-stream";
+
+/// The internal bucket with the archives of a bucket's objects.
+#[must_use]
+pub fn archives_bucket(objects: BucketId) -> String {
+    format!("~once.{}", objects.0)
+}
+
+/// A row's reference to its archive.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ArchiveRef {
+    pub etag: String,
+    /// The time of its newest call.
+    pub at: u64,
+}
+
+/// An archive as a turn has read it.
+#[derive(Debug)]
+pub struct Archive {
+    /// The value and its ETag, if the key exists.
+    stored: Option<(Blob, String)>,
+}
+
+/// What a turn must do with an archive after its commit.
+#[derive(Debug)]
+pub enum Maintenance {
+    None,
+    /// The row refers to an archive that no longer exists.
+    DropReference,
+    /// `newest_ms` is `None` for a deletion.
+    Write {
+        action: Action,
+        condition: Condition,
+        newest_ms: Option<u64>,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Entry<'a> {
+    fingerprint: Fingerprint,
+    /// Its time minus that of the previous entry, which takes fewer bytes than the time.
+    offset_ms: i64,
+    result: &'a str,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Call<'a> {
+    fingerprint: Fingerprint,
+    at: u64,
+    result: &'a str,
+}
+
+impl Archive {
+    #[must_use]
+    pub fn new(stored: Option<(Blob, String)>) -> Self {
+        Self { stored }
+    }
+
+    /// Looks for a key that is not in the row, and returns the result of its call.
+    pub fn find(&self, row: &Row, key: &OnceKey, now_ms: u64) -> Result<Option<(Repeat, Json)>, DecodeError> {
+        let archived = self.calls(row)?;
+        let fingerprints = key.fingerprints();
+        let compare = |call: &Call<'_>| fingerprints.iter().find_map(|own| own.compare(call.fingerprint));
+
+        // Most calls are new, and need not compute which keys have expired.
+        if archived.iter().all(|call| compare(call).is_none()) {
+            return Ok(None);
+        }
+
+        let remembered = remembered(row, archived, now_ms);
+        let Some((repeat, call)) = remembered.iter().find_map(|call| Some((compare(call)?, call))) else {
+            return Ok(None);
+        };
+        let result = serde_json::from_str(call.result).map_err(|_any| DecodeError::Content)?;
+        Ok(Some((repeat, result)))
+    }
+
+    /// `row` must have been written after this archive was read.
+    pub fn maintenance(&self, row: &Row, now_ms: u64) -> Result<Maintenance, DecodeError> {
+        let condition = || match &self.stored {
+            Some((_, etag)) => Condition::Matches(vec![etag.clone()]),
+            None => Condition::Absent,
+        };
+        let archived = self.calls(row)?;
+
+        if row.done.len() >= ROW_CALLS_MAX {
+            let calls = remembered(row, archived, now_ms);
+            let action = Action::Put { content_type: CONTENT_TYPE.to_owned(), body: encode(&calls), ttl_ms: None };
+            let newest_ms = row.done.last().map(|call| call.at);
+            return Ok(Maintenance::Write { action, condition: condition(), newest_ms });
+        }
+
+        let mut retention = Retention::new(row, now_ms);
+        let is_needed = row.done.iter().rev().all(|call| retention.keeps(call.at, call.bytes()))
+            && archived.first().is_some_and(|call| retention.keeps(call.at, call.bytes()));
+        Ok(match (&row.archive, &self.stored) {
+            (Some(_), Some(_)) if !is_needed => {
+                Maintenance::Write { action: Action::Delete, condition: condition(), newest_ms: None }
+            }
+            (Some(_), None) => Maintenance::DropReference,
+            (Some(_), Some(_)) | (None, _) => Maintenance::None,
+        })
+    }
+
+    /// The archived calls, the newest first. An archive that the row does not refer to may be that of a deleted row.
+    fn calls(&self, row: &Row) -> Result<Vec<Call<'_>>, DecodeError> {
+        let (Some(_), Some((body, _))) = (&row.archive, &self.stored) else { return Ok(Vec::new()) };
+        codec::verify(&[], &body.0)?;
+        let entries: Vec<Entry<'_>> = codec::parse_verified(VERSION, &body.0)?;
+
+        let mut at = 0_u64;
+        let calls = entries.into_iter().map(|Entry { fingerprint, offset_ms, result }| {
+            at = at.wrapping_add_signed(offset_ms);
+            Call { fingerprint, at, result }
+        });
+        Ok(calls.collect())
+    }
+}
+
+impl Call<'_> {
+    fn bytes(&self) -> usize {
+        Retention::bytes_of(OnceKey::SCOPED_BYTES, self.result)
+    }
+}
+
+/// The calls of the row and of its archive that have not expired, the newest first.
+fn remembered<'a>(row: &'a Row, mut archived: Vec<Call<'a>>, now_ms: u64) -> Vec<Call<'a>> {
+    let in_row = row.done.iter().rev().map(|call| Call {
+        fingerprint: Fingerprint::of(&call.once),
+        at: call.at,
+        result: call.result.get(),
+    });
+    let mut calls: Vec<_> = in_row.collect();
+
+    // A turn that has stopped after step 2 leaves calls in both places.
+    archived.retain(|old| calls.iter().all(|new| new.fingerprint.compare(old.fingerprint).is_none()));
+    calls.append(&mut archived);
+
+    let mut retention = Retention::new(row, now_ms);
+    calls.retain(|call| retention.keeps(call.at, call.bytes()));
+    calls
+}
+
+fn encode(calls: &[Call<'_>]) -> Blob {
+    let mut previous_ms = 0;
+    let entries = calls.iter().map(|&Call { fingerprint, at, result }| {
+        let offset_ms = at.wrapping_sub(std::mem::replace(&mut previous_ms, at)).cast_signed();
+        Entry { fingerprint, offset_ms, result }
+    });
+    Blob(codec::seal(VERSION, &[], &entries.collect::<Vec<_>>()).into())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,212 @@
+//! Whole turns against a row and an archive, which are compare-and-set registers.
+
+use std::collections::BTreeMap;
+
+use super::{ROW_CALLS_MAX, VERSION};
+use crate::app::once::OnceScope;
+use crate::app::row::{Json, Row};
+use crate::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use crate::kv::object::{Action, Condition};
+use ringfort_base::checksum;
+use ringfort_base::codec::{self, Blob};
+
+const DAY_MS: u64 = 86_400_000;
+
+#[derive(Default)]
+struct Register {
+    value: Option<(Blob, String)>,
+    versions: u64,
+    written_bytes: usize,
+}
+
+impl Register {
+    fn write(&mut self, action: Action, condition: &Condition) -> Option<String> {
+        let expected = if let Condition::Matches(etags) = condition { etags.first() } else { None };
+        if expected != self.value.as_ref().map(|(_, etag)| etag) {
+            return None;
+        }
+
+        self.versions += 1;
+        let etag = self.versions.to_string();
+        self.value = if let Action::Put { body, .. } = action { Some((body, etag.clone())) } else { None };
+        self.written_bytes += self.value.as_ref().map_or(0, |(body, _)| body.0.len());
+        Some(etag)
+    }
+}
+
+/// A counter. A call returns the new count.
+#[derive(Default)]
+struct Counter {
+    row: Register,
+    archive: Register,
+    is_removed: bool,
+    now_ms: u64,
+}
+
+fn call(once: u64, argument: &str) -> (Turn, Step) {
+    let trigger = Trigger::Call { method: "add".into(), argument: None, once: Some(once.to_string()) };
+    (Turn::new(trigger, 1).with_once_scope(Some(OnceScope::new(b"van-1", Some(argument)))), Step::Read)
+}
+
+fn number(json: &Json) -> u64 {
+    json.get().parse().unwrap()
+}
+
+impl Counter {
+    fn step(&mut self, turn: &mut Turn, step: Step) -> Step {
+        let now_ms = self.now_ms;
+        match step {
+            Step::Read | Step::Confirm => {
+                turn.on_read(self.row.value.as_ref().map(|(body, etag)| (&body.0[..], etag.clone())), now_ms)
+            }
+            Step::ReadArchive => turn.on_archive_read(self.archive.value.clone(), now_ms),
+            Step::Run { .. } => {
+                let count = turn.row().state.as_ref().map_or(0, number) + 1;
+                let result = serde_json::value::to_raw_value(&count).unwrap();
+                let state = (!self.is_removed).then(|| result.clone());
+                turn.on_method_result(Ok(Change { state, result, ..Change::default() }), now_ms)
+            }
+            Step::Write(action, condition) => match self.row.write(action, &condition) {
+                Some(etag) => turn.on_written(etag, now_ms),
+                None => turn.on_conflict(),
+            },
+            Step::WriteArchive(action, condition) => match self.archive.write(action, &condition) {
+                Some(etag) => turn.on_archive_written(etag, now_ms),
+                None => turn.on_conflict(),
+            },
+            Step::Deliver | Step::End => Step::End,
+        }
+    }
+
+    fn run(&mut self, (mut turn, mut step): (Turn, Step)) -> Result<Json, Refusal> {
+        while !matches!(step, Step::End) {
+            step = self.step(&mut turn, step);
+        }
+        turn.take_response().unwrap()
+    }
+
+    fn add(&mut self, once: u64) -> u64 {
+        number(&self.run(call(once, "1")).unwrap())
+    }
+
+    fn written_bytes(&self) -> usize {
+        self.row.written_bytes + self.archive.written_bytes
+    }
+
+    fn row(&self) -> Row {
+        Row::decode(&self.row.value.as_ref().unwrap().0.0).unwrap()
+    }
+
+    fn after(calls: u64) -> Self {
+        let mut counter = Self { now_ms: 1 << 40, ..Self::default() };
+        assert!((1..=calls).all(|once| counter.add(once) == once));
+        counter
+    }
+}
+
+#[test]
+fn a_busy_object_remembers_700_keys_and_rewrites_few_of_them() {
+    let mut counter = Counter::after(2000);
+    let before = counter.written_bytes();
+    assert!((2001..=2200).all(|once| counter.add(once) == once));
+    let bytes_per_call = (counter.written_bytes() - before) / 200;
+    assert!(bytes_per_call < 2000, "{bytes_per_call}");
+
+    assert!((1501..=2200).all(|once| counter.add(once) == once));
+    assert_eq!(counter.run(call(1501, "2")).unwrap_err(), Refusal::OnceReused);
+    assert_eq!(counter.add(1), 2201);
+}
+
+#[test]
+fn an_archive_goes_when_its_keys_have_expired() {
+    let mut counter = Counter::after(100);
+    for once in 101..=116 {
+        assert_eq!(counter.add(100), 100, "one of the last sixteen");
+        counter.now_ms += DAY_MS;
+        counter.add(once);
+    }
+    assert!(counter.archive.value.is_none() && counter.row().archive.is_none());
+    assert_eq!((counter.add(101), counter.add(100)), (101, 117));
+}
+
+#[test]
+fn a_removed_object_leaves_no_archive() {
+    let mut counter = Counter::after(39);
+    counter.is_removed = true;
+    counter.add(40);
+    assert!(counter.row().done.is_empty());
+    assert_eq!(counter.row().due, Some(counter.now_ms + DAY_MS));
+    assert_eq!(counter.add(30), 30);
+
+    counter.now_ms += DAY_MS;
+    counter.run((Turn::new(Trigger::Timer, 1), Step::Read)).unwrap();
+    assert!(counter.row.value.is_none() && counter.archive.value.is_none());
+}
+
+#[test]
+fn a_new_row_does_not_inherit_the_archive_of_a_deleted_one() {
+    let mut counter = Counter::after(100);
+    counter.row.value = None;
+    assert!((1..=100).all(|count| counter.add(101 - count) == count));
+}
+
+#[test]
+fn a_row_outlives_its_archive() {
+    let mut counter = Counter::after(100);
+    counter.archive.value = None;
+    assert_eq!(counter.add(101), 101);
+    assert!(counter.row().archive.is_none());
+}
+
+#[test]
+fn an_archive_of_a_later_version_refuses_calls_with_a_key() {
+    let mut counter = Counter::after(100);
+    counter.archive.value.as_mut().unwrap().0 = Blob(codec::seal(VERSION + 1, &[], &0_u8).into());
+    assert_eq!(counter.run(call(101, "1")).unwrap_err(), Refusal::Unreadable);
+}
+
+#[test]
+fn rival_turns_that_stop_at_any_step_count_each_key_once() {
+    for seed in 0..40_u64 {
+        let mut draws = 0_u64;
+        let mut draw = |below: u64| {
+            draws += 1;
+            checksum::sha256_u64(&[&seed.to_le_bytes(), &draws.to_le_bytes()]) % below
+        };
+        let mut counter = Counter::default();
+        let mut turns = BTreeMap::new();
+        let mut results = BTreeMap::new();
+        let mut newest = 0;
+
+        while newest < 150 {
+            let rival = draw(3);
+            let (once, (mut turn, step)) = turns.remove(&rival).unwrap_or_else(|| {
+                newest += draw(2);
+                let once = if draw(3) == 0 { draw(newest + 1) } else { newest };
+                (once, call(once, "1"))
+            });
+            let step = counter.step(&mut turn, step);
+            if let Some(result) = turn.take_response() {
+                let count = number(&result.unwrap());
+                assert_eq!(*results.entry(once).or_insert(count), count, "seed {seed}, key {once}");
+            }
+            if !matches!(step, Step::End) && draw(20) != 0 {
+                turns.insert(rival, (once, (turn, step)));
+            }
+        }
+
+        assert!(counter.archive.versions > 2, "seed {seed}");
+        assert!(results.iter().all(|(once, count)| counter.add(*once) == *count), "seed {seed}");
+        (0..=newest).for_each(|once| _ = counter.add(once));
+        assert_eq!(counter.row().state.as_ref().map(number), Some(newest + 1), "seed {seed}");
+    }
+}
+
+#[test]
+fn the_stored_bytes_stay_as_they_are() {
+    let counter = Counter::after(ROW_CALLS_MAX as u64);
+    let (row, archive) = (counter.row.value.unwrap().0, counter.archive.value.unwrap().0);
+
+    assert_eq!(row.0, r#"{"format":1,"state":20,"archive":{"etag":"1","at":1099511627776}}"#);
+    assert_eq!(codec::hex(&archive.0), include_str!("golden_v1.hex").trim());
+}
