@@ -42,7 +42,7 @@ mod archive;
 mod body;
 mod columns;
 mod digits;
-mod drift;
+pub mod drift;
 pub mod exported;
 mod layout;
 pub mod refusal;
@@ -170,6 +170,16 @@ impl FileKeys {
 }
 
 impl SurveyedFile {
+    /// How the file would change the columns of a bucket's rows.
+    pub async fn compare_columns(
+        &self,
+        imports: &Imports,
+        name: &str,
+        bucket: &Bucket,
+    ) -> Result<Option<drift::Drift>, NodeError> {
+        self.survey.sample.compare(&imports.keys, name, &bucket.columns).await
+    }
+
     pub fn take_keys(&mut self) -> FileKeys {
         let Survey { rows, rejected, seed, .. } = self.survey;
         FileKeys { rows, rejected, seed, digests: std::mem::take(&mut self.survey.digests) }
@@ -297,7 +307,7 @@ impl Import {
         let existing = options.existing;
         if matches!(existing, ExistingRow::Replace) && !report.bucket_made {
             match survey.sample.compare(&imports.keys, &name, &bucket.columns).await {
-                Ok(columns) => report.columns = columns,
+                Ok(drift) => report.columns = drift.map(|drift| drift.text),
                 Err(error) => report.notes.push(format!("the columns were not compared with the stored ones: {error}")),
             }
         }

@@ -58,6 +58,7 @@ impl Sources {
             | Trouble::Empty
             | Trouble::LastLineCut
             | Trouble::MostRowsGone
+            | Trouble::ColumnGone
             | Trouble::RejectedRows
             | Trouble::TooManyGone => "Correct the file, or adapt the source to it.".to_owned(),
         };

@@ -13,6 +13,7 @@ use ringfort_base::limits::{TASK_POLL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::row_write::ExistingRow;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::sources::definition::{Definition, FileFormat, Mode};
@@ -174,6 +175,11 @@ impl Attempt<'_> {
         } else {
             lost_newline.then_some(Trouble::LastLineCut)
         };
+        let objection = match objection {
+            Some(trouble) if !trouble.stores_rows() => Some(trouble),
+            _ if !is_approved && self.lacks_a_column(&surveyed).await? => Some(Trouble::ColumnGone),
+            other => other,
+        };
         let objection = objection.filter(|_| !is_approved);
         self.memory.held = objection.map(|_| hash);
         let lacks = if is_mirror {
@@ -187,11 +193,16 @@ impl Attempt<'_> {
         self.memory.keys_before_hold = is_mirror.then_some(comparison.keys);
         let bucket = self.store(surveyed).await?;
         self.memory.ends_in_newline = facts.ends_in_newline() == Some(true);
+
+        // The bucket can reject rows that the survey has passed.
+        let rejected = self.run.counts.rejected;
+        let objection = objection.or((rejected > 0 && !is_approved).then_some(Trouble::RejectedRows));
+        self.memory.held = objection.map(|_| hash);
         if let Some(trouble) = objection {
             if trouble != Trouble::RejectedRows {
                 return Err(Failure::public(trouble, lacks));
             }
-            let summary = Some(format!("{} of its {} rows are invalid", keys.rejected, keys.rows));
+            let summary = Some(format!("{rejected} of its {} rows are invalid", keys.rows));
             return Err(Failure { summary, ..Failure::new(trouble, &self.run.detail) });
         }
         // Most files lack few keys, and then the bucket needs no second walk.
@@ -209,6 +220,17 @@ impl Attempt<'_> {
         let imported = Imported { fence: self.lease.fence, bucket: bucket.id, hash, etag: facts.etag, rows };
         self.memory.imported = (is_clean && stays).then_some(imported);
         Ok(())
+    }
+
+    /// Whether the file would take a column out of the stored rows. If so, the run names the changed columns.
+    async fn lacks_a_column(&mut self, file: &SurveyedFile) -> Result<bool, NodeError> {
+        let state = self.sources.control.state();
+        let name = &self.source.definition.bucket;
+        let Some(bucket) = state.buckets.get(name).filter(|_| state.level() >= Level::FOUR) else { return Ok(false) };
+
+        let drift = file.compare_columns(&self.sources.imports, name, bucket).await?;
+        self.columns = drift.filter(|drift| drift.loses_column).map(|drift| drift.text);
+        Ok(self.columns.is_some())
     }
 
     /// Also returns the last page of the keys that the file lacks.

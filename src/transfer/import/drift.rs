@@ -26,6 +26,13 @@ const NAME_BYTES_MAX: usize = 40;
 
 type Row = Map<String, Value>;
 
+/// How a file's columns differ from those of the stored rows.
+pub struct Drift {
+    pub text: String,
+    /// A column of an earlier file is gone.
+    pub loses_column: bool,
+}
+
 /// A random sample of a file's rows: those with the smallest key digests.
 #[derive(Default)]
 pub(super) struct Sample(BTreeMap<u64, (Key, Row)>);
@@ -52,7 +59,7 @@ impl Sample {
         keys: &Keys,
         bucket: &str,
         known: &[String],
-    ) -> Result<Option<String>, NodeError> {
+    ) -> Result<Option<Drift>, NodeError> {
         let stored =
             future::try_join_all(self.0.values().map(|(key, _)| keys.get(bucket, key, ReadOptions::default()))).await?;
         let (old, new): (Vec<Row>, Vec<Row>) = stored
@@ -95,7 +102,7 @@ fn kind_of(cell: &Value) -> &'static str {
 
 /// Describes how the columns of `new` differ from those of `old`. A removed field is named only if it is in `known`,
 /// the columns of earlier files, because any other name may be a device's data.
-fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
+fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
     let is_most = |count: usize| count >= CHANGED_ROWS_MIN && count * 10 >= old.len() * 8;
     let [before, after] = [old, new].map(|rows| {
         let mut kinds = BTreeMap::<&str, BTreeMap<&str, usize>>::new();
@@ -111,10 +118,12 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
     let display_name = |name: &str| private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0);
 
     let mut changes = Vec::new();
+    let mut loses_column = false;
     for (name, old_kinds) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
         match after.get(name) {
             None if known.iter().any(|column| column == name) => {
-                changes.push(format!("{} is gone", display_name(name)))
+                loses_column = true;
+                changes.push(format!("{} is gone", display_name(name)));
             }
             None => changes.push("a field is gone".to_owned()),
             Some(new_kinds)
@@ -137,12 +146,13 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<String> {
 
     // Name no column if all of them differ: the file may have lost its header, and the names would then be values.
     if !changes.is_empty() && !before.keys().any(|name| after.contains_key(name)) {
-        return Some("all columns have other names".to_owned());
+        return Some(Drift { text: "all columns have other names".to_owned(), loses_column });
     }
 
     let more =
         (changes.len() > CHANGES_LISTED_MAX).then(|| format!("{} more differ", changes.len() - CHANGES_LISTED_MAX));
-    changes.into_iter().take(CHANGES_LISTED_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))
+    let text = changes.into_iter().take(CHANGES_LISTED_MAX).chain(more).reduce(|one, next| format!("{one}, {next}"))?;
+    Some(Drift { text, loses_column })
 }
 
 #[cfg(test)]
@@ -151,7 +161,7 @@ mod tests {
 
     fn drift(old: &str, new: &str) -> Option<String> {
         let [old, new] = [old, new].map(|row| vec![parse(row.as_bytes()).unwrap(); 10]);
-        differences(&old, &new, &["city".to_owned()])
+        differences(&old, &new, &["city".to_owned()]).map(|drift| drift.text)
     }
 
     #[test]

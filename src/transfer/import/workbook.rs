@@ -24,6 +24,8 @@ const ROW_BYTES_MAX: usize = 16 << 20;
 const COVER_ROWS_MAX: usize = 30;
 /// How many cells are read to distinguish a cover page from a table.
 const PREVIEW_CELLS: usize = 10_000;
+/// How much of each of these cells is kept.
+const PREVIEW_CHARS: usize = 256;
 /// The most sheets that a message names, or that are searched for data.
 const SHEETS_CONSIDERED_MAX: usize = 20;
 /// The calendar repeats after 400 years.
@@ -64,7 +66,7 @@ pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::
     let visible: Vec<_> = visible.take(SHEETS_CONSIDERED_MAX).collect();
     for (at, name) in visible.iter().copied().enumerate() {
         if let Some(later) = visible.get(at + 1..).filter(|later| !later.is_empty()) {
-            check_no_cover(&mut workbook, name, later, shape.key.as_deref())?;
+            check_choice(&mut workbook, name, later, shape.key.as_deref())?;
         }
         if write_sheet(&mut workbook, name, to)? {
             let others = list_names(names().filter(|other| *other != name));
@@ -75,63 +77,79 @@ pub fn write_csv(file: &File, shape: &ParseOptions, to: &mut impl Write) -> io::
     Err(content_error(format!("found no visible sheet with data; name a sheet (`--sheet`): {}", list_names(names()))))
 }
 
-/// The beginning of a sheet.
-#[derive(Default)]
-struct Preview {
-    /// How many cells with text each row has. Empty rows are left out.
-    filled: Vec<usize>,
-    /// A cell has the name of the key's column.
-    has_key: bool,
-}
+/// The beginning of a sheet: the texts of each row that has any.
+struct Preview(Vec<Vec<String>>);
 
 impl Preview {
-    fn read(workbook: &mut Workbook<'_>, name: &str, key: Option<&str>) -> io::Result<Self> {
+    fn read(workbook: &mut Workbook<'_>, name: &str) -> io::Result<Self> {
         let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
-        let mut preview = Self::default();
+        let mut rows: Vec<Vec<String>> = Vec::new();
         let mut last_row = None;
         for _ in 0..PREVIEW_CELLS {
             let Some(cell) = cells.next_cell().map_err(damaged_workbook_error)? else { break };
-            let text = cell_text(cell.get_value(), "", false);
+            let text: String = cell_text(cell.get_value(), "", false).chars().take(PREVIEW_CHARS).collect();
             if text.is_empty() {
                 continue;
             }
 
             let (row, _) = cell.get_position();
             let is_same_row = last_row.replace(row) == Some(row);
-            match preview.filled.last_mut() {
-                Some(filled) if is_same_row => *filled += 1,
-                _ => preview.filled.push(1),
+            match rows.last_mut() {
+                Some(texts) if is_same_row => texts.push(text),
+                _ => rows.push(vec![text]),
             }
-            preview.has_key |= key == Some(&text);
         }
-        Ok(preview)
+        Ok(Self(rows))
     }
 
     /// Whether the sheet looks like a cover page: a title, then a few lines of text or of labels with their values.
-    fn is_cover(&self) -> bool {
-        self.filled.first() == Some(&1)
-            && self.filled.len() <= COVER_ROWS_MAX
-            && self.filled.iter().all(|filled| *filled <= 2)
-            && !self.has_key
+    fn is_cover(&self, key: Option<&str>) -> bool {
+        self.0.first().is_some_and(|title| title.len() == 1)
+            && self.0.len() <= COVER_ROWS_MAX
+            && self.0.iter().all(|row| row.len() <= 2)
+            && !self.0.iter().flatten().any(|text| key == Some(text))
     }
 
     fn is_table(&self) -> bool {
-        self.filled.iter().filter(|filled| **filled >= 2).count() >= 2
+        self.0.iter().filter(|row| row.len() >= 2).count() >= 2
+    }
+
+    /// The first of the widest rows.
+    fn header(&self) -> Option<&Vec<String>> {
+        self.0.iter().rev().max_by_key(|row| row.len())
     }
 }
 
-/// Refuses a sheet that looks like a cover page, if one of the `later` sheets has a table.
-fn check_no_cover(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
-    if !Preview::read(workbook, name, key)?.is_cover() {
-        return Ok(());
-    }
-
+/// Refuses to choose a sheet if it looks like a cover page, or if one of the `later` sheets continues its table.
+fn check_choice(workbook: &mut Workbook<'_>, name: &str, later: &[&String], key: Option<&str>) -> io::Result<()> {
+    let first = Preview::read(workbook, name)?;
     for other in later {
-        if Preview::read(workbook, other, None)?.is_table() {
+        let preview = Preview::read(workbook, other)?;
+        let doubt = if !preview.is_table() {
+            continue;
+        } else if first.is_cover(key) {
+            format!("the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table")
+        } else if first.header() == preview.header() {
+            format!("sheets `{name}` and `{other}` have the same columns, and an import reads only one")
+        } else {
+            continue;
+        };
+        let names = list_names(later.iter().copied());
+        return Err(content_error(format!("{doubt}; name the sheet (`--sheet`): {name}, {names}")));
+    }
+    Ok(())
+}
+
+/// Refuses a sheet with a formula whose result was not saved, as programs write them that cannot calculate.
+fn check_formulas(workbook: &mut Workbook<'_>, name: &str) -> io::Result<()> {
+    let mut cells = workbook.worksheet_cells_reader(name).map_err(damaged_workbook_error)?;
+    while let Some(cell) = cells.next_cell_with_formula_metadata().map_err(damaged_workbook_error)? {
+        if cell.formula.is_some() && cell.value == DataRef::Empty {
+            let (row, column) = cell.pos;
             return Err(content_error(format!(
-                "the first sheet, `{name}`, looks like a cover page, and sheet `{other}` has a table; name the sheet \
-                 (`--sheet`): {name}, {}",
-                list_names(later.iter().copied())
+                "the formula in row {}, column {} has no saved result; open the workbook in a spreadsheet and save it",
+                u64::from(row) + 1,
+                u64::from(column) + 1
             )));
         }
     }
@@ -154,11 +172,13 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
     let mut row_bytes = 0;
     let mut fields = Vec::new();
     let mut widest = 0;
+    let mut has_empty_cells = false;
 
     while let Some((cell, style)) = cells.next_cell_with_style_id().map_err(damaged_workbook_error)? {
         let format = cells.styles().get(style).and_then(|style| style.number_format.as_ref());
         let text = cell_text(cell.get_value(), format.map_or("", |format| &format.format_code), is_1904);
         if text.is_empty() {
+            has_empty_cells = true;
             continue;
         }
 
@@ -188,6 +208,12 @@ fn write_sheet(workbook: &mut Workbook<'_>, name: &str, to: &mut impl Write) -> 
 
     if widest > 0 {
         write_row(&fields, widest, to)?;
+    }
+
+    // This reader does not show formulas, so they need a second pass.
+    drop((cells, fields));
+    if has_empty_cells {
+        check_formulas(workbook, name)?;
     }
     Ok(widest > 0)
 }

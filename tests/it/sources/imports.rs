@@ -294,6 +294,29 @@ async fn a_source_that_is_no_mirror_holds_a_cut_file_back_and_a_restore_keeps_it
 }
 
 #[tokio::test]
+async fn a_source_that_is_no_mirror_reports_rejected_rows_and_holds_a_file_that_lacks_a_column() {
+    let site = Site::start().await;
+    site.nginx.serve("s.csv", rows(0..100));
+    create(&site.client, "s", &site.nginx.url("s.csv"), json!({ "mode": "add" })).await;
+
+    let rejected = site.offer(rows(0..101) + "private-text\n").await;
+    assert_fails(&rejected, "line 103");
+    assert_eq!(counts(&rejected), [1, 0, 0, 100, 1]);
+    assert!(site.alarm().await.is_some());
+
+    let renamed = rows(0..101).replacen("name", "title", 1);
+    let held = site.offer(&renamed).await;
+    assert_fails(&held, "lacks a column");
+    assert!(held["runs"][0]["columns"].to_string().contains("“name” is gone"), "{held}");
+    assert_equals(&site.client, "s", &rows(0..101)).await;
+
+    let approved = order(&site.client, "s", "approve", json!({ "sha256": held["held"] })).await;
+    assert_eq!(counts(&approved), [0, 101, 0, 0, 0]);
+    assert_eq!(counts(&site.offer(renamed + "k101,new\n").await), [1, 0, 0, 101, 0]);
+    assert_eq!(site.alarm().await, None);
+}
+
+#[tokio::test]
 async fn a_source_takes_the_options_of_an_import() {
     let site = Site::start().await;
     site.nginx.serve("book", std::fs::read(airports().with_file_name("stations.xlsx")).unwrap());

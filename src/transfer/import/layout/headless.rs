@@ -8,6 +8,8 @@ use crate::import::text::content_error;
 const YEARS: std::ops::RangeInclusive<i64> = 1900..=2100;
 /// Fewer consecutive numbers may be values, unless they are years.
 const SERIES_MIN: usize = 5;
+/// A word that recurs this often in its own column is a value, such as a country or a state.
+const RECURRENCES_MIN: usize = 2;
 /// An id of this length in hexadecimal digits has no common pattern of digits and letters.
 const HEX_ID_BYTES_MIN: usize = 8;
 
@@ -21,6 +23,9 @@ pub(super) fn has_series(row: &Record) -> bool {
 
 /// What the values of one column have in common. `None` for a word, which says nothing.
 fn pattern(field: &str) -> Option<String> {
+    if let Some(mark) = ["://", "@"].into_iter().find(|mark| field.find(mark).is_some_and(|at| at > 0)) {
+        return Some(mark.to_owned());
+    }
     if !field.contains(|c: char| c.is_ascii_digit()) {
         return None;
     }
@@ -45,10 +50,13 @@ pub(super) fn check(records: &[Record]) -> io::Result<()> {
     }
 
     let is_like_its_values = |column: &usize| {
-        let Some(own) = pattern(header.field(*column)) else { return false };
+        let name = header.field(*column);
         let values: Vec<&str> = rows.iter().map(|row| row.field(*column)).filter(|it| !is_missing(it)).collect();
+        let Some(own) = pattern(name) else {
+            return values.iter().filter(|value| **value == name).count() >= RECURRENCES_MIN;
+        };
         let alike = values.iter().filter(|value| pattern(value).as_ref() == Some(&own)).count();
-        if rows.is_empty() { is_number(header.field(*column)) } else { alike * 2 > values.len() }
+        if rows.is_empty() { is_number(name) } else { alike * 2 > values.len() }
     };
     let Some(column) = (0..header.width()).find(is_like_its_values) else { return Ok(()) };
 

@@ -194,6 +194,9 @@ fn a_file_without_a_header_is_refused_until_its_columns_are_named() {
         let rows = read(file.as_bytes(), &ParseOptions { table, ..shape(Format::Csv, None) }).unwrap();
         assert!(rows.len() == 2 && rows[0].starts_with("1 ") && rows[0].contains(r#","name":"#), "{rows:?}");
     }
+    for words in ["pump,DE\nfan,DE\nvalve,DE\n", "a@example.org,north\nb@example.org,south\n"] {
+        assert!(csv(words.as_bytes()).unwrap_err().starts_with("line 1 looks like data"), "{words}");
+    }
     assert!(csv(b"4711\n4712\n").is_err() && csv(b"4711,7\n").is_err());
     assert_eq!(read(b"site,7\na,1\n", &skipping(0)).unwrap(), [r#"2 a={"site":"a","7":"1"}"#]);
     assert_eq!(csv(b"site,1/22/20,pm2.5\na,1,2\n").unwrap().len(), 1);

@@ -204,7 +204,20 @@ fn a_cover_sheet_is_not_taken_for_the_table() {
     let refused = rows_of(&covered).unwrap_err();
     assert!(refused.contains("`Front`, looks like a cover page, and sheet `Data` has a table"), "{refused}");
     let named = ParseOptions { sheet: Some("Data".to_owned()), ..shape(Format::Csv, None) };
-    assert_eq!(rows_by(&covered, named), rows_of(&with_first(&table)));
+    assert_eq!(rows_by(&covered, named).unwrap(), [r#"2 a={"id":"a","site":"north"}"#]);
+    let continued = rows_of(&with_first(&sheet(&[&["id", "site"], &["b", "south"]]))).unwrap_err();
+    assert!(continued.contains("`Front` and `Data` have the same columns"), "{continued}");
     let list = with_first(&sheet(&[&["serial"], &["s1"]]));
     assert_eq!(rows_by(&list, shape(Format::Csv, Some("serial"))).unwrap(), [r#"2 s1={"serial":"s1"}"#]);
+}
+
+#[test]
+fn a_formula_without_a_saved_result_is_refused() {
+    let with = |formula: &str| {
+        let rows = format!("<row>{}{}</row><row>{}{formula}</row>", text("id"), text("price"), text("a"));
+        rows_of(&workbook(&rows, &[]))
+    };
+
+    assert!(with("<c><f>2*3</f><v></v></c>").unwrap_err().contains("row 2, column 2 has no saved result"));
+    assert_eq!(with(r#"<c t="str"><f>""</f><v></v></c>"#).unwrap(), [r#"2 a={"id":"a","price":""}"#]);
 }
