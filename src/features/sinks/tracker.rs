@@ -10,7 +10,7 @@ use futures_util::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use super::{AT_ONCE, SinkService};
-use ringfort_base::id::{BucketId, NodeId, PartitionId};
+use ringfort_base::id::{BucketId, PartitionId};
 use ringfort_base::limits::OVERLAY_BYTES_MAX;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_proto::log::backlog::TAKEOVER_MS;
@@ -128,20 +128,10 @@ impl SinkService {
         Ok(())
     }
 
-    /// The nodes that lead before others, because they can run the app's consumers. Empty without a consumer.
-    fn preferred_leaders(&self) -> Vec<NodeId> {
-        let state = self.control.state();
-        if state.sections.sinks.by_name.values().all(|sink| sink.definition.export().is_none()) {
-            return Vec::new();
-        }
-        state.members.keys().copied().filter(|node| self.cluster.is_fit(*node)).collect()
-    }
-
     /// Tells the backlog which partitions this node leads: those of which it is the first live owner.
     fn arrange(&self, started: SteadyTime) {
         let view = self.control.view();
         let up = self.members_up();
-        let preferred = self.preferred_leaders();
         let me = self.cluster.who.node;
         let now = SteadyTime::now();
         let mut backlog = self.backlog();
@@ -152,8 +142,7 @@ impl SinkService {
             let from = if backlog.knows(log.id) { now } else { started } + Duration::from_millis(TAKEOVER_MS);
             for (partition, assignment) in view.state.layout.assignments() {
                 let owners = assignment.reads(known.numbers).owners;
-                let live = owners.iter().filter(|owner| up.contains(owner));
-                if live.min_by_key(|owner| !preferred.contains(owner)) == Some(&me) {
+                if self.cluster.by_fitness(owners.iter().copied()).first() == Some(&me) {
                     leads.insert((log.id, partition), if owners.len() == 1 { 0 } else { from.as_millis() });
                 }
             }
@@ -172,8 +161,8 @@ impl SinkService {
         let mut peer_status = self.cluster.peer_status_changes();
         let mut basis = None;
         loop {
-            let now =
-                (self.control.view().index, self.members_up(), self.preferred_leaders(), self.cluster.is_serving());
+            let up: Vec<_> = self.members_up().into_iter().map(|node| (node, self.cluster.is_fit(node))).collect();
+            let now = (self.control.view().index, up, self.cluster.serving(), self.cluster.is_serving());
             if basis.as_ref() != Some(&now) {
                 self.arrange(started);
                 basis = Some(now);
