@@ -187,7 +187,7 @@ impl Updates {
 
     /// Begins the rollout of a release that this machine has stored.
     pub async fn begin(&self, caller: &Caller, Preview { release, file }: Preview) -> Result<UpdateView, NodeError> {
-        let offer = UpdateCommand::Offer { release, file, at_ms: WallTime::now().as_millis(), waits: false };
+        let offer = UpdateCommand::Offer { release, file, at_ms: self.cluster.time_ms(), waits: false };
         self.control.submit(caller, Command::Update(offer)).await?;
         Ok(self.view())
     }

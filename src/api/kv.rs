@@ -321,13 +321,15 @@ pub(crate) const WRITE_PARAMETERS: &[Parameter] = &[
     IDEMPOTENCY_KEY_HEADER,
     parameter::header(
         "If-Match",
-        "Write only if one of these ETags matches. This is a cluster-wide compare-and-set only in a strong bucket",
+        "Write only if one of these ETags matches. A strong bucket checks this across all nodes, and a `siblings` \
+         bucket on each node alone. `lww` and `map` buckets refuse it",
         ParameterType::TextUpTo(4096),
         "\"5d41402abc4b2a76b9719d911017c592\"",
     ),
     parameter::header(
         "If-None-Match",
-        "`*`: write only if the key has no value. Only a strong bucket ensures one winner across all nodes",
+        "`*`: write only if the key has no value. A strong bucket ensures one winner, and a `siblings` bucket \
+         keeps all concurrent values. `lww` and `map` buckets refuse it",
         ParameterType::TextUpTo(16),
         "*",
     ),

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::host::{self, Host};
-use crate::manifest::web::opened_path;
+use crate::manifest::web::{opened_path, paths_opened_to_devices};
 use crate::manifest::{Manifest, ObjectClass};
 use crate::package::{Package, TrustPolicy};
 use crate::setup::{self, Setup, Step};
@@ -224,7 +224,7 @@ impl Deployments {
         Box::pin(self.record_outputs(caller, &earlier)).await?;
         Box::pin(self.host.packages.declare_buckets(&earlier)).await?;
         let opened = current.and_then(|it| opened_path(&it.manifest, &earlier.manifest));
-        let opened = opened.map(|path| format!(", which makes `{path}` public again")).unwrap_or_default();
+        let opened = opened.map(|opened| format!(", which {opened}")).unwrap_or_default();
         let why = format!("from {} to {} by hand{opened}", state.current_app()?.version, previous.version);
         let revision = revision.unwrap_or(state.sections.app.revision);
         let rollback = Rollback { why, at_ms: self.cluster.time_ms(), is_automatic: false };
@@ -357,7 +357,7 @@ impl Deployments {
                 .map(|step| step.description.clone())
                 .chain(describe_activation(&package, &state))
                 .collect(),
-            new_rights: rights_of(&package).difference(&known.map(rights_of).unwrap_or_default()).cloned().collect(),
+            new_rights: new_rights(known, &package),
             notes,
         };
         Ok((package, plan, steps))
@@ -459,6 +459,19 @@ fn describe_activation(package: &Package, state: &State) -> Vec<String> {
     let resumed = state.sections.app.paused.intersection(&jobs).map(|name| format!("resumes `{name}`"));
     let new = if current.version == *version { "another package of the same version" } else { version };
     dropped.chain(resumed).chain([format!("replaces version {} by {new}", current.version)]).collect()
+}
+
+/// The permissions of `package` that the active version lacks.
+fn new_rights(active: Option<&Package>, package: &Package) -> Vec<String> {
+    let mut rights = rights_of(package);
+    if let Some(active) = active {
+        let known = rights_of(active);
+        rights.retain(|right| !known.contains(right));
+
+        let paths = paths_opened_to_devices(&active.manifest, &package.manifest);
+        rights.extend(paths.iter().map(|path| format!("let devices call `{path}`")));
+    }
+    rights.into_iter().collect()
 }
 
 /// Describes each permission that the package's code gets, for display in a plan.

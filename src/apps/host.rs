@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::Response;
 use http::request::Parts;
+use ringfort_proto::control::format::Level;
 use ringfort_proto::diagnostics::diagnosis::Question;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -236,7 +237,8 @@ impl Host {
             identity,
             role,
             share: caller.share.clone(),
-            token: caller.token.filter(|_| caller.share.is_none()),
+            // Below format level 4, a retry may reach a release that gives all tokens the same idempotency keys.
+            token: caller.token.filter(|_| caller.share.is_none() && self.control.state().level() >= Level::FOUR),
             _permits: (permits, device_permit),
         };
 
@@ -432,7 +434,7 @@ impl Host {
         let Some(verdict) = verdict(&tallies) else { return Ok(()) };
 
         // Keep the failing version if the previous one has no code or is no longer trusted. Only an admin may reopen a
-        // public path, which the new version may have closed for its safety.
+        // path, which the new version may have closed for its safety.
         let previous = self.packages.open_stored(state.previous_app()?.package).await?;
         if previous.source.is_none() || opened_path(&version.package.manifest, &previous.manifest).is_some() {
             return Ok(());

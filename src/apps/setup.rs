@@ -148,15 +148,10 @@ impl<'p> Setup<'p> {
     /// Applies a command to the copy of the state, and adds it as a step if it changes anything. `path` is the manifest
     /// entry to name in an error.
     fn try_command(&mut self, path: &[&str], command: Command) -> Result<(), String> {
-        let mut description = command.in_words_at(&self.state);
+        let description = command.in_words_at(&self.state);
         if self.state.apply(command.clone()).map_err(|why| self.package.manifest.error_at(path, why))?
             != Applied::Unchanged
         {
-            // Reformat the TTL only for the plan. The audit text is hashed, so it must stay as older releases write it.
-            if let Some(ms) = path.last().and_then(|name| self.state.buckets.get(*name)?.definition.ttl_ms) {
-                description =
-                    description.replace(&format!("ttl {ms} ms"), &format!("ttl {}", units::short_duration(ms)));
-            }
             self.steps.push(Step { command, description });
         }
         Ok(())

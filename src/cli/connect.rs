@@ -90,7 +90,11 @@ fn find(global: &Global, config: &Config) -> Result<(Client, String), Failure> {
         };
         if let Some(url) = dev.endpoints.iter().find(listens).or(dev.endpoints.first()) {
             if std::env::var_os("RINGFORT_DATA").is_some() {
-                output::note(format_args!("warning: RINGFORT_DATA is ignored, because ./{DEV_FILE} comes first"));
+                let why = format!(
+                    "RINGFORT_DATA and ./{DEV_FILE} name different clusters; nothing was sent; unset the variable, or \
+                     change the directory"
+                );
+                return Err(Failure::new(Exit::Usage, why));
             }
 
             // Not `RINGFORT_TOKEN`: it goes with `RINGFORT_URL`, to another node.

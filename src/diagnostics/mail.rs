@@ -368,7 +368,7 @@ fn part_bytes(limit: Option<usize>, text_bytes: usize) -> usize {
 fn mail_of(options: &MailOptions, bundle: &Bundle, part_bytes: usize, number: usize) -> Result<Vec<u8>, String> {
     let mut file = bundle.name();
     let count = bundle.bytes.len().div_ceil(part_bytes);
-    let mut text = if number == 1 { bundle.findings.clone() } else { String::new() };
+    let mut text = if number == 1 && !bundle.view.encrypted { bundle.findings.clone() } else { String::new() };
     if count > 1 {
         file += &format!(".part{number:03}of{count:03}");
         text += &format!("This is part {number} of {count}: `ringfort bundle open` takes all of them together.\n");

@@ -95,10 +95,29 @@ impl Manifest {
     }
 }
 
-/// An entry of `public` that a switch from `current` to `next` would open.
-pub(crate) fn opened_path<'m>(current: &Manifest, next: &'m Manifest) -> Option<&'m String> {
+/// What a switch from `current` to `next` would open, as the rest of a sentence that begins with "which".
+pub(crate) fn opened_path(current: &Manifest, next: &Manifest) -> Option<String> {
     let is_public = |path: &str| current.web.as_ref().is_some_and(|web| web.is_public(path));
-    next.web.as_ref()?.public.iter().find(|entry| !is_public(entry))
+    let public = next.web.as_ref().and_then(|web| web.public.iter().find(|entry| !is_public(entry)));
+    match (public, paths_opened_to_devices(current, next).first()) {
+        (Some(path), _) => Some(format!("makes `{path}` public again")),
+        (None, Some(path)) => Some(format!("lets devices call `{path}` again")),
+        (None, None) => None,
+    }
+}
+
+/// The paths that `next` lets devices call, and `current` keeps from them.
+pub(crate) fn paths_opened_to_devices<'m>(current: &Manifest, next: &'m Manifest) -> Vec<&'m str> {
+    let Some(closed) = &current.web else { return Vec::new() };
+    let Some(known) = &closed.devices else { return Vec::new() };
+    let paths = match next.web.as_ref().and_then(|web| web.devices.as_ref()) {
+        Some(paths) => paths.iter().map(String::as_str).collect(),
+        None if next.fleets.is_empty() => Vec::new(),
+        None => vec!["/app/"],
+    };
+
+    let is_open = |path: &str| known.iter().any(|entry| matches(entry, path)) || closed.is_public(path);
+    paths.into_iter().filter(|path| !is_open(path)).collect()
 }
 
 #[must_use]

@@ -29,7 +29,7 @@ pub struct CallArguments {
     /// The method's argument as JSON, such as 7, '"text"' or '{"wh":7}'
     #[arg(allow_negative_numbers = true)]
     argument: Option<String>,
-    /// An idempotency key; a repeated call returns the first result without running the method
+    /// An idempotency key; repeating the call returns the first result, and another argument is refused
     #[arg(long, value_name = "KEY")]
     once: Option<String>,
 }

@@ -8,6 +8,7 @@ use super::transfer::Packed;
 use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
+use ringfort_proto::access::maker::is_site_invite_revoked;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Definition;
@@ -35,7 +36,9 @@ impl SiteService {
         let state = self.control.state();
         let hash = invite::hash(secret);
         let site = &state.sections.site;
-        let invite = site.invite.as_ref().filter(|open| open.hash == hash && self.cluster.time_ms() < open.expires_ms);
+        let now_ms = self.cluster.time_ms();
+        let is_valid = |open: &&Invite| now_ms < open.expires_ms && !is_site_invite_revoked(&state, now_ms);
+        let invite = site.invite.as_ref().filter(|open| open.hash == hash).filter(is_valid);
         let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
         link.cloned().map(Admitted::Linked).or_else(|| invite.cloned().map(Admitted::Invited))
     }

@@ -4,11 +4,12 @@
 //! The stored form of an invite has no field for its maker. The audit entry that is committed with the invite names the
 //! maker, and its record has the stamp: a fingerprint of the maker's credential.
 
-use crate::access::audit::Via;
 use crate::access::audit::record::{AuditAction, AuditRecord, Detail};
+use crate::access::audit::{Outcome, Via};
 use crate::access::scope::Need;
 use crate::control::State;
 use crate::control::members::Invite;
+use crate::resource::{Resource, ResourceKind};
 use ringfort_base::{checksum, codec};
 
 /// The admin who made an invite or a link.
@@ -60,6 +61,29 @@ impl IssuingAdmin {
 pub fn is_revoked(state: &State, invite: &Invite, now_ms: u64) -> bool {
     invite.used_by.is_none()
         && !IssuingAdmin::of_invite(state, invite).is_some_and(|maker| maker.still_authorizes(state, now_ms))
+}
+
+/// Whether the maker of the open invite for a second site can no longer reach the data that it shares. An invite whose
+/// maker is unknown counts as revoked.
+#[must_use]
+pub fn is_site_invite_revoked(state: &State, now_ms: u64) -> bool {
+    let is_invite = |record: &AuditRecord| record.action == AuditAction::Grant && record.resources == [Resource::SITE];
+    let Some(entry) = state.access_audit.entries().rev().find(|entry| is_invite(&entry.record)) else { return true };
+
+    // A token or user may have been created again under the maker's name.
+    let mut later = state.access_audit.entries().filter(|later| later.seq > entry.seq);
+    let kind = if entry.by.via == Via::Token { ResourceKind::Token } else { ResourceKind::User };
+    let maker = kind.named(&entry.by.name);
+    let is_removed = later.any(|it| it.outcome == Outcome::Removed && it.record.resources.contains(&maker));
+
+    let has_access = match entry.by.via {
+        Via::Local => return false,
+        Via::Anonymous => false,
+        Via::Token => (state.tokens.values())
+            .any(|token| token.name == entry.by.name && token.expires_ms.is_none_or(|expires| now_ms < expires)),
+        Via::Session => state.users.get(&entry.by.name).is_some_and(|user| Need::Data.met_by(&user.scopes)),
+    };
+    is_removed || !has_access
 }
 
 /// The credential stamp of this token or user. `None` unless it is a valid admin.

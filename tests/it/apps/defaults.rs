@@ -3,15 +3,19 @@
 use std::io::Read;
 
 use flate2::Compression;
-use flate2::read::GzEncoder;
+use flate2::read::{GzDecoder, GzEncoder};
+use ringfort::cli::client::Client;
 use serde_json::{Value, json};
 
 use crate::support::api::{ask, get};
 use crate::support::apps::{Vendor, apply, ctx, set, start_app};
+use crate::support::http::assert_refused;
+use crate::support::node::start_nodes;
 use crate::support::objects::{self, until};
 use crate::support::queues::{put, until_drained};
 use crate::support::receiver::Receiver;
 use crate::support::sources::server_that_says;
+use crate::support::tasks::RARELY;
 use crate::support::{call, client, eventually};
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
@@ -37,6 +41,88 @@ async fn a_once_key_belongs_to_its_caller_and_its_argument() {
         let program = node.client(name, &["data"]).await;
         assert_eq!(ctx(&program, json!(["call", "Counter", "shared", "add", 0, { "once": "1" }])).await, count);
     }
+}
+
+#[tokio::test]
+async fn each_token_has_its_own_idempotency_keys_inside_the_app() {
+    let (_vendor, node, owner) = objects::start("").await;
+    for name in ["erp", "crm"] {
+        let program = node.client(name, &["data"]).await;
+        ctx(&program, json!(["put", "out", "k", { "by": name }, { "idempotencyKey": "1" }])).await;
+        assert_eq!(get(&owner, "kv/out/k").await["by"], name);
+    }
+}
+
+async fn count_once(client: &Client, once: u64) -> Value {
+    let document = json!({ "class": "Counter", "id": "busy", "method": "add", "once": once.to_string() });
+    ask(client, "POST", "app/call", document).await.json()["result"].take()
+}
+
+#[tokio::test]
+async fn a_busy_object_keeps_its_keys_outside_its_row_and_a_backup_has_them() {
+    let (_vendor, _node, owner) = objects::start("").await;
+    for once in 1..=200 {
+        assert_eq!(count_once(&owner, once).await, once);
+    }
+    assert!(get(&owner, "kv/counters/busy").await.to_string().len() < 2000);
+    assert_eq!(get(&owner, "kv/counters").await["keys"].as_array().unwrap().len(), 1);
+    assert_eq!(count_once(&owner, 1).await, 1);
+
+    let file = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    for once in 201..=250 {
+        assert_eq!(count_once(&owner, once).await, once);
+    }
+    let restored = call(&owner, "POST", "/v1/restore?bucket=counters&replace=true&hold_app=true", &[], file).await;
+    assert_eq!(restored.status, 200, "{restored:?}");
+    ask(&owner, "POST", "app/start", Value::Null).await;
+    assert_eq!([count_once(&owner, 1).await, count_once(&owner, 220).await], [1, 201]);
+}
+
+#[tokio::test]
+async fn objects_are_not_set_back_under_a_running_app_that_they_can_put_into() {
+    let (_vendor, _node, owner) = objects::start("").await;
+    assert_eq!(count_once(&owner, 1).await, 1);
+    let file = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    assert_eq!(count_once(&owner, 2).await, 2);
+    let restore = async |more| {
+        call(&owner, "POST", &format!("/v1/restore?bucket=counters&replace=true{more}"), &[], file.clone()).await
+    };
+
+    assert_refused(&restore("").await, 422, "--hold-app");
+    assert_eq!(count_once(&owner, 3).await, 3);
+
+    assert_eq!(restore("&hold_app=true").await.status, 200);
+    assert_eq!(call(&owner, "POST", "/app/ctx", &[], r#"["get", "out", "a"]"#).await.status, 503);
+    ask(&owner, "POST", "app/start", Value::Null).await;
+    assert_eq!(count_once(&owner, 4).await, 2);
+}
+
+#[tokio::test]
+async fn a_backup_has_no_secret_of_a_tasks_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let [site, spare] = start_nodes(&dir, ["site", "spare"]).await;
+    let task = json!({ "every": RARELY, "call": "http://127.0.0.1:1/run?token=hunter2&day=1" });
+    assert_eq!(ask(&site.owner(), "PUT", "tasks/nightly", task).await.status, 201);
+
+    let file = call(&site.owner(), "GET", "/v1/backup", &[], "").await.body;
+    let text = std::io::read_to_string(GzDecoder::new(&file[..])).unwrap();
+    assert!(text.contains("day=1") && !text.contains("hunter2"));
+
+    let report = call(&spare.owner(), "POST", "/v1/restore?promote=true", &[], file).await;
+    assert!(report.text().contains("task nightly lacks the secret `token`"), "{report:?}");
+    assert_eq!(get(&spare.owner(), "tasks/nightly").await["state"], "paused");
+}
+
+#[tokio::test]
+async fn a_path_that_a_version_opens_to_devices_is_a_new_right() {
+    let setup = |paths: &str| format!("fleets.meters = {{}}\n[web]\ndevices = [{paths}]\n");
+    let (vendor, _node, owner) = start_app(&setup("'/app/in/'"), "export default { fetch() {} };").await;
+
+    let plan = apply(&owner, vendor.pack_setup("2", &setup("'/app/in/a', '/app/door'"))).await;
+    assert_eq!(plan["new_rights"], json!(["let devices call `/app/door`"]));
+
+    let status = ask(&owner, "POST", "app/rollback", Value::Null).await.json();
+    assert_eq!(status["rolled_back"], "from 2 to 1 by hand, which lets devices call `/app/in/` again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -196,11 +196,12 @@ async fn a_node_is_found_by_flag_then_variable_then_dev_file_then_socket() {
     let open = run(&[], &[("RINGFORT_DATA", &data)]);
     assert!(open.code == 78 && open.err.contains("nothing was sent"), "{open:?}");
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let by_file = run(&[], &[("RINGFORT_DATA", "/nowhere")]);
+    let by_file = run(&[], &[]);
     assert!(by_file.code == 0 && by_file.err.contains("(./ringfort-dev/dev.json)"), "{by_file:?}");
-    assert!(by_file.err.contains("RINGFORT_DATA is ignored"), "{by_file:?}");
+    let both = run(&[], &[("RINGFORT_DATA", &data)]);
+    assert!(both.code == 64 && both.err.contains("name different clusters"), "{both:?}");
     std::fs::write(here.join("ringfort-dev/dev.json"), dev(nowhere)).unwrap();
-    let down = run(&[], &[("RINGFORT_DATA", &data)]);
+    let down = run(&[], &[]);
     assert!(down.code == 69 && down.err.contains("nothing was changed"), "{down:?}");
 
     let by_variable = run(&[], &[("RINGFORT_URL", &url), ("RINGFORT_TOKEN", &admin), ("RINGFORT_DATA", &data)]);

@@ -15,6 +15,23 @@ use crate::support::site::{create, invite, link, reaches, write};
 use crate::support::{self, Node, bundle, call, eventually};
 
 #[tokio::test]
+async fn an_invite_ends_with_the_token_that_made_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = start_nodes(&dir, ["office", "plant"]).await;
+    let [office, plant] = nodes.each_ref().map(Node::owner);
+    create(&office, "a", "lww").await;
+
+    let maker = nodes[0].client("maker", &["operate", "data"]).await;
+    let line = invite(&maker, json!({ "buckets": ["a"] })).await;
+    assert_eq!(support::cli::run(&nodes[0], &["token", "rm", "maker"]).code, 0);
+    let namesake = nodes[0].client("maker", &["operate", "data"]).await;
+    assert_refused(&link(&plant, &line, false).await, 502, "expired");
+
+    let line = invite(&namesake, json!({ "buckets": ["a"] })).await;
+    assert!(link(&plant, &line, false).await.status < 300);
+}
+
+#[tokio::test]
 async fn a_link_that_cannot_be_right_is_refused_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = start_nodes(&dir, ["office", "plant", "third"]).await;
