@@ -55,6 +55,8 @@ const OF_CUSTOMER: [&str; 35] = [
 enum Class {
     /// May leave unchanged. Names in its text are hidden on request.
     Public,
+    /// If it is one word, Ringfort has chosen it from a fixed set, so it is no name. Otherwise like [`Self::Public`].
+    Keyword,
     /// Identifies a person or thing at the customer.
     Identifying,
     /// An object whose keys are data, not field names.
@@ -73,6 +75,7 @@ impl Fields {
         {
             match word {
                 "PUBLIC" => class = Class::Public,
+                "KEYWORD" => class = Class::Keyword,
                 "IDENTIFYING" => class = Class::Identifying,
                 "MAP" => class = Class::Map,
                 field => drop(fields.insert(field, class)),
@@ -101,7 +104,8 @@ impl Fields {
                 }
                 for (name, member) in members.iter_mut() {
                     match self.0.get(name.as_str()) {
-                        Some(Class::Public) => self.clean(member, names),
+                        Some(Class::Keyword) if member.as_str().is_some_and(is_keyword) => {}
+                        Some(Class::Public | Class::Keyword) => self.clean(member, names),
                         Some(Class::Identifying) => hide(member, names),
                         Some(Class::Map) => {
                             // Clean each value alone, because its key is data.
@@ -122,6 +126,10 @@ impl Fields {
 /// A text without tokens, and without the passwords and signatures of URLs.
 pub fn without_secrets(text: &str) -> String {
     redact::addresses(&secrets::mask_tokens(text))
+}
+
+fn is_keyword(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
 fn hide(value: &mut Value, names: &mut Names) {

@@ -15,6 +15,8 @@ use ringfort_proto::resource::{USERS, VISITORS};
 
 /// A shorter name would also match ordinary words.
 const NAME_LETTERS_MIN: usize = 2;
+/// The common words of Ringfort's messages. Any other name is hidden wherever it stands.
+const OWN_WORDS: &str = include_str!("words.txt");
 /// Text that precedes a name in a sentence. This is a fallback for log lines and old records, whose texts come
 /// without typed resources.
 const NAMED: [&str; 14] = [
@@ -124,6 +126,22 @@ impl Names {
     }
 }
 
+/// Whether one of [`OWN_WORDS`] stands between two texts as a word, although something has that name. Where Ringfort
+/// writes a name, it is quoted, the author before a colon, a whole value, or part of a path or a command.
+fn is_own_word(before: &str, behind: &str) -> bool {
+    if ["ringfort ", "ringfort::", "--", "/v1/"].iter().any(|prefix| before.ends_with(prefix)) {
+        return true;
+    }
+
+    let is_quoted = before.matches('`').count() % 2 == 1 || before.matches('"').count() % 2 == 1;
+    let is_value_or_author =
+        ["", "source ", "app "].contains(&before) && (behind.is_empty() || behind.starts_with(':'));
+    let starts_word = before.is_empty() || before.ends_with([' ', '(']);
+    let rest = behind.strip_prefix("'s").unwrap_or(behind).trim_start_matches(['.', ',', ':', ';', ')']);
+    let ends_word = rest.is_empty() || rest.starts_with(char::is_whitespace);
+    starts_word && ends_word && !is_quoted && !is_value_or_author
+}
+
 fn hosts_of_urls(text: &str) -> impl Iterator<Item = String> {
     let ends_host = |c: char| !c.is_alphanumeric() && !matches!(c, '.' | '-');
     text.split("://").skip(1).filter_map(move |rest| rest.split(ends_host).next()).map(str::to_owned)
@@ -168,12 +186,16 @@ impl Hidden {
         let mut shown = String::with_capacity(text.len());
         let mut at = 0;
         for found in found {
-            let before = text.get(..found.start()).and_then(|before| before.chars().next_back());
-            let behind = text.get(found.end()..).and_then(|behind| behind.chars().next());
-            if is_part_of_word(before) || is_part_of_word(behind) {
+            let before = text.get(..found.start()).unwrap_or_default();
+            let behind = text.get(found.end()..).unwrap_or_default();
+            if is_part_of_word(before.chars().next_back()) || is_part_of_word(behind.chars().next()) {
                 continue;
             }
             let Some(name) = self.known.get(found.pattern().as_usize()).cloned() else { continue };
+            if OWN_WORDS.split_whitespace().any(|word| word == name) && is_own_word(before, behind) {
+                continue;
+            }
+
             shown.push_str(text.get(at..found.start()).unwrap_or_default());
             shown.push_str(&self.pseudonym("name", &name));
             at = found.end();
@@ -249,6 +271,20 @@ mod tests {
         let alarms = serde_json::json!([{ "facts": { "resources": [{ "kind": "bucket", "object": "raedings" }] } }]);
         let mut names = Names::hidden(&State::default(), [alarms].iter());
         assert_eq!(names.show("raedings is unknown"), format!("{} is unknown", names.replace("raedings")));
+    }
+
+    #[test]
+    fn a_name_that_is_an_ordinary_word_is_hidden_only_where_it_is_a_name() {
+        let documents = ["app", "backup", "release"].map(|name| serde_json::json!({ "bucket": name }));
+        let mut names = Names::hidden(&State::default(), documents.iter());
+        let hidden = names.replace("backup");
+
+        for sentence in ["makes a backup", "the app's release 2 (backup), at /v1/app", "run `ringfort backup --app`"] {
+            assert_eq!(names.show(sentence), sentence);
+        }
+        for text in ["@", "@: signs in", "into `@`", "`ringfort bucket rm @`", "/srv/@.csv", "name=@", "\"a @ b\""] {
+            assert_eq!(names.show(&text.replace('@', "backup")), text.replace('@', &hidden));
+        }
     }
 
     #[test]
