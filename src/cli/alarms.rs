@@ -14,7 +14,6 @@ use ringfort_base::id::NodeId;
 use ringfort_cluster::members::MemberView;
 use ringfort_diagnostics::alarms::AllAlarms;
 use ringfort_observe::alarm::AlarmDocument;
-use ringfort_observe::logline::text::with_names;
 
 #[derive(Subcommand, Debug)]
 pub enum AlarmsCommand {
@@ -73,7 +72,7 @@ fn select(mut all: AllAlarms, code: &str) -> Result<AllAlarms, Failure> {
 
 fn row(members: &[MemberView], alarm: AlarmDocument) -> [String; 5] {
     let machines = affected_machines(members, &alarm);
-    [alarm.severity.name().to_owned(), alarm.code, machines, alarm.since, with_names(&alarm.cause)]
+    [alarm.severity.name().to_owned(), alarm.code, machines, alarm.since, alarm.cause]
 }
 
 fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
@@ -88,9 +87,9 @@ fn print_details(members: &[MemberView], alarms: Vec<AlarmDocument>) {
             ("severity", alarm.severity.name().to_owned()),
             ("machine", machines),
             ("since", alarm.since),
-            ("cause", with_names(&alarm.cause)),
+            ("cause", alarm.cause.clone()),
             ("follows from", text(alarm.follows_from)),
-            ("to do", with_names(&alarm.to_do)),
+            ("to do", alarm.to_do.clone()),
         ]);
     }
 }

@@ -10,7 +10,6 @@ use crate::output;
 use crate::output::{Done, Failure};
 use ringfort_admin::access::audit::{AuditPage, AuditPosition};
 use ringfort_base::exit::Exit;
-use ringfort_observe::logline::text;
 use ringfort_proto::access::audit::{AuditEntryView, Chain};
 
 /// Between two questions for new entries.
@@ -147,12 +146,6 @@ fn print(entries: &[AuditEntryView], as_json: bool) {
             continue;
         }
         let from = entry.from.map(|from| format!(" from {from}")).unwrap_or_default();
-        output::line(format_args!(
-            "{:>6}  {}  {}{from}: {}",
-            entry.seq,
-            entry.at,
-            entry.by,
-            text::with_names(&entry.what)
-        ));
+        output::line(format_args!("{:>6}  {}  {}{from}: {}", entry.seq, entry.at, entry.by, entry.what));
     }
 }

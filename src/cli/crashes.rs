@@ -97,8 +97,8 @@ async fn one(client: &Client, id: &str) -> Result<Value, Failure> {
 }
 
 fn show(report: Report) {
-    let Report { kind, node, name, reason, at, release, build, fingerprint, thread, task, uptime_ms, .. } = report;
-    output::line(format_args!("{} on node {node} ({name}): {reason}", kind.name()));
+    let Report { kind, name, reason, at, release, build, fingerprint, thread, task, uptime_ms, .. } = report;
+    output::line(format_args!("{} on machine `{name}`: {reason}", kind.name()));
     output::line(format_args!("{at}, release {release} ({build}), cause {fingerprint}"));
     output::line(format_args!("thread {}, task {}, had run {uptime_ms} ms", shown(thread), shown(task)));
     let parts = [

@@ -110,11 +110,11 @@ async fn back(config: &Config, state: State) -> Done {
 fn show(seen: RescueView) {
     let seen = match seen {
         RescueView::Rescued(overview) => *overview,
-        RescueView::Well(Well { node, name, .. }) => {
-            return output::line(format_args!("node {node} ({name}) runs; nothing has to be rescued"));
+        RescueView::Well(Well { name, .. }) => {
+            return output::line(format_args!("machine `{name}` runs; nothing has to be rescued"));
         }
     };
-    let who = format!("node {} ({})", shown(seen.node), seen.name);
+    let who = format!("machine `{}`", seen.name);
     output::line(if seen.state == State::Rescue {
         let failed = format!("failed to start {} times in a row since {}", seen.ends, shown(seen.since));
         format!("RESCUE: {who} {failed}; devices get no answer from it; the next try is at {}", shown(seen.next_try))

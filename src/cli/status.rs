@@ -23,7 +23,6 @@ use ringfort_diagnostics::status::Status;
 use ringfort_diagnostics::trends::view::Impact;
 use ringfort_diagnostics::verdict::{State, Verdict};
 use ringfort_observe::alarm::AlarmDocument;
-use ringfort_observe::logline::text;
 use ringfort_proto::diagnostics::alarm_code::Code;
 use ringfort_runtime::program::{COMMIT, LINKED, TARGET};
 
@@ -102,9 +101,9 @@ fn show_alarm(alarm: &AlarmDocument, machine: Option<&str>, verbose: bool) {
     output::line(format_args!("{severity}: {summary}, for {}.", ago(&alarm.since)));
     // The summary cannot say what an app's alarm is about.
     if verbose || alarm.code.starts_with("app_") {
-        output::line(format_args!("  {}", text::with_names(&alarm.cause)));
+        output::line(format_args!("  {}", alarm.cause));
     }
-    output::line(format_args!("  {}", text::with_names(&alarm.to_do)));
+    output::line(format_args!("  {}", alarm.to_do));
 }
 
 /// `asked` is the machine that answers. It knows its own uptime, but of the others only when it noticed their state.
@@ -134,7 +133,7 @@ fn show_rest(status: &Status) {
         1 => output::line("If any one machine fails, nothing is lost."),
         0 => output::line(format_args!(
             "The cluster cannot do without any of its machines now. To change that: {}.",
-            text::with_names(&status.survives.next)
+            status.survives.next
         )),
         more => output::line(format_args!("If any {more} machines fail, nothing is lost.")),
     }

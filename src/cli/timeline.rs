@@ -10,7 +10,6 @@ use crate::output::{Done, Failure};
 use crate::table::shown;
 use ringfort_base::exit::Exit;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
-use ringfort_observe::logline::text;
 
 /// `ringfort timeline`.
 #[derive(Args, Debug)]
@@ -74,8 +73,8 @@ fn line(entry: &EntryView) {
     };
     let told = format!("[{}]", shown(&entry.told_by));
     let kind = format!("{raised}{}", entry.code.as_ref().unwrap_or(&entry.kind));
-    output::line(format_args!("{}  {told:<8} {kind:<18}  {}", entry.at, text::with_names(&entry.text)));
+    output::line(format_args!("{}  {told:<8} {kind:<18}  {}", entry.at, entry.text));
     if let Some(cause) = &entry.cause_text {
-        output::line(format_args!("{:>36}because {}", "", text::with_names(cause)));
+        output::line(format_args!("{:>36}because {cause}", ""));
     }
 }

@@ -50,7 +50,7 @@ impl Membership {
         };
         let state = self.control.state();
         let Some(member) = state.member(there) else {
-            return nobody(format!("node {there} is there, which is no member"));
+            return nobody(format!("machine {there} is there, which is no member"));
         };
         self.cluster.call_at(there, address.clone());
         FoundView { name: Some(member.name.clone()), node: Some(there), reason: None, address }

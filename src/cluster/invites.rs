@@ -72,7 +72,7 @@ impl<'g> Invites<'g> {
         if let Some(used) = self.group.state().invites.get(&id).and_then(|invite| invite.used_by) {
             let node = used.node;
             return Err(NodeError::Unsuitable(format!(
-                "node {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
+                "machine {node} has already joined with invite {id}; nothing was changed; `ringfort leave {node}` \
                  takes it out"
             )));
         }
@@ -94,7 +94,7 @@ impl<'g> Invites<'g> {
 
         let Invite { hash, made_ms, expires_ms, replaces, .. } = invite;
         let command = Command::Cluster(Change::Invite { hash, made_ms, expires_ms, replaces });
-        let applied = self.propose_audited(caller, record, command.in_words(), command).await?;
+        let applied = self.propose_audited(caller, record, command.in_words_at(&self.group.state()), command).await?;
         if let Applied::InviteAdded(id) = applied { Ok(id) } else { Err(NodeError::Unknown) }
     }
 

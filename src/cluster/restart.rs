@@ -60,7 +60,7 @@ impl Restarts {
         let missing = || NodeError::NotFound { what: "node", name: node.to_string() };
         let name = &state.member(node).ok_or_else(missing)?.name;
         self.check_restart(&state, node, name)?;
-        self.claim_restart(caller, node, format!("asks node {node} ({name}) to restart")).await?;
+        self.claim_restart(caller, node, format!("asks machine `{name}` to restart")).await?;
 
         let result = if node == self.cluster.who.node {
             self.restart_on_request().await
@@ -92,12 +92,7 @@ impl Restarts {
     ) -> Result<(), NodeError> {
         let who = &self.cluster.who;
         let caller = Caller { name: who.name.as_str().into(), ..Caller::local() };
-        self.claim_restart(
-            &caller,
-            who.node,
-            format!("asks node {} ({}) to restart and {purpose}", who.node, who.name),
-        )
-        .await?;
+        self.claim_restart(&caller, who.node, format!("asks machine `{}` to restart and {purpose}", who.name)).await?;
 
         prepare.await?;
         self.switch.send_replace(true);

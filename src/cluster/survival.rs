@@ -109,7 +109,7 @@ impl Ring {
         if state.layout.nodes.len() >= 3
             && let Some((name, _)) = state.user_buckets().find(|(_, bucket)| needs_all_copies(bucket.numbers.now))
         {
-            let text = format!("let bucket {name} keep more copies than a read or a write needs");
+            let text = format!("let bucket `{name}` keep more copies than a read or a write needs");
             return Step { text, page: format!("/data/{name}/about") };
         }
 

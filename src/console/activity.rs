@@ -14,7 +14,6 @@ use ringfort_diagnostics::timeline::{EntryView, Filter};
 use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_observe::logline::text;
 
 /// The page.
 pub const ACTIVITY: &str = "/activity";
@@ -123,7 +122,7 @@ async fn changes(node: &Node, search: &Search) -> Vec<EntryView> {
     let filter = Filter { since_ms, node: search.node.map(ringfort_base::id::NodeId), ..Filter::default() };
     let wanted = search.text.to_lowercase();
     let mut entries = node.timeline.view(&filter).await.entries;
-    entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));
+    entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
     if wanted.is_empty() {
         crate::inside::timeline::fold_alarms(&mut entries);
     }

@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn a_lost_machine_is_one_sentence_with_the_rest_behind_it() {
         let found = |code, subject, to_do: &str| {
-            Alarm::new(Finding::new(code, subject, format!("Node 2 (n2) {}.", code.says()), to_do), 0)
+            Alarm::new(Finding::new(code, subject, format!("Machine `n2` {}.", code.says()), to_do), 0)
         };
         let node = Subject::Node(NodeId(2));
         let alarms = fold(vec![

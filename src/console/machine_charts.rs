@@ -11,7 +11,6 @@ use ringfort_base::time;
 use ringfort_diagnostics::activity::{Activity, MachineActivity};
 use ringfort_diagnostics::series::{OperationSample, Range, Sample};
 use ringfort_node::Node;
-use ringfort_observe::logline::text;
 use ringfort_runtime::telemetry::OPERATIONS;
 
 /// Names and colours of the operations, in the order of [`OPERATIONS`].
@@ -152,7 +151,7 @@ impl Slots {
 }
 
 pub fn marks(activity: &Activity) -> Vec<Mark> {
-    activity.changes.iter().map(|change| Mark { at_ms: change.at_ms, text: text::with_names(&change.text) }).collect()
+    activity.changes.iter().map(|change| Mark { at_ms: change.at_ms, text: change.text.clone() }).collect()
 }
 
 /// The charts of one machine's last 15 minutes.

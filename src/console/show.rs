@@ -9,7 +9,6 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use ringfort_base::time::{self, WallTime};
 use ringfort_base::units::{count, duration};
-use ringfort_observe::logline::text;
 
 /// `1 machine`, `2 machines`.
 #[must_use]
@@ -79,8 +78,7 @@ pub fn escaped(name: &str) -> String {
     utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
 }
 
-/// The first letter raised and a full stop set: our refusals begin small and end without one. Names stay as they are: those
-/// of machines, and whoever did something, before a colon.
+/// Capitalises an error message and ends it with a full stop. An author's name before a colon stays as it is.
 #[must_use]
 pub fn sentence(text: &str) -> String {
     let is_name = text.split(' ').next().is_some_and(|word| word.ends_with(':'));
@@ -88,18 +86,17 @@ pub fn sentence(text: &str) -> String {
     let first = letters.next().map(|first| first.to_uppercase().collect::<String>()).unwrap_or_default();
     let stop = if text.ends_with(['.', '!', '?']) { "" } else { "." };
     let raised = if is_name { text.to_owned() } else { format!("{first}{}", letters.as_str()) };
-    format!("{}{stop}", text::with_names(&raised))
+    raised + stop
 }
 
-/// A sentence of ours with names of machines, with commands, which stand between `backticks`, and with instants, set as such.
+/// A sentence whose times, and whose names and commands between `backticks`, are set as such.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prose(String);
 
 impl Prose {
-    /// Of a text that may name machines by number.
     #[must_use]
     pub fn of(text: &str) -> Self {
-        Self(text::with_names(text))
+        Self(text.to_owned())
     }
 }
 
@@ -178,8 +175,8 @@ mod tests {
 
     #[test]
     fn commands_in_a_sentence_are_set_as_such_and_nothing_else_is_markup() {
-        let shown = Prose::of("On node 2 (n2) run `ls <dir>`; a ` alone & <b>").to_string();
-        assert_eq!(shown, "On n2 run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;");
+        let shown = Prose::of("On machine `n2` run `ls <dir>`; a ` alone & <b>").to_string();
+        assert_eq!(shown, "On machine <code>n2</code> run <code>ls &#60;dir&#62;</code>; a ` alone &#38; &#60;b&#62;");
         let shown = Prose::of("heard at 2026-11-29T18:00:00.123Z.").to_string();
         assert!(shown.starts_with("heard at <time datetime=\"2026-11-29T18:00:00.123Z\">2026-11-29 "), "{shown}");
     }
@@ -195,8 +192,8 @@ mod tests {
     #[test]
     fn a_refusal_reads_as_a_sentence() {
         assert_eq!(sentence("the disk is full; nothing was stored"), "The disk is full; nothing was stored.");
-        assert_eq!(sentence("node 3 (n3) started"), "n3 started.");
-        assert_eq!(sentence("ann: removes node 4"), "ann: removes machine 4.");
+        assert_eq!(sentence("machine `n3` started"), "Machine `n3` started.");
+        assert_eq!(sentence("ann: removes node 4"), "ann: removes node 4.");
         assert_eq!(sentence(""), ".");
     }
 }

@@ -268,7 +268,7 @@ impl Alarms {
         let who = &self.cluster.who;
         let name = self.control.state().members.get(&who.node).map_or(&who.name, |member| &member.name).clone();
         for finding in found.iter_mut().filter(|finding| finding.key.subject == self.me()) {
-            finding.cause.insert_str(0, &machine_prefix(who.node, &name));
+            finding.cause.insert_str(0, &machine_prefix(&name));
             finding.facts.machine = Some(name.clone());
         }
 
@@ -281,12 +281,9 @@ impl Alarms {
         Subject::Node(self.cluster.who.node)
     }
 
-    /// This node as `Node ID (NAME)`.
+    /// This node at the start of a sentence.
     fn own_label(&self) -> String {
-        let me = self.cluster.who.node;
-        let name =
-            self.control.state().members.get(&me).map(|member| format!(" ({})", member.name)).unwrap_or_default();
-        format!("Node {me}{name}")
+        quorum::node_label(&self.control.state(), self.cluster.who.node)
     }
 
     fn findings_of_the_disk(&self) -> Vec<Finding> {
@@ -564,7 +561,8 @@ impl Alarms {
         self.cluster.behind_ms.store(u64::try_from(mine_ms).unwrap_or(0), Ordering::Relaxed);
 
         let wrong = wrong.into_iter().filter(|(node, _)| !has_jump_finding(*node));
-        let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| clock_skew(node, off_ms)).collect();
+        let state = self.control.state();
+        let mut found: Vec<Finding> = wrong.map(|(node, off_ms)| clock_skew(&state, node, off_ms)).collect();
         found.extend(jumped);
         found
     }
@@ -599,21 +597,21 @@ impl AllAlarms {
 
 fn crash_loop(node: NodeId, member: &Member, exit_reason: &str) -> Finding {
     let name = &member.name;
-    let cause = format!("Node {node} ({name}) fails at every start: it {exit_reason}.");
+    let cause = format!("Machine `{name}` fails at every start: it {exit_reason}.");
     let to_do =
-        format!("Run `ringfort rescue` on {name}. Its console, at the address that devices use, says the same.");
+        format!("Run `ringfort rescue` on `{name}`. Its console, at the address that devices use, says the same.");
     Finding::new(Code::CrashLoop, Subject::Node(node), cause, to_do)
 }
 
-fn clock_skew(node: NodeId, off_ms: i64) -> Finding {
+fn clock_skew(state: &State, node: NodeId, off_ms: i64) -> Finding {
     let seconds = off_ms.unsigned_abs() / 1000;
     let direction = if off_ms > 0 { "ahead of" } else { "behind" };
     let cause = format!(
-        "The clock of node {node} is {seconds} s {direction} the others. {} s are allowed.",
+        "The clock of {} is {seconds} s {direction} the others. {} s are allowed.",
+        state.machine_label(node),
         CLOCK_SKEW_MAX.as_secs()
     );
-    let to_do =
-        "Correct the clock, and use NTP to keep it correct. Until then, an older write may replace a newer one.";
+    let to_do = "Correct the clock, and use NTP to keep it correct.";
     // A clock that is being set is briefly wrong, and gossip about it is a few seconds old.
     Finding { doubt_ms: millis(CLOCK_SKEW_GRACE), ..Finding::new(Code::ClockSkew, Subject::Node(node), cause, to_do) }
 }
@@ -628,7 +626,7 @@ fn clock_jump(node: NodeId, name: &str, jumped_ms: i64) -> Finding {
         ("back", "until then, new values with a TTL expire too early".to_owned())
     };
 
-    let cause = format!("The clock of node {node} ({name}) went {direction} by {}.", lasting(jumped_ms.unsigned_abs()));
+    let cause = format!("The clock of machine `{name}` went {direction} by {}.", lasting(jumped_ms.unsigned_abs()));
     let to_do = format!(
         "If the clock is correct now, do nothing. If not, correct it, and use NTP to keep it correct: \
                          {harm}."

@@ -291,7 +291,7 @@ impl CrashReports {
         } else {
             (event::Kind::Failure, format!("had a failure and goes on: {reason}"), None)
         };
-        let mut event = Event::of_node(kind, *node, format!("node {node} ({name}) {how}"));
+        let mut event = Event::of_node(kind, *node, format!("machine `{name}` {how}"));
         event.facts.crash = cause;
         self.timeline.record_events(vec![event]);
     }

@@ -69,7 +69,7 @@ impl Timeline {
     pub(crate) fn record_reload(&self, by: &str, changed: &str) {
         let node = self.cluster.who.node;
         let name = &self.cluster.who.name;
-        let text = format!("node {node} ({name}) reloaded its configuration, by order of {by}: {changed}");
+        let text = format!("machine `{name}` reloaded its configuration, by order of `{by}`: {changed}");
         let mut event = Event::of_node(Kind::ConfigReloaded, node, text);
         event.facts.action = Some(AuditAction::Change);
         self.record_events(vec![Event { by: Some(by.to_owned()), ..event }]);

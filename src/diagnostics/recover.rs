@@ -152,15 +152,15 @@ fn judge(
 ) -> Result<BTreeSet<NodeId>, String> {
     let members = &known.members;
     if known.state.member(me).is_none() {
-        return Err(format!("node {me} is no member of this cluster any more, so that it cannot go on for it"));
+        return Err(format!("machine {me} is no member of this cluster any more, so that it cannot go on for it"));
     }
     for (node, answer) in answers {
         match answer {
             PeerAnswer::Later => {
-                return Err(format!("the cluster went on without this node: node {node} is of a later generation"));
+                return Err(format!("the cluster went on without this node: machine {node} is of a later generation"));
             }
             PeerAnswer::Removed(why) => {
-                return Err(format!("the cluster went on without this node: node {node} says: {why}"));
+                return Err(format!("the cluster went on without this node: machine {node} says: {why}"));
             }
             PeerAnswer::Untrusted(why) => {
                 return Err(format!(
@@ -168,7 +168,9 @@ fn judge(
                 ));
             }
             PeerAnswer::Here(last) | PeerAnswer::NotVoting(last) if *last > known.last => {
-                return Err(format!("node {node} can be reached and knows more than this one; recover there instead"));
+                return Err(format!(
+                    "machine {node} can be reached and knows more than this one; recover there instead"
+                ));
             }
             PeerAnswer::Here(_) | PeerAnswer::NotVoting(_) | PeerAnswer::Diverged { .. } | PeerAnswer::Nothing(_) => {}
         }
@@ -213,7 +215,7 @@ fn survey(
     let mut dropped_buckets = BTreeSet::new();
     for (node, answer) in answers {
         let PeerAnswer::Diverged { own_buckets, last_change } = answer else { continue };
-        given_up.push(format!("the other history of node {node}, whose last change is of {last_change}"));
+        given_up.push(format!("the other history of machine {node}, whose last change is of {last_change}"));
         dropped_buckets.extend(own_buckets.iter().cloned());
     }
     given_up.extend(dropped_buckets.iter().map(|name| format!("bucket `{name}` of the other history, with its data")));

@@ -183,7 +183,7 @@ impl SharedState {
                     others => format!("{good} of {others} other nodes are reached from here"),
                 }
             }
-            Kind::Local => format!("as of node {}", self.cluster.who.node),
+            Kind::Local => format!("as of machine {}", self.cluster.who.node),
         }
     }
 
@@ -191,7 +191,7 @@ impl SharedState {
         let status = self.control.group.status();
         let voters: Vec<String> = self.control.group.voters().iter().map(ToString::to_string).collect();
         let leads = match status.leader {
-            Some(leader) => format!("node {leader} orders changes in term {}", status.term),
+            Some(leader) => format!("machine {leader} orders changes in term {}", status.term),
             None => "nobody orders changes now".to_owned(),
         };
         let contact = match status.contact_ms {

@@ -30,7 +30,7 @@ pub fn check(node: &Node) -> Result<(), Problem> {
     } else if let missing = node.cluster.misses()
         && !missing.is_empty()
     {
-        let names: Vec<String> = missing.iter().map(|node| format!("node {node}")).collect();
+        let names: Vec<String> = missing.iter().map(|node| format!("machine {node}")).collect();
         let detail = format!(
             "this node does not reach {}, which the others do: it refuses requests that others take; use another",
             names.join(" and ")

@@ -138,7 +138,7 @@ pub(super) fn node_of(stream: &client::TlsStream<TcpStream>) -> Option<NodeId> {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("node {0} is there")]
+#[error("machine {0} is there")]
 struct OtherNode(NodeId);
 
 #[derive(Debug, thiserror::Error)]

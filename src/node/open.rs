@@ -105,12 +105,12 @@ pub enum NodeOpenError {
     OtherCluster { cluster: ClusterId, holds: &'static str },
     /// Another machine runs with this node's id.
     #[error(
-        "node {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
+        "machine {node} runs at {at} already, and this directory is a copy of that node's; nothing was changed; start this \
          machine with an empty --data to have it join as a new node, or stop the other one first if that is the copy"
     )]
     Double { node: NodeId, at: String },
     #[error(
-        "this directory knows of no other node, and its cluster has some, such as node {0}: it is a copy from before they \
+        "this directory knows of no other node, and its cluster has some, such as machine {0}: it is a copy from before they \
          joined; it was not started; start this machine with an empty --data to have it join as a new node"
     )]
     Outgrown(NodeId),

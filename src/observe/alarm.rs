@@ -160,8 +160,8 @@ impl AlarmDocument {
 /// The prefix for the cause of an alarm that a machine raises about itself. It names the machine, because other
 /// machines show the alarm too.
 #[must_use]
-pub fn machine_prefix(node: NodeId, name: &str) -> String {
-    format!("Node {node} ({name}): ")
+pub fn machine_prefix(name: &str) -> String {
+    format!("Machine `{name}`: ")
 }
 
 impl From<&Alarm> for AlarmDocument {

@@ -10,6 +10,7 @@ use ringfort_base::units::lasting;
 use ringfort_proto::access::audit;
 use ringfort_proto::cluster::member::view::Status;
 use ringfort_proto::control::members::MemberState;
+use ringfort_proto::control::members::machine_label;
 use ringfort_proto::diagnostics::facts::EventFacts;
 use ringfort_proto::diagnostics::stamp::Stamp;
 use ringfort_proto::resource::Resource;
@@ -240,11 +241,15 @@ impl Event {
     }
 
     #[must_use]
-    pub fn repaired(node: NodeId, repaired: Repaired) -> Self {
+    pub fn repaired(node: NodeId, name: &str, repaired: Repaired) -> Self {
         let Repaired { keys, times, over_ms } = repaired;
         let keys = if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") };
         let times = if times > 1 { format!(", {times} times in {}", lasting(over_ms)) } else { String::new() };
-        Self::of_node(Kind::Repaired, node, format!("{keys} of node {node} differed and were made the same{times}"))
+        Self::of_node(
+            Kind::Repaired,
+            node,
+            format!("{keys} of machine `{name}` differed and were made the same{times}"),
+        )
     }
 }
 
@@ -263,10 +268,15 @@ pub fn between(before: &ClusterSnapshot, after: &ClusterSnapshot) -> Vec<Event> 
 }
 
 fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mut Vec<Event>) {
+    let machine = |node: NodeId| {
+        let member = after.members.get(&node).or_else(|| before.members.get(&node));
+        machine_label(node, member.map(|member| member.name.as_str()))
+    };
+
     if let (Some((was, _)), Some((now, term))) = (before.leader, after.leader)
         && was != now
     {
-        let text = format!("node {now} now manages the settings instead of node {was}, in term {term}");
+        let text = format!("{} now manages the settings instead of {}, in term {term}", machine(now), machine(was));
         let facts = EventFacts { node: Some(was), ..EventFacts::default() };
         events.push(Event { epoch: term, facts, ..Event::of_node(Kind::LeaderChanged, now, text) });
     }
@@ -283,11 +293,11 @@ fn control_events(before: &ClusterSnapshot, after: &ClusterSnapshot, events: &mu
 
     match (&before.recovering, &after.recovering) {
         (None, Some((node, why))) => {
-            let text = format!("node {node} lost data and gets it back from the others: {why}");
+            let text = format!("{} lost data and gets it back from the others: {why}", machine(*node));
             events.push(Event::of_node(Kind::RecoveryBegun, *node, text));
         }
         (Some((node, _)), None) => {
-            events.push(Event::of_node(Kind::RecoveryEnded, *node, format!("node {node} has its data back")));
+            events.push(Event::of_node(Kind::RecoveryEnded, *node, format!("{} has its data back", machine(*node))));
         }
         (_, _) => {}
     }
@@ -349,7 +359,7 @@ impl Repairs {
 
 fn member_events(node: NodeId, was: Option<&MemberSnapshot>, now: &MemberSnapshot, events: &mut Vec<Event>) {
     let MemberSnapshot { name, state, addresses, status, reason, drained } = now;
-    let mut emit = |kind, text: String| events.push(Event::of_node(kind, node, format!("node {node} ({name}) {text}")));
+    let mut emit = |kind, text: String| events.push(Event::of_node(kind, node, format!("machine `{name}` {text}")));
 
     let previous_state = was.map(|was| was.state);
     match state {

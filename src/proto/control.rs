@@ -454,16 +454,16 @@ pub enum Refused {
     NotInvited,
     #[error(transparent)]
     Layout(#[from] transition::Refused),
-    #[error("node {0} is the last that owns data; nothing was changed; let another node join first")]
+    #[error("machine {0} is the last that owns data; nothing was changed; let another node join first")]
     LastNode(NodeId),
     /// Acked writes may exist only on this node.
     #[error(
-        "in {partitions} of 256 partitions too few others have what was acked; without node {node} it would be lost; \
+        "in {partitions} of 256 partitions too few others have what was acked; without machine {node} it would be lost; \
          nothing was changed; bring the node back, or remove it with `--accept-loss`"
     )]
     WouldLose { node: NodeId, partitions: usize },
     #[error(
-        "node {new} cannot take the place of node {old}: the old one has to own data, the new one must not own any yet \
+        "machine {new} cannot take the place of machine {old}: the old one has to own data, the new one must not own any yet \
          and needs a weight; nothing was changed; see `ringfort members`"
     )]
     Unfit { old: NodeId, new: NodeId },
@@ -478,7 +478,7 @@ pub enum Refused {
         "another node was ordered to leave concurrently; nothing was changed; check `ringfort members` and try again"
     )]
     Outrun,
-    #[error("node {0} is still a member; nothing was changed; remove it first if it is gone for ever")]
+    #[error("machine {0} is still a member; nothing was changed; remove it first if it is gone for ever")]
     StillMember(NodeId),
     #[error("the cluster is in generation {known} already, {given} is not above it; nothing was changed")]
     OldGeneration { given: u64, known: u64 },

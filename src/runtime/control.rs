@@ -274,7 +274,7 @@ impl Control {
         let removed = || state.members.iter().rfind(|(_, member)| member.name == id_or_name).map(|(id, _)| id);
 
         let found = by_number.or_else(|| by_name().or_else(removed).copied());
-        found.ok_or_else(|| NodeError::NotFound { what: "node", name: id_or_name.to_owned() })
+        found.ok_or_else(|| NodeError::NotFound { what: "machine", name: id_or_name.to_owned() })
     }
 
     /// The names of all nodes, including removed ones.

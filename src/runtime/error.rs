@@ -134,7 +134,9 @@ pub enum NodeError {
     #[error("{0}")]
     FewVoters(String),
     /// A node that is up must leave instead of being removed.
-    #[error("node {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others")]
+    #[error(
+        "machine {0} is up; nothing was changed; use `ringfort leave {0}`, which first copies its data to the others"
+    )]
     StillUp(NodeId),
     /// The node is not removed, because it may return soon and a removed node can never rejoin.
     #[error("{}; nothing was changed; {}", describe_may_return(*node, *why), removal_advice(*node, *why))]
@@ -181,7 +183,7 @@ pub enum NodeError {
     #[error("there is no {what} `{name}`; nothing was changed")]
     NotFound { what: &'static str, name: String },
     /// A request to another node got no usable response.
-    #[error("node {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
+    #[error("machine {node} did not answer: {why}; try again when it is up (`ringfort members` shows which are up)")]
     PeerUnavailable { node: NodeId, why: &'static str },
     /// The second site refused the request, or was unreachable.
     #[error("{0}")]
@@ -271,11 +273,14 @@ fn describe_refusal(refused: &Refused) -> String {
 
 fn describe_may_return(node: NodeId, why: MayReturn) -> String {
     match why {
-        MayReturn::IsUp => format!("node {node} is up"),
-        MayReturn::Restarts => format!("node {node} is restarting"),
-        MayReturn::WasThere { ago_ms } => format!("node {node} was there {} ago and may come back", lasting(ago_ms)),
+        MayReturn::IsUp => format!("machine {node} is up"),
+        MayReturn::Restarts => format!("machine {node} is restarting"),
+        MayReturn::WasThere { ago_ms } => format!("machine {node} was there {} ago and may come back", lasting(ago_ms)),
         MayReturn::TooEarly { watched_ms } => {
-            format!("node {node} may still come back: this machine has waited for it for only {}", lasting(watched_ms))
+            format!(
+                "machine {node} may still come back: this machine has waited for it for only {}",
+                lasting(watched_ms)
+            )
         }
     }
 }
@@ -299,7 +304,7 @@ fn removal_advice(node: NodeId, why: MayReturn) -> String {
 }
 
 fn describe_acks(nodes: &[NodeId]) -> String {
-    let names: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
+    let names: Vec<String> = nodes.iter().map(|node| format!("machine {node}")).collect();
     if names.is_empty() { "none did".to_owned() } else { format!("{} did", names.join(", ")) }
 }
 

@@ -20,7 +20,6 @@ use ringfort_http::problem::Problem;
 use ringfort_http::query::Query;
 use ringfort_node::Node;
 use ringfort_observe::event::Kind;
-use ringfort_observe::logline::text;
 
 /// The page.
 pub const TIMELINE: &str = "/timeline";
@@ -281,6 +280,6 @@ async fn view(node: &Node, choice: Choice) -> View {
         fold_alarms(&mut told.entries);
     }
     let wanted = choice.text.to_lowercase();
-    told.entries.retain(|entry| text::with_names(&entry.text).to_lowercase().contains(&wanted));
+    told.entries.retain(|entry| entry.text.to_lowercase().contains(&wanted));
     View { wrong, choice, entries: told.entries, more: told.more, unanswered, names }
 }

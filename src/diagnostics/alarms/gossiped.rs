@@ -56,7 +56,7 @@ impl Alarms {
                 let key = Key { code, subject: Subject::Node(node) };
                 let since = before.get(&key).copied().unwrap_or(now);
                 first_gossiped.insert(key, since);
-                let cause = format!("Node {node} ({name}) {}, as it says itself.", code.says());
+                let cause = format!("Machine `{name}` {}, as it says itself.", code.says());
                 let to_do = "Ask it for the details: `ringfort status`, or Activity, Timeline.";
                 let mut finding = Finding::new(code, key.subject, cause, to_do);
                 finding.facts.digest = None;

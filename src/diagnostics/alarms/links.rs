@@ -25,8 +25,7 @@ pub(super) fn broken_link(node: NodeId, member: &Member, peer: &PeerState, from:
         return None;
     }
 
-    let cause =
-        format!("{from} cannot reach node {node} ({}), although both are up.{why} Nothing is lost.", member.name);
+    let cause = format!("{from} cannot reach machine `{}`, although both are up.{why} Nothing is lost.", member.name);
     let to_do = "Check the network and the firewalls between them, in both directions, also with large packets. Until \
         then, the failure of one more machine may stop requests.";
     Some(Finding::new(Code::LinkBroken, Subject::Node(node), cause, to_do))
@@ -45,7 +44,7 @@ pub(super) fn flapping_link(
     }
 
     let cause = format!(
-        "Connections between {from} and node {node} ({}) broke {breaks} times in the last {} s, although both \
+        "Connections between {from} and machine `{}` broke {breaks} times in the last {} s, although both \
          machines are up. Nothing is lost, but requests may be slow.",
         member.name,
         FLAPS_WINDOW.as_secs()
@@ -67,7 +66,7 @@ pub(super) fn slow_link(
 ) -> Option<Finding> {
     let slowness = slowness(round_trip, throughput).filter(|_| matches!(peer.status, Status::Up | Status::Suspect))?;
     let cause =
-        format!("The network between {from} and node {node} ({}) is slow: {slowness} Nothing is lost.", member.name);
+        format!("The network between {from} and machine `{}` is slow: {slowness} Nothing is lost.", member.name);
     let to_do = "Look at the network between the two: its speed, what else it carries, whether it loses packets; and \
         at what else runs on both machines.";
     Some(Finding::new(Code::LinkSlow, Subject::Node(node), cause, to_do))
@@ -107,7 +106,7 @@ pub(super) fn flapping_members<'n>(
 
     if flapping.len() > 1 && flapping.len() == suspicions.len() {
         let cause = format!(
-            "Node {me} ({}) has a bad connection to all other machines: in the last {seconds} s each of them gave it \
+            "Machine `{}` has a bad connection to all other machines: in the last {seconds} s each of them gave it \
              no answer {FLAPS_MIN} times or more. Either its own network is bad, or it is overloaded. Nothing is \
              lost, but requests may be slow.",
             name(&me)
@@ -117,7 +116,7 @@ pub(super) fn flapping_members<'n>(
 
     let findings = flapping.into_iter().map(|(node, suspicions)| {
         let cause = format!(
-            "Node {node} ({}) does not always answer: in the last {seconds} s it gave no answer {suspicions} times. \
+            "Machine `{}` does not always answer: in the last {seconds} s it gave no answer {suspicions} times. \
              Either the network to it is bad, or it is overloaded. Nothing is lost, but requests may be slow.",
             name(node)
         );

@@ -30,7 +30,7 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
 
     if let Some(news) = peer.news.as_ref().filter(|_| peer.reason == Reason::Unsupported) {
         let cause = format!(
-            "Node {node} ({name}) runs release {}, which is too old for this cluster. The other machines refuse its \
+            "Machine `{name}` runs release {}, which is too old for this cluster. The other machines refuse its \
              requests, and it learns of no change to tokens or buckets.",
             news.release
         );
@@ -48,7 +48,7 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
 
     if peer.reason == Reason::NoAnswer && exit_reason.is_none() && is_sending {
         let cause = format!(
-            "Node {node} ({name}) does not answer the other machines, although messages from it still arrive. Nothing \
+            "Machine `{name}` does not answer the other machines, although messages from it still arrive. Nothing \
              is lost.{}",
             trouble.as_ref().map(describe_trouble).unwrap_or_default()
         );
@@ -75,16 +75,14 @@ pub(super) fn down_findings(node: NodeId, member: &Member, peer: &PeerState, evi
             None => String::new(),
         };
         let why = trouble.as_ref().map_or_else(|| " The cause is not known yet.".to_owned(), describe_trouble);
-        let cause = format!("Node {node} ({name}) suddenly stopped answering.{why}{last_report}");
+        let cause = format!("Machine `{name}` suddenly stopped answering.{why}{last_report}");
         let to_do = to_do(trouble.as_ref().map(|trouble| trouble.kind), name);
         found.push(Finding::new(Code::MemberVanished, subject, cause, to_do));
     }
 
     let why = exit_reason.unwrap_or_else(|| peer.reason.in_words().to_owned());
-    let cause = format!(
-        "Node {node} ({name}) is down: it {why}.{}",
-        stranger.as_ref().map(describe_trouble).unwrap_or_default()
-    );
+    let cause =
+        format!("Machine `{name}` is down: it {why}.{}", stranger.as_ref().map(describe_trouble).unwrap_or_default());
     let to_do = match &stranger {
         Some(stranger) => to_do(Some(stranger.kind), name),
         None => format!(

@@ -149,14 +149,14 @@ fn replica_finding(state: &State, reachable: &BTreeSet<NodeId>) -> Option<Findin
     None
 }
 
-fn node_label(state: &State, node: NodeId) -> String {
-    let name = state.members.get(&node).map(|member| format!(" ({})", member.name)).unwrap_or_default();
-    format!("Node {node}{name}")
+/// A node at the start of a sentence.
+pub(super) fn node_label(state: &State, node: NodeId) -> String {
+    state.machine_label(node).replacen('m', "M", 1)
 }
 
 /// Names the first few nodes, for use in the middle of a sentence.
 fn list_nodes(state: &State, nodes: &[NodeId]) -> String {
-    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| node_label(state, *node).replacen('N', "n", 1));
+    let names = nodes.iter().take(ALARM_NAMES_MAX).map(|node| state.machine_label(*node));
     let names = names.collect::<Vec<_>>().join(", ");
     match nodes.len().saturating_sub(ALARM_NAMES_MAX) {
         0 => names,
@@ -177,8 +177,11 @@ mod tests {
     fn who_is_missing_is_named_and_a_few_of_many() {
         let nodes = |ids: std::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
         let state = State::default();
-        assert_eq!(list_nodes(&state, &nodes(2..=3)), "node 2, node 3");
-        assert_eq!(list_nodes(&state, &nodes(1..=8)), "node 1, node 2, node 3, node 4, node 5 and 3 more");
+        assert_eq!(list_nodes(&state, &nodes(2..=3)), "machine 2, machine 3");
+        assert_eq!(
+            list_nodes(&state, &nodes(1..=8)),
+            "machine 1, machine 2, machine 3, machine 4, machine 5 and 3 more"
+        );
     }
 
     #[test]

@@ -11,9 +11,9 @@ impl Alarms {
         let own_address =
             self.membership.said_at().first().map(|own_address| format!(", at {own_address}")).unwrap_or_default();
         let found = |(node, duplicate)| {
-            let name = state.members.get(&node).map(|member| format!(" ({})", member.name)).unwrap_or_default();
+            let machine = state.machine_label(node);
             let cause = format!(
-                "Two machines run as node {node}{name}: {} Its data directory was copied, or put back from a copy.",
+                "Two machines run as {machine}: {} Its data directory was copied, or put back from a copy.",
                 describe(duplicate, &own_address)
             );
             let to_do = "Stop the copy, and never start it again. If the original is refused, restart the original \
@@ -35,7 +35,7 @@ fn describe(duplicate: DuplicateNode, own_address: &str) -> String {
             format!("this one{own_address}, and one that called from {}.", from.to_canonical())
         }
         DuplicateNode::Fenced { by, why } => {
-            format!("this one{own_address}, which is refused, and another. Node {by} says: {why}.")
+            format!("this one{own_address}, which is refused, and another. Machine {by} says: {why}.")
         }
     }
 }

@@ -67,7 +67,7 @@ impl BlackBox {
 
     pub(crate) async fn boxes_of(&self, node: NodeId) -> BoxesView {
         let names = self.control.node_names();
-        let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("node {of}"));
+        let name = |of: NodeId| names.get(&of).cloned().unwrap_or_else(|| format!("machine {of}"));
         let view = |about: NodeId, kept: StoredBox| StoredBoxView {
             node: about,
             name: name(about),

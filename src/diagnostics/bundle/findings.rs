@@ -216,7 +216,7 @@ fn alarm_facts(alarm: &Value) -> AlarmFacts {
 fn split_machine_name(alarm: &Value) -> Option<(String, &str)> {
     let name = alarm_facts(alarm).machine?;
     let cause = alarm.get("cause")?.as_str()?;
-    let prefix = machine_prefix(parse_at(alarm, "/node")?, &name);
+    let prefix = machine_prefix(&name);
     Some((name, cause.strip_prefix(&prefix).unwrap_or(cause)))
 }
 

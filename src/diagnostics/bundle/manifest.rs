@@ -66,9 +66,9 @@ fn file(
 /// The gaps that a document reports in itself.
 fn cut(document: &Value) -> Option<String> {
     let unanswered = document.get("unanswered").and_then(Value::as_object).into_iter().flatten();
-    let unanswered = unanswered.map(|(node, why)| format!("node {node}: {}", text(why, "")));
+    let unanswered = unanswered.map(|(node, why)| format!("machine {node}: {}", text(why, "")));
     let silent = items(document, "/silent").iter().chain(items(document, "/unheard"));
-    let silent = silent.map(|one| format!("node {}: {}", text(one, "/node"), text(one, "/reason")));
+    let silent = silent.map(|one| format!("machine {}: {}", text(one, "/node"), text(one, "/reason")));
     let gone = items(document, "/machines").iter().filter(|machine| machine.get("why").is_some());
     let gone = gone.map(|machine| format!("{}: {}", text(machine, "/name"), text(machine, "/why")));
     joined(&older(document).into_iter().chain(unanswered).chain(silent).chain(gone).collect::<Vec<_>>())

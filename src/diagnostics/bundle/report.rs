@@ -167,8 +167,9 @@ fn gaps(documents: &Documents) -> Vec<String> {
         format!("the log of {} {until}: {}", text(machine, "/name"), text(machine, "/reason"))
     });
     let crashes = list(documents, "crashes", "/unheard").iter();
-    let crashes = crashes
-        .map(|node| format!("crash reports that only node {} keeps: {}", text(node, "/node"), text(node, "/reason")));
+    let crashes = crashes.map(|node| {
+        format!("crash reports that only machine {} keeps: {}", text(node, "/node"), text(node, "/reason"))
+    });
     log.chain(crashes).collect()
 }
 

@@ -90,9 +90,9 @@ impl EventWatcher {
         loop {
             tokio::select! {
                 () = self.stopping.begun() => {
-                    let node = self.cluster.who.node;
-                    let stops = format!("node {node} ({}) stops, as it was told", self.cluster.who.name);
-                    let mut events = Vec::from_iter(repairs.end().map(|repaired| Event::repaired(node, repaired)));
+                    let (node, name) = (self.cluster.who.node, &self.cluster.who.name);
+                    let stops = format!("machine `{name}` stops, as it was told");
+                    let mut events = Vec::from_iter(repairs.end().map(|it| Event::repaired(node, name, it)));
                     events.push(Event::of_node(Kind::NodeStopped, node, stops));
                     return self.timeline.record_events(events);
                 }
@@ -114,7 +114,9 @@ impl EventWatcher {
             events.extend(event::data::between(&earlier, &state));
             let brought = self.repair.counts.brought.load(Ordering::Relaxed);
             let repaired = repairs.look(brought, SteadyTime::now().as_millis());
-            events.extend(repaired.map(|repaired| Event::repaired(self.cluster.who.node, repaired)));
+            events.extend(
+                repaired.map(|repaired| Event::repaired(self.cluster.who.node, &self.cluster.who.name, repaired)),
+            );
 
             self.timeline.record_events(events);
             before = after;
@@ -128,12 +130,12 @@ impl EventWatcher {
         let ended = tokio::time::timeout(LAST_EXIT_TIMEOUT, self.timeline.last_unclean_exit()).await.ok().flatten();
         let mut events = Vec::new();
         if let Some((how, cause)) = ended {
-            let mut crash = Event::of_node(Kind::Crash, node, format!("node {node} ({name}) {how}"));
+            let mut crash = Event::of_node(Kind::Crash, node, format!("machine `{name}` {how}"));
             crash.facts.crash = Some(cause);
             events.push(crash);
         }
 
-        let began = format!("node {node} ({name}) started");
+        let began = format!("machine `{name}` started");
         events.push(Event::of_node(Kind::NodeStarted, node, began));
         self.timeline.record_events(events);
     }

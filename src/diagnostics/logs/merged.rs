@@ -195,7 +195,7 @@ impl LogSearch {
     fn page_of(&self, heard: Vec<NodeLines>, direction: Direction, lines_max: usize) -> LogPage {
         let state = self.control.state();
         let name = |node: NodeId| {
-            state.members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
+            state.members.get(&node).map_or_else(|| format!("machine {node}"), |member| member.name.clone())
         };
         let mut parts = Vec::new();
         let mut silent = Vec::new();
@@ -253,7 +253,7 @@ impl LogSearch {
         for_ms: u64,
     ) -> Result<Vec<(NodeId, String)>, LevelOrderError> {
         logs::check_level(target, for_ms)?;
-        let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("node {node}"));
+        let whose = node.map_or_else(|| "all nodes".to_owned(), |node| format!("machine {node}"));
         let until = (WallTime::now() + Duration::from_millis(for_ms)).rfc3339();
         let what = format!("logs `{target}` at level {level} on {whose} until {until}");
         match self.control.record_audit(caller, AuditAction::Inspect, what).await {

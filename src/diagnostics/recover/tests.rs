@@ -50,7 +50,7 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     let three = known(&[1, 2, 3]);
     for node in [2, 9] {
         let refused = verdict(&three, &[(node, PeerAnswer::Here(id(6))), (3, silent())]).unwrap_err();
-        assert!(refused.contains(&format!("node {node} can be reached and knows more")), "{refused}");
+        assert!(refused.contains(&format!("machine {node} can be reached and knows more")), "{refused}");
     }
     let refused = verdict(&three, &[(2, PeerAnswer::Here(id(5))), (3, silent())]).unwrap_err();
     assert!(refused.contains("a majority of the voters is there"), "{refused}");
@@ -58,7 +58,7 @@ fn nobody_goes_on_alone_while_another_one_knows_more_or_a_majority_is_there() {
     let refused = verdict(&three, &[(2, PeerAnswer::Later), (3, silent())]).unwrap_err();
     assert!(refused.contains("later generation"), "{refused}");
     let refused = verdict(&three, &[(2, PeerAnswer::Removed("gone".to_owned())), (3, silent())]).unwrap_err();
-    assert!(refused.contains("node 2 says: gone"), "{refused}");
+    assert!(refused.contains("machine 2 says: gone"), "{refused}");
 }
 
 #[test]

@@ -141,7 +141,7 @@ impl Presence {
     }
 
     fn name_of(&self, node: NodeId) -> String {
-        self.control.state().members.get(&node).map_or_else(|| format!("node {node}"), |member| member.name.clone())
+        self.control.state().members.get(&node).map_or_else(|| format!("machine {node}"), |member| member.name.clone())
     }
 
     fn present(&self, id: &str, rows: &[Row]) -> Option<Present> {

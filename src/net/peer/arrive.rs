@@ -241,13 +241,13 @@ impl Arrival {
                 None => (
                     Count::BadCertificate,
                     Reason::NotAdmitted,
-                    format!("this key is not known here as that of node {node}"),
+                    format!("this key is not known here as that of machine {node}"),
                 ),
             });
         }
         if self.certified == Some(shared.node) {
             shared.inbox.twin(DuplicateNode::Called { from: self.from.ip() });
-            return Err((Count::SameNode, Reason::SameNode, format!("this is node {} already", shared.node)));
+            return Err((Count::SameNode, Reason::SameNode, format!("this is machine {} already", shared.node)));
         }
         if let Err(text) = shared.versions.agree(&hello.versions) {
             return Err((Count::VersionRefused, Reason::Versions, text));
@@ -302,7 +302,7 @@ impl Arrival {
 }
 
 fn not_known(node: NodeId) -> String {
-    format!("node {node} is not known as a member here")
+    format!("machine {node} is not known as a member here")
 }
 
 enum Found {

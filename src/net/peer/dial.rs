@@ -63,7 +63,7 @@ pub(super) enum DialError {
         /// The local interface that routes to the address.
         by: Option<String>,
     },
-    #[error("node {there} is at {address}")]
+    #[error("machine {there} is at {address}")]
     OtherNode { address: SocketAddr, there: NodeId },
     #[error("{0} has its name, but not its key")]
     OtherKey(SocketAddr),

@@ -75,7 +75,7 @@ impl Shared {
         let other = listens.or_else(|| peer.calls_from().map(Met::From));
         let place = other.map(|other| format!("at {other} and ")).unwrap_or_default();
         self.inbox.twin(DuplicateNode::Refused { node, there: there.or_at(before), other });
-        Err(format!("a later start of node {node} is {place}spoken with: its directory was copied, or put back"))
+        Err(format!("a later start of machine {node} is {place}spoken with: its directory was copied, or put back"))
     }
 }
 

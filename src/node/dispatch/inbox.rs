@@ -124,14 +124,14 @@ impl Inbox for Post {
             return None;
         }
         let tombstone = state.members.get(&node).filter(|member| member.state == MemberState::Removed)?;
-        Some(format!("node {node} is no member of this cluster any more: {}", tombstone.reason))
+        Some(format!("machine {node} is no member of this cluster any more: {}", tombstone.reason))
     }
 
     fn is_removed(&self, by: NodeId, why: &str) {
         let first = self
             .node
             .get()
-            .is_some_and(|node| node.control.departure_reason.set(format!("node {by} says: {why}")).is_ok());
+            .is_some_and(|node| node.control.departure_reason.set(format!("machine {by} says: {why}")).is_ok());
         if first {
             tracing::error!(
                 %by,

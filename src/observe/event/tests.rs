@@ -46,7 +46,7 @@ fn a_member_is_told_of_when_it_comes_fails_returns_and_goes() {
         assert_eq!(kinds(&after, &up), [Kind::MemberUp]);
     }
     let down = between(&up, &scene(Some(member(Status::Down))));
-    assert_eq!((down[0].node, &*down[0].text), (Some(NodeId(2)), "node 2 (n2) gave no answer"));
+    assert_eq!((down[0].node, &*down[0].text), (Some(NodeId(2)), "machine `n2` gave no answer"));
     let leaving = scene(Some(MemberSnapshot { state: MemberState::Leaving, ..member(Status::Up) }));
     assert_eq!(kinds(&up, &leaving), [Kind::MemberLeaving]);
     let removed = scene(Some(MemberSnapshot { state: MemberState::Removed, ..member(Status::Down) }));
@@ -59,7 +59,7 @@ fn who_is_reached_elsewhere_than_before_is_told_with_both_addresses() {
     let at = |address: &str| MemberSnapshot { addresses: vec![address.to_owned()], ..member(Status::Up) };
     let moved = between(&scene(Some(at("10.0.0.2:7400"))), &scene(Some(at("10.0.0.7:7400"))));
     assert_eq!((moved.len(), moved[0].kind, moved[0].node), (1, Kind::MemberMoved, Some(NodeId(2))));
-    assert_eq!(moved[0].text, "node 2 (n2) has another address: 10.0.0.7:7400, before 10.0.0.2:7400");
+    assert_eq!(moved[0].text, "machine `n2` has another address: 10.0.0.7:7400, before 10.0.0.2:7400");
     let removed = scene(Some(MemberSnapshot { state: MemberState::Removed, ..at("10.0.0.2:7400") }));
     assert_eq!(kinds(&removed, &scene(Some(at("10.0.0.7:7400")))), [Kind::MemberJoined]);
 }
@@ -69,7 +69,7 @@ fn a_drain_is_told_of_with_its_reason_and_its_end() {
     let drained =
         |why: Option<&str>| scene(Some(MemberSnapshot { drained: why.map(str::to_owned), ..member(Status::Up) }));
     let begun = between(&drained(None), &drained(Some("a new disk")));
-    assert_eq!((begun[0].kind, &*begun[0].text), (Kind::MemberDrained, "node 2 (n2) sends devices away: a new disk"));
+    assert_eq!((begun[0].kind, &*begun[0].text), (Kind::MemberDrained, "machine `n2` sends devices away: a new disk"));
     assert_eq!(kinds(&drained(Some("a new disk")), &drained(Some("a new fan"))), [Kind::MemberDrained]);
     assert_eq!(kinds(&drained(Some("a new fan")), &drained(None)), [Kind::MemberUndrained]);
     assert!(between(&drained(Some("a")), &drained(Some("a"))).is_empty());
@@ -222,7 +222,10 @@ fn repairs_every_few_seconds_are_one_entry_in_a_while_with_their_sum() {
     assert_eq!(told[1], Repaired { keys: 72, times: 24, over_ms: 115_000 });
     let rest = repairs.end().unwrap();
     assert_eq!(told.iter().map(|told| told.keys).sum::<u64>() + rest.keys, count, "none is lost");
-    let text = Event::repaired(NodeId(2), told[1]).text;
-    assert_eq!(text, "72 keys of node 2 differed and were made the same, 24 times in 1 min 55 s");
-    assert_eq!(Event::repaired(NodeId(2), told[0]).text, "3 keys of node 2 differed and were made the same");
+    let text = Event::repaired(NodeId(2), "n2", told[1]).text;
+    assert_eq!(text, "72 keys of machine `n2` differed and were made the same, 24 times in 1 min 55 s");
+    assert_eq!(
+        Event::repaired(NodeId(2), "n2", told[0]).text,
+        "3 keys of machine `n2` differed and were made the same"
+    );
 }

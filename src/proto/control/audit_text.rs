@@ -3,11 +3,13 @@
 
 use crate::access::scope;
 use crate::control::difference::private;
-use crate::control::members::{Change, LayoutCommit};
+use crate::control::members::{Change, LayoutCommit, machine_label};
 use crate::control::part::{Drain, Part, Pause};
 use crate::control::{Command, Token};
-use crate::kv::bucket::Definition;
+use crate::kv::bucket::{Class, Definition, Kind};
+use ringfort_base::id::NodeId;
 use ringfort_base::time;
+use ringfort_base::units::short_duration;
 
 impl Command {
     /// The audit text: the rest of a sentence that begins with the author.
@@ -50,7 +52,7 @@ impl Command {
                 format!("begins generation {generation} of the control plane, without the voters that are lost")
             }
             Self::Ordered { what, .. } | Self::Audited { what, .. } => what.clone(),
-            Self::Cluster(change) => change.in_words(),
+            Self::Cluster(change) => change.in_words(|node| machine_label(node, None)),
             Self::Update(command) => command.in_words(),
             Self::Task(command) => command.in_words(),
             Self::RaiseFences { register, .. } => format!("ends all fences of register `{register}`"),
@@ -138,57 +140,60 @@ impl Command {
 }
 
 impl Change {
-    fn in_words(&self) -> String {
+    pub(super) fn in_words(&self, machine: impl Fn(NodeId) -> String) -> String {
         match self {
             Self::Invite { expires_ms, replaces, .. } => {
-                let replacement = replaces.map(|old| format!(" in the place of node {old}")).unwrap_or_default();
-                format!("makes an invite for one node{replacement}, good until {}", time::rfc3339(*expires_ms))
+                let replacement = replaces.map(|old| format!(" in the place of {}", machine(old))).unwrap_or_default();
+                format!("makes an invite for one machine{replacement}, good until {}", time::rfc3339(*expires_ms))
             }
             Self::RemoveInvite { id } => format!("takes back invite {id}"),
             Self::Admit(admission) => format!(
-                "lets node `{}` in: zone {}, weight {}, at {}",
+                "lets machine `{}` in: zone {}, weight {}, at {}",
                 admission.name,
                 admission.zone,
                 admission.weight,
                 comma_list(&admission.addresses),
             ),
             Self::Announce { node, announcement } => {
-                let name = announcement.name.as_ref().map(|name| format!(" `{name}`")).unwrap_or_default();
+                let name =
+                    announcement.name.as_deref().map_or_else(|| machine(*node), |it| machine_label(*node, Some(it)));
                 let at = comma_list(&announcement.addresses);
-                format!("says where node {node}{name} is: at {at}, release {}", announcement.release)
+                format!("says where {name} is: at {at}, release {}", announcement.release)
             }
             Self::Alter { node, zone, weight } => {
                 let zone = zone.as_ref().map(|zone| format!("zone {zone}"));
                 let weight = weight.map(|weight| format!("weight {weight}"));
                 let what: Vec<_> = zone.into_iter().chain(weight).collect();
-                format!("gives node {node} {}", comma_list(&what))
+                format!("gives {} {}", machine(*node), comma_list(&what))
             }
-            Self::Parting { part: Part::Leave { node }, .. } => format!("lets node {node} leave"),
+            Self::Parting { part: Part::Leave { node }, .. } => format!("lets {} leave", machine(*node)),
             Self::Parting { part: Part::Remove { node, accept_loss }, .. } => {
                 let loss = if *accept_loss { ", and gives up what only it had" } else { "" };
-                format!("removes node {node}{loss}")
+                format!("removes {}{loss}", machine(*node))
             }
-            Self::Parting { part: Part::Replace { old, new }, .. } => format!("replaces node {old} by node {new}"),
-            Self::Drain { node, drain: None } => format!("sends devices to node {node} again"),
+            Self::Parting { part: Part::Replace { old, new }, .. } => {
+                format!("replaces {} by {}", machine(*old), machine(*new))
+            }
+            Self::Drain { node, drain: None } => format!("sends devices to {} again", machine(*node)),
             Self::Drain { node, drain: Some(Drain { reason, until_ms }) } => {
                 let until = until_ms.map(|until| format!(" until {}", time::rfc3339(until))).unwrap_or_default();
-                format!("sends devices away from node {node}{until}: {}", private(reason))
+                format!("sends devices away from {}{until}: {}", machine(*node), private(reason))
             }
             Self::PauseHandoff { pause: None } => "lets handoff go on".to_owned(),
             Self::PauseHandoff { pause: Some(Pause { reason, until_ms, .. }) } => {
-                format!("pauses handoff on all nodes until {}: {}", time::rfc3339(*until_ms), private(reason))
+                format!("pauses handoff on all machines until {}: {}", time::rfc3339(*until_ms), private(reason))
             }
-            Self::StagePlan => "stages a plan for all nodes".to_owned(),
+            Self::StagePlan => "stages a plan for all machines".to_owned(),
             Self::ClearPlan => "drops the staged plan".to_owned(),
             Self::CommitPlan { version, accept_loss } if accept_loss.is_empty() => format!("commits plan {version}"),
             Self::CommitPlan { version, accept_loss } => {
-                let gone: Vec<_> = accept_loss.iter().map(ToString::to_string).collect();
-                format!("commits plan {version}, and gives up what only nodes {} had", comma_list(&gone))
+                let gone: Vec<_> = accept_loss.iter().map(|node| machine(*node)).collect();
+                format!("commits plan {version}, and gives up what only {} had", comma_list(&gone))
             }
             Self::SetLayoutCommit(LayoutCommit::Auto) => "lets plans be committed by themselves".to_owned(),
             Self::SetLayoutCommit(LayoutCommit::Manual) => "lets plans wait for an operator".to_owned(),
-            Self::Report { node, synced, .. } => format!("reports {} lists of node {node}", synced.len()),
-            Self::Lost { node } => format!("says that node {node} lost what it had"),
+            Self::Report { node, synced, .. } => format!("reports {} lists of {}", synced.len(), machine(*node)),
+            Self::Lost { node } => format!("says that {} lost what it had", machine(*node)),
             Self::Recovered { generation } => format!("recovers the control plane as generation {generation}"),
         }
     }
@@ -216,15 +221,22 @@ impl Change {
 }
 
 fn describe_bucket(name: &str, definition: &Definition) -> String {
-    format!(
-        "sets bucket `{name}`: kind {}, n {}, r {}, w {}, ttl {}, class {}",
-        format!("{:?}", definition.kind).to_lowercase(),
-        definition.n,
-        definition.r,
-        definition.w,
-        definition.ttl_ms.map_or_else(|| "none".to_owned(), |ttl| format!("{ttl} ms")),
-        format!("{:?}", definition.class).to_lowercase(),
-    )
+    let Definition { kind, n, r, w, ttl_ms, class } = *definition;
+    let copies = if n == 1 { "1 copy".to_owned() } else { format!("{n} copies, {w} for a write, {r} for a read") };
+    let order = match kind {
+        Kind::Lww => "the later of two writes stays",
+        Kind::Siblings => "two writes at once are both kept",
+        Kind::Map => "two writes at once are merged",
+        Kind::File => "it holds files",
+        Kind::Strong | Kind::Register | Kind::Queue => "all writes have one order",
+    };
+    let expiry = match ttl_ms {
+        Some(ms) => format!("values are deleted after {}", short_duration(ms)),
+        None => "values stay".to_owned(),
+    };
+    let class = if class == Class::Normal { String::new() } else { format!("; {class:?}").to_lowercase() };
+
+    format!("defines bucket `{name}` of kind {}: {copies}; {order}; {expiry}{class}", kind.name())
 }
 
 fn describe_new_token(Token { name, rights, .. }: &Token) -> String {

@@ -25,10 +25,14 @@ impl Command {
     /// Like [`Self::in_words`], but with the old values if the command changes something in `state`.
     #[must_use]
     pub fn in_words_at(&self, state: &State) -> String {
-        let Some((subject, old, new)) = self.compared(state) else { return self.in_words() };
+        let plain = || {
+            let Self::Cluster(change) = self else { return self.in_words() };
+            change.in_words(|node| state.machine_label(node))
+        };
+        let Some((subject, old, new)) = self.compared(state) else { return plain() };
         let differing = old.iter().zip(&new).filter(|(old, new)| old != new);
         let changes: Vec<_> = differing.map(|((name, old), (_, new))| format!("{name} from {old} to {new}")).collect();
-        if changes.is_empty() { self.in_words() } else { format!("changes {subject}: {}", changes.join("; ")) }
+        if changes.is_empty() { plain() } else { format!("changes {subject}: {}", changes.join("; ")) }
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "any other command says all in its own words")]
@@ -76,7 +80,7 @@ impl Command {
                 let old = state.member(*node)?;
                 let fields = |zone: &str, weight: u32| vec![("zone", zone.to_owned()), ("weight", weight.to_string())];
                 let new = fields(zone.as_ref().unwrap_or(&old.zone), weight.unwrap_or(old.weight));
-                (format!("node {node}"), fields(&old.zone, old.weight), new)
+                (state.machine_label(*node), fields(&old.zone, old.weight), new)
             }
             _ => return None,
         })

@@ -242,7 +242,22 @@ impl Member {
     }
 }
 
+/// Like [`State::machine_label`], for a name from elsewhere.
+#[must_use]
+pub fn machine_label(node: NodeId, name: Option<&str>) -> String {
+    match name {
+        Some(name) => format!("machine `{name}`"),
+        None => format!("machine {node}"),
+    }
+}
+
 impl State {
+    /// A node in a sentence: "machine `n2`", or "machine 2" if it is no member.
+    #[must_use]
+    pub fn machine_label(&self, node: NodeId) -> String {
+        machine_label(node, self.members.get(&node).map(|member| member.name.as_str()))
+    }
+
     /// Adds the first node, which owns everything.
     pub(super) fn settle_first(&mut self) {
         let Some(birth) = &self.birth else { return };
@@ -332,7 +347,7 @@ impl State {
         }
         check_node_name(&name)?;
         if living.any(|(_, member)| member.name == name) {
-            return Err(Refused::Taken { what: "node", name });
+            return Err(Refused::Taken { what: "machine", name });
         }
         check_name(&zone)?;
         check_weight(weight)?;
@@ -398,7 +413,7 @@ impl State {
             check_node_name(name)?;
             let taken = |(id, member): (&NodeId, &Member)| *id != node && member.name == *name;
             if self.members.iter().filter(|(_, member)| member.state != MemberState::Removed).any(taken) {
-                return Err(Refused::Taken { what: "node", name: name.clone() });
+                return Err(Refused::Taken { what: "machine", name: name.clone() });
             }
         }
         let known = self.known(node)?;
@@ -442,7 +457,7 @@ impl State {
 }
 
 pub(super) fn not_there(node: NodeId) -> Refused {
-    Refused::NotFound { what: "node", name: node.to_string() }
+    Refused::NotFound { what: "machine", name: node.to_string() }
 }
 
 fn check_weight(weight: u32) -> Result<(), Refused> {

@@ -168,7 +168,7 @@ fn every_change_by_somebody_is_in_the_audit_and_nothing_else() {
     assert_eq!(entries, (1..).zip(outcomes).collect::<Vec<_>>());
     assert_eq!(state.audit.verify(), Ok(()));
     assert!(state.audit.entries().all(|entry| !entry.what.contains("argon2")));
-    assert!(state.audit.entries().next().unwrap().what.contains("bucket `a`: kind lww, n 3"));
+    assert!(state.audit.entries().next().unwrap().what.contains("bucket `a` of kind lww: 3 copies"));
 }
 
 #[test]

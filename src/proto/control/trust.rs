@@ -100,8 +100,8 @@ impl Step {
 impl TrustCommand {
     pub(super) fn in_words(&self) -> String {
         match self {
-            Self::Pin { node, .. } => format!("pins the key of node {node}"),
-            Self::Done { node, step, .. } => format!("reports `ca {}` of node {node}", step.name()),
+            Self::Pin { node, .. } => format!("pins the key of machine {node}"),
+            Self::Done { node, step, .. } => format!("reports `ca {}` of machine {node}", step.name()),
             Self::Begin { authority, step } => {
                 format!("runs `ca {}` for the new certificate authority {:.16}", step.name(), codec::hex(authority))
             }
@@ -204,7 +204,7 @@ impl State {
             TrustCommand::Pin { node, key } => {
                 self.known(node)?;
                 if *self.sections.trust.pins.entry(node).or_insert_with(|| key.clone()) != key {
-                    return Err(Reason::Conflict.because(format!("node {node} has another key")));
+                    return Err(Reason::Conflict.because(format!("machine {node} has another key")));
                 }
                 self.sections.trust.pins.retain(|node, _| self.members.contains_key(node));
                 self.sections.trust.is_enforced |= self.unpinned().is_empty();

@@ -142,11 +142,11 @@ pub fn may_remove(node: NodeId, voters: &BTreeSet<NodeId>, down: &BTreeSet<NodeI
     }
     let gone: Vec<_> = gone.into_iter().map(ToString::to_string).collect();
     Err(format!(
-        "node {node} is one of {} voters of the control group, and node {} is down: without it {left} would be left of \
-         the {needed} that a change needs; nothing was changed; bring node {} back first, or wait until it is replaced",
+        "machine {node} is one of {} voters of the control group, and machine {} is down: without it {left} would be left of \
+         the {needed} that a change needs; nothing was changed; bring machine {} back first, or wait until it is replaced",
         voters.len(),
-        gone.join(" and node "),
-        gone.join(" and node "),
+        gone.join(" and machine "),
+        gone.join(" and machine "),
     ))
 }
 

@@ -28,7 +28,7 @@ async fn every_change_says_who_made_it_and_from_where() {
     let admin = node.client("ops", &["admin"]).await;
     let level = json!({ "target": "h2", "level": "debug", "for": "9m" });
     let changes = [
-        ("PUT", "/v1/buckets/b", json!({ "kind": "lww", "ttl": "1h" }), "sets bucket `b`: kind lww, n 3"),
+        ("PUT", "/v1/buckets/b", json!({ "kind": "lww", "ttl": "1h" }), "defines bucket `b` of kind lww: 3 copies"),
         ("POST", "/v1/buckets/b/import?format=ndjson&key=k", json!({ "k": "x" }), "imports into bucket `b`"),
         ("DELETE", "/v1/buckets/b", json!(null), "removes bucket `b` with all its data"),
         ("POST", "/v1/tokens", json!({ "name": "t", "scopes": ["data"] }), "makes token `t` for data"),
@@ -132,7 +132,7 @@ async fn the_command_line_checks_the_chain_and_follows_it() {
     let mut follow = command(dir.path(), &[&words[..], &["--follow", "--json"]].concat());
     let mut follow = follow.stdout(std::fs::File::create(&log).unwrap()).stderr(Stdio::null()).spawn().unwrap();
     let followed = async |name: &str| {
-        let made = format!("sets bucket `{name}`");
+        let made = format!("defines bucket `{name}`");
         eventually("the change is followed", async || {
             std::fs::read_to_string(&log).unwrap().contains(&made).then_some(())
         })

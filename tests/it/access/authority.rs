@@ -157,7 +157,7 @@ async fn the_copy_of_a_removed_machine_cannot_pose_as_any_member() {
         // Node 99 would be one that this member has not heard of yet.
         for node in [1, 2, 3, 99].into_iter().filter(|node| *node != at as u64 + 1) {
             let why = site.refusal(at, &posing_as(&copy, node, "127.0.0.1:0")).await;
-            assert!(why.contains(&format!("not known here as that of node {node}")), "{why}");
+            assert!(why.contains(&format!("not known here as that of machine {node}")), "{why}");
         }
     }
     site.nodes[2].kill();

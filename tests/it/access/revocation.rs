@@ -256,7 +256,7 @@ async fn the_command_line_and_the_console_list_and_remove_invites() {
     assert_eq!(browser.post("/settings/invites/2/remove", &[]).await.status, 303);
     assert_cannot_join(&tokens[1]).await;
     let _joined = start(dir.path(), "n2", Some(&tokens[2])).await;
-    assert!(run(&["rm", "3"]).err.contains("node 2 has already joined"));
+    assert!(run(&["rm", "3"]).err.contains("machine 2 has already joined"));
     assert!(browser.page("/settings/invites").await.contains("No open invites"));
 }
 

@@ -139,7 +139,7 @@ async fn a_copy_of_a_node_that_is_to_join_its_cluster_does_not_start() {
     };
     let mut first = start(dir.path(), "n1", &place, &[]).await;
     let token = invite(&first).await;
-    refused(&token, &format!("node 1 runs at {place} already"));
+    refused(&token, &format!("machine 1 runs at {place} already"));
     let mut second = start(dir.path(), "n2", "127.0.0.1:0", &["--join", &token]).await;
     let both = eventually("the second one is named in an invite", async || {
         let made = call(&first.owner(), "POST", "/v1/invites", &[], "{}").await.json();
@@ -147,7 +147,7 @@ async fn a_copy_of_a_node_that_is_to_join_its_cluster_does_not_start() {
     })
     .await;
     first.stop();
-    refused(&both, "such as node 2");
+    refused(&both, "such as machine 2");
     // The command that a node joined by starts it again, whoever is there.
     second.stop();
     let mut second = spawn(dir.path(), "n2", "127.0.0.1:0", &["--join", &token]);

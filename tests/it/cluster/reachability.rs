@@ -26,7 +26,7 @@ async fn who_does_not_reach_those_that_are_there_sends_devices_elsewhere_and_say
     .await;
     assert_eq!(problem["code"], "no_quorum", "{problem}");
     let detail = problem["detail"].as_str().unwrap();
-    assert!(detail.contains("does not reach node 1 and node 3, which the others do"), "{problem}");
+    assert!(detail.contains("does not reach machine 1 and machine 3, which the others do"), "{problem}");
     for node in [0, 2] {
         assert_eq!(ready(&cluster, node).await.0, 200, "of node {}", node + 1);
         let put = call(&cluster.client(node), "PUT", "/v1/kv/b/k", &[], "1").await;
@@ -93,6 +93,6 @@ async fn a_node_that_starts_among_others_misses_nobody_and_one_that_starts_alone
     .await;
     for alarm in told {
         let cause = alarm["cause"].as_str().unwrap();
-        assert!(cause.contains("node 1 (n1), node 3 (n3)"), "{alarm}");
+        assert!(cause.contains("machine `n1`, machine `n3`"), "{alarm}");
     }
 }

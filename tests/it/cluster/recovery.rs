@@ -133,7 +133,7 @@ async fn is_refused(cluster: &Cluster, node: usize) {
     })
     .await;
     let text = alarm["text"].as_str().unwrap();
-    for words in ["does not accept this machine any more", "node 3 says", "recovered", "Stop it", "invite"] {
+    for words in ["does not accept this machine any more", "machine 3 says", "recovered", "Stop it", "invite"] {
         assert!(text.contains(words), "{text}");
     }
     let made = call(&cluster.owner(node), "PUT", "/v1/buckets/old", &[], "{}").await;

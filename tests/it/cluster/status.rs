@@ -68,7 +68,7 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
     for (words, code, why) in [
         (&["leave"][..], 65, "last that owns data"),
         (&["remove", "alone"], 65, "is up"),
-        (&["remove", "7"], 66, "there is no node `7`"),
+        (&["remove", "7"], 66, "there is no machine `7`"),
         (&["replace", "1", "nobody"], 66, "there is no machine `nobody`"),
         (&["replace", "1", "1"], 65, "cannot take the place"),
         (&["plan", "commit", "1"], 65, "plan 1 is not what is staged"),
@@ -363,7 +363,7 @@ async fn a_drained_node_sends_devices_away_and_goes_on_with_all_else() {
     let audit = call(&nodes[0].owner(), "GET", "/v1/audit", &[], "").await;
     let audit = audit.text();
     assert!(
-        audit.contains("sends devices away from node 2") && audit.contains("sends devices to node 2 again"),
+        audit.contains("sends devices away from machine `n2`") && audit.contains("sends devices to machine `n2` again"),
         "{audit}"
     );
 }

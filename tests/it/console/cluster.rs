@@ -165,7 +165,7 @@ async fn machines_are_drained_replaced_and_removed_by_forms_on_any_of_them() {
     })
     .await;
     let audit = nodes[0].owner().ask(Method::GET, "/v1/audit?chain=access").await.map_err(|f| f.message).unwrap();
-    assert!(audit.to_string().contains("removes node 3") && audit.to_string().contains("olga"), "{audit}");
+    assert!(audit.to_string().contains("removes machine `n3`") && audit.to_string().contains("olga"), "{audit}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,7 +40,7 @@ async fn what_was_configured_and_not_taken_is_told_on_the_other_machines_until_i
     kill_process(cluster.pid(VICTIM), Signal::HUP).unwrap();
     let alarm = eventually("another one shows it", async || shown(&cluster, 0, "config_refused").await).await;
     assert_eq!((&alarm["said_by"], &alarm["node"]), (&json!(NUMBER), &json!(NUMBER)), "{alarm:#}");
-    assert_eq!(alarm["cause"], "Node 2 (n2) did not accept its last configuration, as it says itself.");
+    assert_eq!(alarm["cause"], "Machine `n2` did not accept its last configuration, as it says itself.");
     let all = eventually("and has it in full", async || told(&cluster, 0, "config_refused").await).await;
     assert_eq!(all["told_by"], json!([NUMBER]));
     let cause = all["alarm"]["cause"].as_str().unwrap();
@@ -126,7 +126,7 @@ async fn devices_that_are_refused_time_and_again_are_an_alarm_with_the_reason_an
     .await;
     let cause = alarm["alarm"]["cause"].as_str().unwrap();
     assert!(
-        cause.starts_with("Node 2 (n2): In the last minute ") && cause.contains("with `no_such_bucket`"),
+        cause.starts_with("Machine `n2`: In the last minute ") && cause.contains("with `no_such_bucket`"),
         "{cause}"
     );
     assert!(cause.contains("meters") && cause.contains("most of these from 127.0.0.1"), "{cause}");
@@ -167,7 +167,7 @@ async fn of_one_that_fell_silent_it_is_told_that_its_machine_answers_and_where_i
     .await;
     let text = moved["text"].as_str().unwrap();
     assert!(
-        text.starts_with(&format!("node 2 (n2) has another address: 127.0.0.1:{port}, before 127.0.0.1:")),
+        text.starts_with(&format!("machine `n2` has another address: 127.0.0.1:{port}, before 127.0.0.1:")),
         "{text}"
     );
 }

@@ -50,7 +50,7 @@ mod root {
         net.silence(2);
         let made = says(&nodes[0], "problems", &["The machine n2 is cut off from the network, or is off"]).await;
         let log = made["files"].as_array().unwrap().iter().find(|file| file["path"] == "data/log.json").unwrap();
-        assert!(log["source"] == "all machines" && log["missing"].as_str().unwrap().starts_with("node 2"), "{log}");
+        assert!(log["source"] == "all machines" && log["missing"].as_str().unwrap().starts_with("machine 2"), "{log}");
     }
 
     /// Needs root: it makes network namespaces.
@@ -82,7 +82,7 @@ mod root {
         nodes[1].stop();
         std::fs::remove_dir_all(nodes[1].data.join("journal")).unwrap();
         nodes[1] = start(&net, dir.path(), 2, None).await;
-        says(&nodes[0], "problems", &["node 2 lost data", "node 2 has its data back"]).await;
+        says(&nodes[0], "problems", &["lost data", "has its data back"]).await;
     }
 
     /// Needs root: it makes a cgroup.

@@ -52,7 +52,7 @@ async fn what_an_older_release_quoted_is_not_shown_and_a_token_stops_no_bundle()
     let token = node.token("meter", &["device:write"]).await;
     node.stop();
     let alarm = format!(
-        "Node 1 (n1): In the last minute 34 of 34 requests of devices (100 %) were refused, for what was asked: 34 with \
+        "Machine `n1`: In the last minute 34 of 34 requests of devices (100 %) were refused, for what was asked: 34 with \
          `no_such_bucket` (\"there is no bucket `\") s3cret\ns3cret {token}`\"), most of these from 127.0.0.1."
     );
     append(&node.data, "timeline", 0, &alarm, 1);

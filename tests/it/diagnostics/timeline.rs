@@ -49,7 +49,7 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
     .await;
     let risk = told.iter().find(|entry| entry["code"] == "quorum_at_risk").unwrap();
     assert_eq!(chain(&told, risk), ["quorum_at_risk", "member_down"], "{told:#?}");
-    assert!(risk["cause_text"].as_str().unwrap().contains("node 3 (n3)"), "{risk:#}");
+    assert!(risk["cause_text"].as_str().unwrap().contains("machine `n3`"), "{risk:#}");
     let its = |entry: &&Value| is(entry, "node_started", Some(3)) && entry["told_by"] == json!([3]);
     assert!(told.iter().any(|entry| its(&entry)), "what it told itself is in its box: {told:#?}");
     cluster.start_again(2);

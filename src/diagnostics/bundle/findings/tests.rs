@@ -39,7 +39,7 @@ fn an_alarm_stands_once_under_the_root_of_its_own_machine() {
 fn the_same_alarm_on_several_machines_is_one_finding_that_keeps_their_figures() {
     let full = |node, free| {
         let facts = AlarmFacts { machine: Some(format!("n{node}")), ..AlarmFacts::from_cause("MiB") };
-        json!({ "code": "disk_full", "node": node, "cause": format!("Node {node} (n{node}): {free} MiB"), "facts": facts })
+        json!({ "code": "disk_full", "node": node, "cause": format!("Machine `n{node}`: {free} MiB"), "facts": facts })
     };
     let found = of_alarms(&[full(1, 9), full(2, 9), full(3, 7)]);
     assert_eq!((found.now.len(), found.now[0].cause.as_str()), (1, "n1, n2, n3: 9 MiB"));

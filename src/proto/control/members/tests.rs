@@ -211,10 +211,10 @@ fn letting_in_is_audited_as_access_and_a_report_is_not_told() {
     assert_eq!(
         told,
         [
-            "makes an invite for one node, good until 1970-01-01T00:00:00.100Z",
-            "lets node `n4` in: zone z1, weight 100, at 10.0.0.4:7400",
+            "makes an invite for one machine, good until 1970-01-01T00:00:00.100Z",
+            "lets machine `n4` in: zone z1, weight 100, at 10.0.0.4:7400",
             "lets plans wait for an operator",
-            "says that node 1 lost what it had",
+            "says that machine 1 lost what it had",
         ]
     );
     assert_eq!(state.access_audit.head().seq, 2);

@@ -52,7 +52,7 @@ impl House {
             task: Some("repair".to_owned()),
             backtrace: (0..40).map(frame).collect(),
             log: (0..50).map(line).collect(),
-            members: vec!["node 2 (n2): up, answers".to_owned()],
+            members: vec!["machine `n2`: up, answers".to_owned()],
             ..Report::new(id, at.clone(), 1, Kind::Panic, reason.to_owned())
         };
         Crashes::of(&self.dir.path().join("data")).keep(&report.finish()).unwrap();
