@@ -77,7 +77,7 @@ async fn a_file_that_is_no_whole_backup_changes_nothing() {
         (good[..good.len() - 30].to_vec(), "ends too early"),
         (flipped, "damaged"),
         (packed(&without_a_line), "checksum"),
-        (packed(&text.replacen("\"format\":4", "\"format\":5", 1)), "update this cluster first"),
+        (packed(&text.replacen("\"format\":4", "\"format\":6", 1)), "update this cluster first"),
         (packed("hello\n"), "no backup of ringfort"),
         (b"id,name\n1,one\n".to_vec(), "no backup of ringfort"),
         (Vec::new(), "no backup of ringfort"),

@@ -282,7 +282,7 @@ async fn twin_told(node: &Node) -> Option<String> {
     let status = node.owner().ask(hyper::Method::GET, "/v1/status").await.ok()?;
     let alarms = status["alarms"].as_array()?.clone();
     let text = alarms.iter().find(|alarm| alarm["code"] == "twin")?["text"].as_str()?.to_owned();
-    assert!(text.contains("node 3"), "{text}");
+    assert!(text.contains("machine `n3`"), "{text}");
     Some(text)
 }
 

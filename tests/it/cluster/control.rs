@@ -298,16 +298,10 @@ const TIMEOUT_OF_A_WRITER: Duration = Duration::from_secs(3);
 
 /// The times to live that the history tells of one bucket, in its order.
 fn told_of(history: &[Value], number: usize) -> Vec<u64> {
-    let name = format!(" bucket `w{number}`:");
+    let name = format!(" bucket `w{number}`");
     let of = history.iter().filter_map(|entry| entry["what"].as_str()).filter(|what| what.contains(&name));
-    // The first entry says "ttl 1000 ms", and the later ones "ttl from 1s to 2s".
-    let ttl = |what: &str| {
-        let ttl = what.split("ttl ").nth(1)?;
-        let ms = ttl
-            .split_once(" to ")
-            .map_or_else(|| Some(format!("{}ms", ttl.split(" ms").next()?)), |(_, to)| Some(to.to_owned()));
-        units::parse_duration_ms(&ms?).ok()
-    };
+    // The first entry ends with "deleted after 1s", and the later ones with "ttl from 1s to 2s".
+    let ttl = |what: &str| units::parse_duration_ms(what.rsplit(' ').next()?).ok();
     of.map(|what| ttl(what).unwrap_or_else(|| panic!("{what}")) / 1000).collect()
 }
 

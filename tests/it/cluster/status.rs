@@ -94,7 +94,7 @@ async fn a_lone_node_shows_itself_and_is_not_taken_away() {
     assert!(!cli.good(&["ring"]).err.contains("paused"));
     assert_eq!(cli.run(&["ring", "pause", "--for", "73h"]).code, 65);
     let audit = cli.good(&["audit"]).out;
-    for what in ["stages a plan for all nodes", "drops the staged plan", &format!("commits plan {number}")] {
+    for what in ["stages a plan for all machines", "drops the staged plan", &format!("commits plan {number}")] {
         assert!(audit.contains("admin") && audit.contains(what), "{what}: {audit}");
     }
 
@@ -271,7 +271,7 @@ async fn goes_only_where_it_is_gone(nodes: &mut [Node], cli: &Cli<'_>) {
     );
     let removed = cli.good(&["remove", "n3", "--gone-for-good", "--json"]).json();
     assert_eq!((&removed["id"], &removed["part"]), (&json!(3), &json!("removed")), "{removed}");
-    assert!(cli.good(&["audit", "--access"]).out.contains("removes machine 3"));
+    assert!(cli.good(&["audit", "--access"]).out.contains("removes machine `n3`"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

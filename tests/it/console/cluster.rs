@@ -268,7 +268,7 @@ async fn a_plan_is_looked_at_committed_paused_and_let_go_on_by_forms() {
     .await;
     assert!(page.contains("<strong>Nothing</strong>"), "{page}");
     let audit = get(&nodes[1], "/v1/audit").await.to_string();
-    assert!(audit.contains("pauses handoff on all nodes until") && audit.contains("lets handoff go on"), "{audit}");
+    assert!(audit.contains("pauses handoff on all machines until") && audit.contains("lets handoff go on"), "{audit}");
 }
 
 /// From a key's page to what its owners hold of it, and back for whoever may see values.

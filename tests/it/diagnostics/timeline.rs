@@ -84,7 +84,10 @@ async fn a_machine_that_is_gone_is_the_root_of_what_follows_and_its_own_list_is_
     assert_eq!(said, once, "one line for down, one for up");
     let shown = command(cluster.dir.path(), &["timeline", "--since", "1h", "--url", &cluster.urls()[1]]);
     let shown = with_token(shown, cluster.token());
-    assert!(shown.code == 0 && shown.out.contains("! quorum_at_risk") && shown.out.contains("because n3"), "{shown:?}");
+    assert!(
+        shown.code == 0 && shown.out.contains("! quorum_at_risk") && shown.out.contains("because machine `n3`"),
+        "{shown:?}"
+    );
     a_name_selects_a_machine(&cluster);
 }
 
