@@ -452,7 +452,8 @@ impl Restore {
             }
         }
 
-        let rows = storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
+        let mut rows = storing.map_or_else(|| Ok(ImportReport::default()), ImportWriter::finish)?;
+        rows.stored = rows.stored.saturating_sub(cursor.archives);
         match (&claim.replaced, rejected_rows(&rows).first()) {
             (None, _) => runtime.block_on(claim.finish(&last_filled))?,
             (Some(_), None) if client.is_closed() => return Err(NodeError::Unknown),

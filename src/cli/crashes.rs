@@ -81,7 +81,7 @@ async fn list(client: &Client, arguments: &ListArguments, as_json: bool) -> Done
             (crash.at, crash.name, crash.kind, crash.fingerprint, crash.id, crash.reason)
         });
         for SilentNode { node, reason } in unheard {
-            output::note(format_args!("node {node} did not tell all ({reason}); what only it keeps is missing"));
+            output::note(format_args!("machine {node} did not tell all ({reason}); what only it keeps is missing"));
         }
         for file in damaged {
             output::note(format_args!("{file:?} on the node that was asked is damaged and not shown"));

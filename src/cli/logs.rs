@@ -136,7 +136,7 @@ pub async fn log_level(client: &Client, arguments: &LogLevelArguments, as_json: 
         output::line(format_args!("{target} is logged as {level} for {}", arguments.lasts));
     }
     let SetLogLevelResponse { refused, .. } = read(&done)?;
-    let refused: Vec<String> = refused.iter().map(|it| format!("node {}: {}", it.node, it.reason)).collect();
+    let refused: Vec<String> = refused.iter().map(|it| format!("machine {}: {}", it.node, it.reason)).collect();
     if refused.is_empty() {
         return Ok(());
     }

@@ -58,7 +58,10 @@ async fn commit(client: &Client, number: u64, accept_loss: bool, as_json: bool) 
 
 fn show(PlansView { commit, removed, plan }: PlansView) {
     if !removed.is_empty() {
-        output::note(format_args!("removed and still in some list: node {}", shown(removed).replace(',', ", node ")));
+        output::note(format_args!(
+            "removed and still in some list: machine {}",
+            shown(removed).replace(',', ", machine ")
+        ));
     }
     let Some(plan) = plan else {
         let commits = if commit == LayoutCommit::Auto { "; plans commit themselves here" } else { "" };

@@ -83,7 +83,7 @@ impl Ring {
         let there = |(_, member): &(&NodeId, &Member)| member.state != MemberState::Removed;
         let down: Vec<_> = state.members.iter().filter(there).filter(|(id, _)| !live.contains(id)).collect();
         if let [(id, member)] = *down {
-            let text = format!("start {} again, or replace it if it is gone for good", member.name);
+            let text = format!("start machine `{}` again, or replace it if it is gone for good", member.name);
             return Step { text, page: format!("/members/{id}") };
         }
         if !down.is_empty() {
@@ -92,7 +92,7 @@ impl Ring {
         }
         if let Some((id, member)) = state.members.iter().filter(there).find(|(id, _)| self.is_damaged(state, **id)) {
             return Step {
-                text: format!("see the alarm about the disk of {}", member.name),
+                text: format!("see the alarm about the disk of machine `{}`", member.name),
                 page: format!("/members/{id}"),
             };
         }

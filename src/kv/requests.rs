@@ -222,15 +222,33 @@ impl Keys {
             Action::Put { .. } | Action::Patch(_) => self.0.disk.check_space()?,
             Action::Delete => {}
         }
+        let archive = if action == Action::Delete { Box::pin(self.stored_archive(key)).await? } else { None };
+
         let operation = Operation::Write { action, condition, name: keyed.then_some(op) };
         let log = self.view().log_of(key.bucket());
         let Written { dot, stamp, accepted_by } = match log {
             Some(_) => Box::pin(self.write_and_log(key, operation)).await?,
             None => self.0.strong.write(key, operation).await?,
         };
+
+        // The condition spares the archive of an object that has been created again meanwhile.
+        if let Some((archive, etag)) = archive {
+            let delete =
+                Operation::Write { action: Action::Delete, condition: Condition::Matches(vec![etag]), name: None };
+            if let Err(error) = Box::pin(self.0.strong.write(&archive, delete)).await {
+                tracing::debug!(%error, "the archive of a deleted object was not deleted");
+            }
+        }
+
         let mut context = Context::new();
         context.add(dot);
         Ok((Done { context, stamp, acked_by: accepted_by }, operation::etag(dot)))
+    }
+
+    /// The key and the ETag of the archive of an app's object, which holds results of its calls.
+    async fn stored_archive(&self, row: &IndexKey) -> Result<Option<(IndexKey, String)>, NodeError> {
+        let Some(key) = self.view().state.archive_of(row).map(|(_, key)| key) else { return Ok(None) };
+        Ok(self.0.strong.read(&key).await?.map(|value| (key, operation::etag(value.dot))))
     }
 
     /// Reads a strong key, and returns it as an object like those of other bucket kinds.

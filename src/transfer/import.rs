@@ -42,7 +42,7 @@ mod archive;
 mod body;
 mod columns;
 mod digits;
-pub mod drift;
+mod drift;
 pub mod exported;
 mod layout;
 pub mod refusal;
@@ -170,14 +170,20 @@ impl FileKeys {
 }
 
 impl SurveyedFile {
-    /// How the file would change the columns of a bucket's rows.
-    pub async fn compare_columns(
+    /// Describes the changed columns, if the file would take one out of the stored rows of bucket `name`.
+    pub async fn lost_column(
         &self,
         imports: &Imports,
         name: &str,
         bucket: &Bucket,
-    ) -> Result<Option<drift::Drift>, NodeError> {
-        self.survey.sample.compare(&imports.keys, name, &bucket.columns).await
+        keys: &FileKeys,
+    ) -> Result<Option<String>, NodeError> {
+        let Survey { sample, columns, .. } = &self.survey;
+        let drift = match sample.compare(&imports.keys, name, &bucket.columns).await? {
+            Some(drift) if drift.loses_column => Some(drift),
+            Some(_) | None => drift::find_lost_column(&imports.keys, bucket, columns, |key| keys.contains(key)).await?,
+        };
+        Ok(drift.map(|drift| drift.text))
     }
 
     pub fn take_keys(&mut self) -> FileKeys {

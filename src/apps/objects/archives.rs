@@ -11,16 +11,10 @@ use ringfort_kv::requests::WriteOptions;
 use ringfort_proto::app::AppCommand;
 use ringfort_proto::app::call::ObjectError;
 use ringfort_proto::app::row::Row;
-use ringfort_proto::control::{Bucket, Command};
-use ringfort_proto::kv::key::{IndexKey, Key};
+use ringfort_proto::control::Command;
 use ringfort_proto::kv::object::{Action, Condition, Update};
 use ringfort_proto::kv::strong::operation::etag;
-use ringfort_runtime::error::NodeError;
 use ringfort_runtime::worker;
-
-fn archive_key(archives: &Bucket, object: &ResolvedObject) -> Result<IndexKey, NodeError> {
-    Ok(IndexKey::new(archives.id, &Key::new(object.key.user_key().to_vec())?))
-}
 
 impl Objects {
     /// Returns the value and its ETag, if the object has an archive.
@@ -35,10 +29,7 @@ impl Objects {
         if row.archive.is_some() && self.control.state().archives_of(objects).is_none() {
             Box::pin(self.control.group.catch_up()).await.map_err(unavailable)?;
         }
-        let Some(key) = self.control.state().archives_of(objects).map(|archives| archive_key(archives, object)) else {
-            return Ok(None);
-        };
-        let key = key.map_err(unavailable)?;
+        let Some(key) = self.control.state().archive_of(&object.key).map(|(_, key)| key) else { return Ok(None) };
 
         let local = self.keys.strong().read_local(&key).flatten();
         let value = match (local, &row.archive) {
@@ -56,13 +47,12 @@ impl Objects {
         condition: Condition,
     ) -> Option<String> {
         let state = self.control.state();
-        let Some(archives) = state.archives_of(object.key.bucket()) else {
+        let Some((archives, key)) = state.archive_of(&object.key) else {
             self.propose_archives(object.key.bucket());
             return None;
         };
 
         let written = async {
-            let key = archive_key(archives, object)?;
             let update = self.keys.update_of(archives, &key, action, WriteOptions::default())?;
             self.keys.write_strong_despite_a_full_log(&key, Update { condition, ..update }).await
         };
@@ -78,7 +68,8 @@ impl Objects {
     /// Adds the bucket in the background, so that no call waits for the control group.
     fn propose_archives(&self, objects: BucketId) {
         let command = Command::App(AppCommand::StartArchives(objects));
-        if self.control.state().level() < command.level() {
+        let state = self.control.state();
+        if state.level() < command.level() || state.archives_of(objects).is_some() {
             return;
         }
         let Ok(permit) = Arc::clone(&self.archives_proposal).try_acquire_owned() else { return };

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::contents::BucketSection;
 use super::copy::COPY_NOTE;
 use super::{Restore, RestoreReport};
+use ringfort_proto::app::row::ALARMS_INDEX;
 use ringfort_proto::control::State;
 
 const OLD_OBJECTS_NOTE: &str = "the app's objects are as old as the backup; if they number their puts, advance their \
@@ -22,7 +23,8 @@ impl Restore {
             None => self.report_buckets(report),
         }
 
-        if self.options.target().is_some() && report.buckets.iter().any(|name| state.holds_objects(name)) {
+        let has_objects = |section: &BucketSection| section.head.indexes.contains_key(ALARMS_INDEX);
+        if self.options.target().is_some() && self.contents.selected_buckets(&self.options).iter().any(has_objects) {
             report.notes.push(OLD_OBJECTS_NOTE.to_owned());
         }
         if state.is_restored_copy() {

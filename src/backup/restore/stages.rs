@@ -17,6 +17,7 @@ use crate::{Backups, refusal_error};
 use ringfort_base::sort;
 use ringfort_base::time::WallTime;
 use ringfort_proto::app::AppCommand;
+use ringfort_proto::app::archive::moved_archive_key;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Action;
@@ -70,11 +71,13 @@ pub(super) fn group_into_stages(mut targets: Vec<Target>) -> Vec<Vec<Target>> {
 pub(super) struct Cursor<'f> {
     file: &'f Upload,
     reader: Option<Reader<'f>>,
+    /// How many of the stored rows are archives of objects, which a report does not count as values.
+    pub archives: u64,
 }
 
 impl<'f> Cursor<'f> {
     pub fn new(file: &'f Upload) -> Self {
-        Self { file, reader: None }
+        Self { file, reader: None, archives: 0 }
     }
 
     /// Visits each line with its number. Fails at the end if the lines differ from what the first pass read.
@@ -118,12 +121,17 @@ impl<'f> Cursor<'f> {
         without_ttl.definition.ttl_ms = None;
         storing.switch_bucket(without_ttl)?;
 
+        // `None` until the archives begin.
+        let mut archives = None;
         self.visit_lines(lines, |number, line| {
             claim.check_writable(bucket)?;
             job.advance(line_weight);
 
             match line {
-                Line::Value(text) => store_value(storing, target, number, text),
+                Line::Value(text) => {
+                    archives = archives.map(|count| count + 1);
+                    store_value(storing, target, number, text, archives.is_some())
+                }
                 Line::Part(part) if bucket.definition.kind == Kind::File => {
                     uploader.handle_part(
                         &backups.files.bucket_by_id(&head.name, bucket.id).ok_or(NodeError::Unknown)?,
@@ -136,12 +144,14 @@ impl<'f> Cursor<'f> {
                     storing.switch_bucket(states.ok_or(NodeError::Unknown)?)
                 }
                 Line::Part(part) if matches!(*part, Part::Archives {}) => {
+                    archives = Some(0);
                     storing.switch_bucket(Handle::current().block_on(start_archives(backups, bucket))?)
                 }
                 Line::Part(_) => Ok(()),
             }
         })?;
 
+        self.archives += archives.unwrap_or(0);
         storing.flush()?;
         uploader.finish()
     }
@@ -180,12 +190,22 @@ async fn start_archives(backups: &Backups, objects: &Bucket) -> Result<Bucket, N
     backups.control.state().archives_of(objects.id).cloned().ok_or(NodeError::BucketGone)
 }
 
-fn store_value(storing: &mut ImportWriter, target: &Target, line: u64, text: &[u8]) -> Result<(), NodeError> {
+fn store_value(
+    storing: &mut ImportWriter,
+    target: &Target,
+    line: u64,
+    text: &[u8],
+    is_archive: bool,
+) -> Result<(), NodeError> {
     let mut entry = match exported::read(text, WallTime::now().as_millis()) {
         Ok((entry, _)) => entry,
         Err((column, reason)) => return storing.record_invalid_row(RowError { line, column, reason }, &String::new),
     };
 
+    if is_archive {
+        entry.key = moved_archive_key(&entry.key, target.bucket.id)
+            .ok_or_else(|| refusal_error(format!("line {line} has no key of an archive")))?;
+    }
     if target.bucket.definition.kind == Kind::Queue {
         entry.values.iter_mut().for_each(release_running_job);
     }

@@ -8,7 +8,6 @@ use super::transfer::Packed;
 use super::{SiteService, invalid};
 use ringfort_base::id::ClusterId;
 use ringfort_proto::access::audit::Via;
-use ringfort_proto::access::maker::is_site_invite_revoked;
 use ringfort_proto::control::Command;
 use ringfort_proto::control::format::Level;
 use ringfort_proto::kv::bucket::Definition;
@@ -36,9 +35,7 @@ impl SiteService {
         let state = self.control.state();
         let hash = invite::hash(secret);
         let site = &state.sections.site;
-        let now_ms = self.cluster.time_ms();
-        let is_valid = |open: &&Invite| now_ms < open.expires_ms && !is_site_invite_revoked(&state, now_ms);
-        let invite = site.invite.as_ref().filter(|open| open.hash == hash).filter(is_valid);
+        let invite = state.open_site_invite(self.cluster.time_ms()).filter(|open| open.hash == hash);
         let link = site.link.as_ref().filter(|link| link.role == Role::Answers(hash));
         link.cloned().map(Admitted::Linked).or_else(|| invite.cloned().map(Admitted::Invited))
     }

@@ -148,7 +148,7 @@ impl SiteService {
 
     pub async fn view(&self) -> SiteView {
         let state = self.control.state();
-        let invite = state.sections.site.invite.as_ref().filter(|invite| self.cluster.time_ms() < invite.expires_ms);
+        let invite = state.open_site_invite(self.cluster.time_ms());
         let invite = invite.map(|invite| OpenInvite {
             buckets: invite.terms.buckets.iter().cloned().collect(),
             direction: invite.terms.direction,

@@ -191,7 +191,7 @@ impl SiteService {
                 Err(error) => return Err(error),
             }
         }
-        Err(failed("the invite is used, replaced or expired; make another with `ringfort site invite`"))
+        Err(failed("the invite is used, replaced, revoked or expired; make another with `ringfort site invite`"))
     }
 
     /// Those buckets of a link that this site has.

@@ -177,7 +177,7 @@ impl Attempt<'_> {
         };
         let objection = match objection {
             Some(trouble) if !trouble.stores_rows() => Some(trouble),
-            _ if !is_approved && self.lacks_a_column(&surveyed).await? => Some(Trouble::ColumnGone),
+            _ if !is_approved && self.lacks_a_column(&surveyed, &keys).await? => Some(Trouble::ColumnGone),
             other => other,
         };
         let objection = objection.filter(|_| !is_approved);
@@ -223,13 +223,12 @@ impl Attempt<'_> {
     }
 
     /// Whether the file would take a column out of the stored rows. If so, the run names the changed columns.
-    async fn lacks_a_column(&mut self, file: &SurveyedFile) -> Result<bool, NodeError> {
+    async fn lacks_a_column(&mut self, file: &SurveyedFile, keys: &FileKeys) -> Result<bool, NodeError> {
         let state = self.sources.control.state();
         let name = &self.source.definition.bucket;
         let Some(bucket) = state.buckets.get(name).filter(|_| state.level() >= Level::FOUR) else { return Ok(false) };
 
-        let drift = file.compare_columns(&self.sources.imports, name, bucket).await?;
-        self.columns = drift.filter(|drift| drift.loses_column).map(|drift| drift.text);
+        self.columns = file.lost_column(&self.sources.imports, name, bucket, keys).await?;
         Ok(self.columns.is_some())
     }
 

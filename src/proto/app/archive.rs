@@ -1,5 +1,5 @@
 //! The older `once` keys of a busy object. Each call rewrites the object's row, so the row keeps only a few keys. The
-//! others move to an archive: one strong key with the object's id in an internal bucket, which is rewritten once in
+//! others move to an archive: a strong key of an internal bucket, in the row's partition, which is rewritten once in
 //! [`ROW_CALLS_MAX`] calls.
 //!
 //! 1. Before its commit, a turn reads the archive.
@@ -10,13 +10,15 @@
 //! row names onwards serves a lookup, and a turn may stop between any two steps.
 //!
 //! ```text
-//! [version: u8][postcard: entries, the newest first][crc32c]
+//! key   = [the object's id][the row's partition: u8]
+//! value = [version: u8][postcard: entries, the newest first][crc32c]
 //! ```
 
 use serde::{Deserialize, Serialize};
 
 use super::once::{Fingerprint, OnceKey, Repeat};
 use super::row::{Json, Retention, Row};
+use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
 use ringfort_base::codec::{self, Blob, DecodeError};
 use ringfort_base::id::BucketId;
@@ -31,6 +33,19 @@ const CONTENT_TYPE: &str = "application/octet-stream";
 #[must_use]
 pub fn archives_bucket(objects: BucketId) -> String {
     format!("~once.{}", objects.0)
+}
+
+/// The key of a row's archive. `None` for an id of the greatest length, whose row keeps all its calls.
+#[must_use]
+pub fn archive_key(row: &IndexKey) -> Option<Key> {
+    Key::new([row.user_key(), &[row.partition().0]].concat()).ok()
+}
+
+/// The key of a saved archive, once its row has been restored into the bucket `objects`.
+#[must_use]
+pub fn moved_archive_key(saved: &Key, objects: BucketId) -> Option<Key> {
+    let (_partition, id) = saved.as_bytes().split_last()?;
+    archive_key(&IndexKey::new(objects, &Key::new(id.to_vec()).ok()?))
 }
 
 /// A row's reference to its archive.

@@ -1,8 +1,8 @@
 //! The ring places keys on nodes. This file maps a key to its partition. The submodules map a partition to its owners,
 //! and change owners so that no read misses an acked write (docs/internals/ownership.md).
 
-use crate::kv::bucket::PartitionBy;
-use crate::log::entry;
+use crate::kv::bucket::{PLACED_BIT, PartitionBy};
+use crate::log::entry::LOG_BIT;
 use ringfort_base::checksum;
 use ringfort_base::id::{BucketId, PartitionId};
 
@@ -23,7 +23,7 @@ pub mod what_if;
 /// Source: consistent hashing with fixed equal slices, DeCandia 2007 §6.2 strategy 3.
 #[must_use]
 pub fn partition_of(bucket: BucketId, key: &[u8]) -> PartitionId {
-    if entry::is_log(bucket) {
+    if bucket.0 & (LOG_BIT | PLACED_BIT) != 0 {
         return PartitionId(key.last().copied().unwrap_or_default());
     }
     let [top, ..] = position_of(bucket, key).to_be_bytes();

@@ -1,6 +1,6 @@
 //! Applies the commands that deploy an app and roll it back.
 
-use crate::app::archive::archives_bucket;
+use crate::app::archive::{archive_key, archives_bucket};
 use crate::app::row::ALARMS_INDEX;
 use crate::app::{
     App, AppCommand, BUCKET, DeclaredBuckets, DeployedVersion, SECRET_BYTES_MAX, SECRETS_MAX, SERVERS_MAX,
@@ -12,7 +12,8 @@ use crate::control::rejection::Reason;
 use crate::control::secret::Secret;
 use crate::control::{Applied, Bucket, Refused, State};
 use crate::hub::OfferKind;
-use crate::kv::bucket::{Definition, Kind};
+use crate::kv::bucket::{Definition, Kind, PLACED_BIT};
+use crate::kv::key::IndexKey;
 use crate::log::sink::SinkCommand;
 use crate::tasks::state::Change;
 use ringfort_base::id::BucketId;
@@ -247,6 +248,13 @@ impl State {
         self.buckets.get(&archives_bucket(objects))
     }
 
+    /// The bucket and the key of the archive that belongs to an object's row.
+    #[must_use]
+    pub fn archive_of(&self, row: &IndexKey) -> Option<(&Bucket, IndexKey)> {
+        let archives = self.archives_of(row.bucket())?;
+        Some((archives, IndexKey::new(archives.id, &archive_key(row)?)))
+    }
+
     fn add_archives_bucket(&mut self, objects: BucketId) -> Result<Applied, Refused> {
         if self.archives_of(objects).is_some() {
             return Ok(Applied::Unchanged);
@@ -255,7 +263,11 @@ impl State {
             self.buckets.values().find(|bucket| bucket.id == objects && bucket.definition.kind == Kind::Strong);
         let bucket = bucket.ok_or_else(|| Reason::NotFound.because("the bucket of these objects no longer exists"))?;
 
-        self.add_bucket(archives_bucket(objects), bucket.definition.clone());
+        self.add_bucket_with_id(
+            archives_bucket(objects),
+            bucket.definition.clone(),
+            BucketId(self.next_bucket | PLACED_BIT),
+        );
         Ok(Applied::Made)
     }
 

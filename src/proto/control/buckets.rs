@@ -134,7 +134,11 @@ impl State {
     }
 
     pub(super) fn add_partitioned_bucket(&mut self, name: String, definition: Definition, by: PartitionBy) -> BucketId {
-        let id = by.id(self.next_bucket);
+        self.add_bucket_with_id(name, definition, by.id(self.next_bucket))
+    }
+
+    /// `id` is the next number with its flags.
+    pub(super) fn add_bucket_with_id(&mut self, name: String, definition: Definition, id: BucketId) -> BucketId {
         self.next_bucket = self.next_bucket.saturating_add(1);
         let numbers = Numbers::from(&definition).into();
         self.buckets.insert(name, Bucket { id, definition, numbers, columns: Vec::new() });

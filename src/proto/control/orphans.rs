@@ -7,7 +7,7 @@ use std::ops::Range;
 use serde::de::IgnoredAny;
 
 use super::State;
-use crate::kv::bucket::{Definition, Kind, PartitionBy, number_of};
+use crate::kv::bucket::{Definition, Kind, PLACED_BIT, PartitionBy, number_of};
 use crate::kv::object::Object;
 use crate::kv::strong::cell;
 use crate::log::entry::LOG_BIT;
@@ -37,7 +37,7 @@ struct Stored {
 
 impl StoredBuckets {
     pub fn add(&mut self, id: BucketId, object: &Object) {
-        let Some(kind) = apparent_kind(object).filter(|_| id.0 & LOG_BIT == 0) else { return };
+        let Some(kind) = apparent_kind(object).filter(|_| id.0 & (LOG_BIT | PLACED_BIT) == 0) else { return };
         let stored = self.0.entry(number_of(id)).or_insert(Stored { id, kind, fields: Some(BTreeSet::new()) });
 
         // If the objects disagree, take the kind that can show all of them.

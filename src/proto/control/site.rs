@@ -1,5 +1,6 @@
 //! Applies the commands of the second site, and keeps other commands from breaking its buckets.
 
+use crate::access::maker::is_site_invite_revoked;
 use crate::app::DeclaredBuckets;
 use crate::migrate::Rule;
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use super::{Applied, Refused, State};
 use crate::kv::bucket::{Definition, Kind};
 use crate::kv::key;
 use crate::log::sink::{self, BUCKETS_MAX, SITE};
-use crate::site::{Link, NO_TTL, Site, SiteCommand, Terms};
+use crate::site::{Invite, Link, NO_TTL, Site, SiteCommand, Terms};
 use crate::sources::definition::Mode;
 use ringfort_base::id::ClusterId;
 
@@ -17,6 +18,13 @@ impl State {
     #[must_use]
     pub fn site_link(&self) -> Option<&Link> {
         self.sections.site.link.as_ref()
+    }
+
+    /// The invite for a second site, unless it has expired or its maker has lost access.
+    #[must_use]
+    pub fn open_site_invite(&self, now_ms: u64) -> Option<&Invite> {
+        let invite = self.sections.site.invite.as_ref();
+        invite.filter(|invite| now_ms < invite.expires_ms && !is_site_invite_revoked(self, now_ms))
     }
 
     pub(super) fn apply_to_site(&mut self, command: SiteCommand) -> Result<Applied, Refused> {

@@ -49,6 +49,9 @@ impl Kind {
 
 /// Marks the id of a bucket that is partitioned by prefix, so that the store needs no definition to place a key.
 const PREFIX_BIT: u32 = 1 << 30;
+/// Set in the id of an internal bucket whose keys lie with those of another bucket. As in a log, the last byte of each
+/// key is its partition. Needs format level 4.
+pub const PLACED_BIT: u32 = 1 << 29;
 
 /// What decides a key's partition. It is fixed when the bucket is created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
@@ -98,7 +101,7 @@ impl PartitionBy {
 /// An id without its flags. Later buckets have higher numbers.
 #[must_use]
 pub fn number_of(bucket: BucketId) -> u32 {
-    bucket.0 & !(LOG_BIT | PREFIX_BIT)
+    bucket.0 & !(LOG_BIT | PREFIX_BIT | PLACED_BIT)
 }
 
 /// Why strong keys have no time to live.

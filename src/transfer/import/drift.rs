@@ -9,10 +9,13 @@ use serde_json::{Map, Value};
 
 use super::rows::Entry;
 use ringfort_kv::Keys;
+use ringfort_kv::list::Range;
 use ringfort_kv::requests::ReadOptions;
+use ringfort_proto::control::Bucket;
 use ringfort_proto::control::difference::private;
 use ringfort_proto::kv::key::Key;
-use ringfort_proto::kv::object::Action;
+use ringfort_proto::kv::object::{Action, Object};
+use ringfort_proto::kv::rows::Way;
 use ringfort_runtime::error::NodeError;
 
 /// The sample size. It is enough to distinguish a change in most rows from a change in a few.
@@ -21,15 +24,17 @@ const SAMPLE_ROWS_MAX: usize = 40;
 const CHANGED_ROWS_MIN: usize = 3;
 /// Larger values are not sampled, because they are unlikely to be table rows.
 const ROW_BYTES_MAX: usize = 64 * 1024;
+/// The first stored rows that are searched for a column that a file lacks. The sample covers larger buckets.
+const SEARCHED_ROWS_MAX: usize = 2000;
 const CHANGES_LISTED_MAX: usize = 5;
 const NAME_BYTES_MAX: usize = 40;
 
 type Row = Map<String, Value>;
 
 /// How a file's columns differ from those of the stored rows.
-pub struct Drift {
+pub(super) struct Drift {
     pub text: String,
-    /// A column of an earlier file is gone.
+    /// The stored rows would lose a column or field.
     pub loses_column: bool,
 }
 
@@ -75,6 +80,37 @@ impl Sample {
     }
 }
 
+/// Looks for a stored row with a column that the table `columns` lacks, if `is_replaced` accepts its key. Unlike a
+/// sample, this also works for a file with few rows, or with mostly new ones.
+pub(super) async fn find_lost_column(
+    keys: &Keys,
+    bucket: &Bucket,
+    columns: &[String],
+    is_replaced: impl Fn(&[u8]) -> bool,
+) -> Result<Option<Drift>, NodeError> {
+    let missing: Vec<&String> = bucket.columns.iter().filter(|known| !columns.contains(known)).collect();
+    if columns.is_empty() || missing.is_empty() {
+        return Ok(None);
+    }
+
+    let mut lost = None;
+    let mut visited = 0;
+    let visit = |key: &[u8], object: &Object| {
+        let row = object.live(0).next().filter(|_| is_replaced(key)).and_then(|value| parse(&value.live(0)?.1.0));
+        lost = row.and_then(|row| missing.iter().find(|name| row.contains_key(name.as_str())));
+        visited += 1;
+        lost.is_none() && visited < SEARCHED_ROWS_MAX
+    };
+    let all = Range { prefix: Vec::new(), after: Vec::new(), way: Way::Forward };
+    keys.visit_objects(bucket.id, all, SEARCHED_ROWS_MAX, visit).await?;
+
+    Ok(lost.map(|name| Drift { text: format!("{} is gone", display_name(name)), loses_column: true }))
+}
+
+fn display_name(name: &str) -> String {
+    private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0)
+}
+
 fn parse(body: &[u8]) -> Option<Row> {
     if body.len() > ROW_BYTES_MAX {
         return None;
@@ -115,17 +151,20 @@ fn differences(old: &[Row], new: &[Row], known: &[String]) -> Option<Drift> {
     let commonest_kind = |kinds: &BTreeMap<&'static str, usize>| {
         kinds.iter().max_by_key(|(_, count)| **count).map_or("nothing", |(kind, _)| *kind)
     };
-    let display_name = |name: &str| private(name.split_at(name.floor_char_boundary(NAME_BYTES_MAX)).0);
 
     let mut changes = Vec::new();
     let mut loses_column = false;
     for (name, old_kinds) in before.iter().filter(|(_, kinds)| is_most(kinds.values().sum())) {
         match after.get(name) {
-            None if known.iter().any(|column| column == name) => {
+            None => {
                 loses_column = true;
-                changes.push(format!("{} is gone", display_name(name)));
+                let is_known = known.iter().any(|column| column == name);
+                changes.push(if is_known {
+                    format!("{} is gone", display_name(name))
+                } else {
+                    "a field is gone".to_owned()
+                });
             }
-            None => changes.push("a field is gone".to_owned()),
             Some(new_kinds)
                 if is_most(
                     new_kinds.iter().filter(|(kind, _)| !old_kinds.contains_key(*kind)).map(|(_, count)| count).sum(),

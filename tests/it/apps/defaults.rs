@@ -73,9 +73,14 @@ async fn a_busy_object_keeps_its_keys_outside_its_row_and_a_backup_has_them() {
         assert_eq!(count_once(&owner, once).await, once);
     }
     let restored = call(&owner, "POST", "/v1/restore?bucket=counters&replace=true&hold_app=true", &[], file).await;
-    assert_eq!(restored.status, 200, "{restored:?}");
+    assert_eq!(restored.json()["stored"], 1, "{restored:?}");
     ask(&owner, "POST", "app/start", Value::Null).await;
     assert_eq!([count_once(&owner, 1).await, count_once(&owner, 220).await], [1, 201]);
+
+    ask(&owner, "DELETE", "kv/counters/busy", Value::Null).await;
+    let file = call(&owner, "GET", "/v1/backup", &[], "").await.body;
+    let text = std::io::read_to_string(GzDecoder::new(&file[..])).unwrap();
+    assert!(text.contains("{\"archives\":{}}\n{\"bucket\""), "the deleted object has left its archive");
 }
 
 #[tokio::test]

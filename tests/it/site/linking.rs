@@ -24,6 +24,7 @@ async fn an_invite_ends_with_the_token_that_made_it() {
     let maker = nodes[0].client("maker", &["operate", "data"]).await;
     let line = invite(&maker, json!({ "buckets": ["a"] })).await;
     assert_eq!(support::cli::run(&nodes[0], &["token", "rm", "maker"]).code, 0);
+    assert!(get(&office, "site").await["invite"].is_null());
     let namesake = nodes[0].client("maker", &["operate", "data"]).await;
     assert_refused(&link(&plant, &line, false).await, 502, "expired");
 

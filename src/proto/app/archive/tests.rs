@@ -2,13 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::{ROW_CALLS_MAX, VERSION};
+use super::{ROW_CALLS_MAX, VERSION, archive_key, moved_archive_key};
 use crate::app::once::OnceScope;
 use crate::app::row::{Json, Row};
 use crate::app::turn::{Change, Refusal, Step, Trigger, Turn};
+use crate::kv::bucket::PLACED_BIT;
+use crate::kv::key::{IndexKey, Key};
 use crate::kv::object::{Action, Condition};
 use ringfort_base::checksum;
 use ringfort_base::codec::{self, Blob};
+use ringfort_base::id::BucketId;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -199,6 +202,21 @@ fn rival_turns_that_stop_at_any_step_count_each_key_once() {
         assert!(results.iter().all(|(once, count)| counter.add(*once) == *count), "seed {seed}");
         (0..=newest).for_each(|once| _ = counter.add(once));
         assert_eq!(counter.row().state.as_ref().map(number), Some(newest + 1), "seed {seed}");
+    }
+}
+
+#[test]
+fn an_archive_has_the_owners_of_its_row_also_after_a_restore() {
+    let archives = BucketId(9 | PLACED_BIT);
+    for id in 0..100 {
+        let id = Key::new(format!("door-{id}").into_bytes()).unwrap();
+        let [row, restored] = [3, 7].map(|bucket| IndexKey::new(BucketId(bucket), &id));
+        let saved = archive_key(&row).unwrap();
+        let moved = moved_archive_key(&saved, restored.bucket()).unwrap();
+
+        assert_eq!(IndexKey::new(archives, &saved).partition(), row.partition());
+        assert_eq!(IndexKey::new(archives, &moved).partition(), restored.partition());
+        assert_eq!(Some(moved), archive_key(&restored));
     }
 }
 
